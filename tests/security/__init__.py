@@ -1,0 +1,1 @@
+"""Attacks on drkit, one attacker a file, as ``docs/security.md`` lists them."""
