@@ -55,7 +55,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
         self.server.posted += 1
         if self.headers["Authorization"] == f"Bearer {READER}":
-            self._refuse(403, "token_readonly")
+            self._refuse(403, "forbidden")
         else:
             self._refuse(*((422, "invalid_input") if self.headers["Authorization"] else (401, "unauthorized")))
 

@@ -1,6 +1,6 @@
 """Whether the tokens of Hetzner Cloud projects are valid, and may write where that is needed.
 
-A token that may only read is refused whatever is written, before anything else is looked at (code ``token_readonly``;
+A token that may only read is refused whatever is written, before anything else is looked at (code ``forbidden``;
 https://docs.hetzner.cloud/reference/cloud#errors). So the question is a request without its required fields, out of
 which nothing can be made.
 """
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from drkit.config.model import Config, Secret
 
 _SECONDS = 15.0
-_READ_ONLY, _INVALID = "token_readonly", frozenset({"invalid_input", "json_error", "unprocessable_entity"})
+_READ_ONLY = frozenset({"token_readonly", "forbidden"})
+_INVALID = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
 
 
 def looks(config: Config) -> list[Look]:
@@ -82,7 +83,7 @@ def _may_write(client: hcloud.Client) -> bool:
     try:
         client.request("POST", "/ssh_keys", json={})
     except hcloud.APIException as error:
-        if error.code == _READ_ONLY:
+        if error.code in _READ_ONLY:
             return False
         if error.code in _INVALID:
             return True

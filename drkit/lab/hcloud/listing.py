@@ -23,7 +23,7 @@ def listed(things: Iterable[Raw], query: Mapping[str, list[str]]) -> tuple[list[
     Raises:
         Refused: a page that there cannot be.
     """
-    found = [each for each in things if _chosen(each, query)]
+    found = [each for each in things if matches(each, query)]
     try:
         page, size = (int(query.get(name, [default])[0]) for name, default in (("page", "1"), ("per_page", "25")))
     except ValueError:
@@ -42,8 +42,9 @@ def listed(things: Iterable[Raw], query: Mapping[str, list[str]]) -> tuple[list[
     return found[(page - 1) * size : page * size], {"pagination": meta}
 
 
-def _chosen(thing: Raw, query: Mapping[str, list[str]]) -> bool:
-    for name in ("name", "status", "type", "architecture"):
+def matches(thing: Raw, query: Mapping[str, list[str]]) -> bool:
+    """Return whether the filters of a query select a resource."""
+    for name in ("name", "status", "type", "architecture", "mode", "username"):
         if name in query and thing.get(name) not in query[name]:
             return False
     selector = query.get("label_selector", [""])[0]

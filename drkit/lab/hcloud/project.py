@@ -39,6 +39,7 @@ COLLECTIONS = {
     "ssh_keys": "ssh_key",
     "zones": "zone",
     "volumes": "volume",
+    "storage_boxes": "storage_box",
 }
 """Each collection, and how one thing of it is called."""
 
@@ -89,6 +90,11 @@ class Project:
         self.things: dict[str, dict[int, Raw]] = {collection: {} for collection in COLLECTIONS}
         self.rrsets: dict[int, dict[str, Raw]] = defaultdict(dict)
         """The record sets of each zone, by ``name/type``."""
+        self.snapshots: dict[int, dict[int, Raw]] = defaultdict(dict)
+        """The snapshots of each Storage Box."""
+        self.subaccounts: dict[int, dict[int, Raw]] = defaultdict(dict)
+        self.passwords: dict[str, str] = {}
+        """The password of each sub-account, by user name."""
         self.actions: dict[int, Action] = {}
         self.promised: dict[int, Addresses] = {}
         """The addresses of each server and load balancer, those too that it does not use."""

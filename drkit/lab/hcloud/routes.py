@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab.hcloud import balancers, catalogue, servers, things, zones
+from drkit.lab.hcloud import balancers, catalogue, servers, storage_boxes, things, zones
 from drkit.lab.hcloud.listing import listed
 from drkit.lab.hcloud.project import COLLECTIONS, see_labels
 from drkit.lab.hcloud.refused import Refused, invalid, not_found
@@ -51,6 +51,8 @@ def _answer(project: Project, method: str, parts: list[str], query: Mapping[str,
         case ("GET", collection, *rest) if collection in (*_OFFERED, "actions"):
             found = _actions(project) if collection == "actions" else _offered(project, collection)
             return 200, _one(collection, rest[0], found) if rest else _list(collection, found, query)
+        case (_, "storage_boxes", *rest):
+            return storage_boxes.answer(project, method, rest, query, body)
         case (_, "zones", zone, "rrsets", *rest):
             return _rrsets(project, method, zones.zone_of(project, zone), rest, query, body)
         case ("GET", "zones", zone):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 import threading
 from contextlib import contextmanager
 from http import HTTPStatus
@@ -42,6 +43,7 @@ class StandIn(ThreadingHTTPServer):
     def __init__(self, machines: Machines, token: str, address: str = "127.0.0.1") -> None:
         super().__init__((address, 0), _Handler)
         self.token = token
+        self.read_only_token = secrets.token_hex(32)
         self.project = Project(machines)
         self.asked: list[tuple[str, str]] = []
         """All requests so far: method and path."""
@@ -111,7 +113,10 @@ class _Handler(BaseHTTPRequestHandler):
     def _answered(self) -> routes.Answer:
         document = self._body()
         parts = urlsplit(self.path)
-        if self.headers["Authorization"] != f"Bearer {self.server.token}":
+        if self.headers["Authorization"] == f"Bearer {self.server.read_only_token}":
+            if self.command != "GET":
+                raise Refused(403, "forbidden", "insufficient permissions for this request")
+        elif self.headers["Authorization"] != f"Bearer {self.server.token}":
             raise Refused(401, "unauthorized", "unable to authenticate")
         project = self.server.project
         if parts.path == TROUBLE and self.command == "PUT":

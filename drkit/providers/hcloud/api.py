@@ -59,14 +59,23 @@ class Api:
         reporter: told of what takes long.
         patience: seconds for which something that passes by itself is waited for, and an action that runs.
         pause: seconds between two questions; longer while the API is busy.
+        actions: the path below which actions are polled.
     """
 
     def __init__(
-        self, token: str, endpoint: str, reporter: Reporter, *, patience: float = 900.0, pause: float = 1.0
+        self,
+        token: str,
+        endpoint: str,
+        reporter: Reporter,
+        *,
+        patience: float = 900.0,
+        pause: float = 1.0,
+        actions: str = "/actions",
     ) -> None:
         self.patience, self.pause = patience, pause
         self.reporter = reporter
         self._token, self._endpoint = token, endpoint
+        self._actions = actions
         self._clients = threading.local()
 
     def get(self, path: str, key: str) -> Raw | None:
@@ -182,7 +191,7 @@ class Api:
                 self.reporter.note(f"Hetzner: {action['command']}: {action['progress']} %")
                 said = now
             process.pause(self.pause)
-            action = self._request("GET", f"/actions/{action['id']}")["action"]
+            action = self._request("GET", f"{self._actions}/{action['id']}")["action"]
         if action["status"] == "error":
             error = action["error"]
             raise ProviderFailed(

@@ -1,0 +1,87 @@
+"""The stand-in's Storage Box API as Hetzner's own library uses it, and how a vault's Storage Box is found."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import hcloud
+import pytest
+from hcloud.locations import Location
+from hcloud.storage_box_types import StorageBoxType
+from hcloud.storage_boxes import StorageBoxSnapshotPlan
+
+from drkit.lab.hcloud import storage_boxes
+from drkit.providers.hcloud import storage_box
+
+if TYPE_CHECKING:
+    from hcloud.storage_boxes import BoundStorageBox
+
+    from drkit.lab.hcloud.serve import StandIn
+
+PASSWORD = "Long-enough-1"
+
+
+@pytest.fixture
+def box(api: StandIn) -> BoundStorageBox:
+    """Create a Storage Box through the library."""
+    client = hcloud.Client(api.token, api.endpoint, api_endpoint_hetzner=api.endpoint)
+    created = client.storage_boxes.create(
+        name="backups", password=PASSWORD, location=Location(name="fsn1"), storage_box_type=StorageBoxType(name="bx11")
+    )
+    created.action.wait_until_finished()
+    return created.storage_box
+
+
+def test_write_token_lifts_delete_protection(api: StandIn, box: BoundStorageBox) -> None:
+    """Delete protection stops a mistake, but not the holder of a write token."""
+    box.change_protection(delete=True)
+    with pytest.raises(hcloud.APIException, match="protected"):
+        box.delete()
+    with pytest.raises(hcloud.APIException, match="forbidden"):
+        hcloud.Client(api.read_only_token, api_endpoint_hetzner=api.endpoint).storage_boxes.delete(box)
+    box.change_protection(delete=False)
+    box.delete()
+    assert not api.project.things["storage_boxes"]
+
+
+def test_snapshots_are_limited(box: BoundStorageBox) -> None:
+    """A BX11 holds ten manual snapshots, and a plan of at most ten."""
+    for _ in range(10):
+        box.create_snapshot()
+    with pytest.raises(hcloud.APIException, match="limit"):
+        box.create_snapshot()
+    box.get_snapshot_all()[0].delete()
+    box.create_snapshot()
+    with pytest.raises(hcloud.APIException, match="max_snapshots"):
+        box.enable_snapshot_plan(StorageBoxSnapshotPlan(11, 5, 0))
+    box.enable_snapshot_plan(StorageBoxSnapshotPlan(10, 5, 0))
+    box.reload()
+    assert box.snapshot_plan is not None
+
+
+def test_subaccount_has_its_own_host(box: BoundStorageBox) -> None:
+    """A sub-account needs a strong password, and gets a user and host name of its own."""
+    with pytest.raises(hcloud.APIException, match="password"):
+        box.create_subaccount(home_directory="k3s", password=PASSWORD.lower())
+    box.create_subaccount(home_directory="k3s", password=PASSWORD)
+    assert [account.server for account in box.get_subaccount_all()] == [f"{box.username}-sub1.your-storagebox.de"]
+
+
+@pytest.mark.parametrize(
+    ("url", "name"),
+    [
+        ("ssh://u1@u1.your-storagebox.de:23/./k3s", "first"),
+        ("ssh://u12-sub3@u12-sub3.your-storagebox.de:23/./k3s", "second"),
+        ("ssh://u12-sub3@alias:23/./k3s", "second"),
+        ("ssh://U12.your-storagebox.de:23/./k3s", "second"),
+        ("ssh://u123@u123.your-storagebox.de:23/./k3s", None),
+        ("/srv/u1", None),
+    ],
+)
+def test_storage_box_of_a_vault(api: StandIn, monkeypatch: pytest.MonkeyPatch, url: str, name: str | None) -> None:
+    """A read-only token finds the Storage Box by the account in the vault's address."""
+    monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
+    storage_boxes.add(api.project, "first", username="u1")
+    storage_boxes.add(api.project, "second", username="u12")
+    found = storage_box.find(storage_box.connect(api.read_only_token), url)
+    assert (found.name if found else None) == name
