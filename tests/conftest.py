@@ -18,7 +18,7 @@ from drkit.lab import box as boxes
 from drkit.lab import engine
 from drkit.lab import postgres as servers
 from drkit.restore.aside import working_name
-from tests import stand_in_image
+from tests import hetzner_openapi, stand_in_image
 from tests.lab.labs import LabUser
 from tests.lab.site import Site
 
@@ -46,6 +46,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group("lab" if item.path in of_the_lab else str(item.path)))
+
+
+@pytest.fixture(autouse=True)
+def _hetzner_openapi() -> Iterator[None]:
+    """Validate all traffic of the Hetzner stand-in against Hetzner's OpenAPI document."""
+    with hetzner_openapi.recorded() as exchanges:
+        yield
+    violations = sorted({violation for exchange in exchanges for violation in hetzner_openapi.violations(exchange)})
+    assert not violations, "\n".join(violations)
 
 
 @pytest.fixture(scope="session")

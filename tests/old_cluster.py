@@ -103,7 +103,7 @@ def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
         for action in (made.action, *made.next_actions):
             action.wait_until_finished()
         servers[name] = made.server
-    own.servers.create("shop", ServerType(name="cx22"), Image(name="debian-13"), location=Location(name="nbg1"))
+    own.servers.create("shop", ServerType(name="cx23"), Image(name="debian-13"), location=Location(name="nbg1"))
     check = LoadBalancerHealthCheck("tcp", 80, 15, 10, 3)
     services = [LoadBalancerService("tcp", port, port, proxyprotocol=True, health_check=check) for port in (80, 443)]
     if by_label:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.lab import balancer
-from drkit.lab.hcloud import catalogue
+from drkit.lab.hcloud import catalogue, servers
 from drkit.lab.hcloud.project import is_target
 from drkit.lab.hcloud.refused import Refused, invalid
 
@@ -20,7 +22,7 @@ Body = dict[str, Any]
 
 def create(project: Project, body: Body) -> Raw:
     """``POST /load_balancers``."""
-    kind = next((each for each in catalogue.balancer_types() if each["name"] == body.get("load_balancer_type")), None)
+    kind = next((each for each in catalogue.balancer_types(project.trouble) if each["name"] == body.get("load_balancer_type")), None)
     location = next((each for each in catalogue.locations() if each["name"] == body.get("location")), None)
     if kind is None or location is None:
         raise invalid("load_balancer_type" if kind is None else "location", "is not offered")
@@ -29,7 +31,6 @@ def create(project: Project, body: Body) -> Raw:
     held = None if network is None else project.thing("networks", int(network))
     project.see_name("load_balancers", str(body.get("name") or ""))
     addresses = project.machines.reserve(str(body["name"]))
-    enabled = bool(body.get("public_interface", True))
     made = project.add(
         "load_balancers",
         body,
@@ -38,22 +39,26 @@ def create(project: Project, body: Body) -> Raw:
         algorithm=body.get("algorithm") or {"type": "round_robin"},
         services=services,
         targets=[],
-        public_net=_public(addresses.public, enabled=enabled),
         private_net=[] if held is None else [{"network": held["id"], "ip": addresses.private}],
         outgoing_traffic=0,
         ingoing_traffic=0,
         included_traffic=0,
     )
-    project.promised[made["id"]] = addresses
+    made["public_net"] = _public(project, made, body, addresses.public)
+    project.promised[made["id"]] = replace(addresses, public=made["public_net"]["ipv4"]["ip"])
     made["targets"] = [_target(project, made, each) for each in body.get("targets") or ()]
     action = project.start("create_load_balancer", ("load_balancer", made["id"]))
     return {"load_balancer": shown(project, made), "action": action.document()}
 
 
-def _public(address: str, *, enabled: bool) -> Raw:
+def _public(project: Project, made: Raw, body: Body, address: str) -> Raw:
+    if number := body.get("public_net", {}).get("ipv4"):
+        primary = servers.take_primary_ip(project, made, number, "load_balancer")
+    else:
+        primary = servers.primary_ip(project, made, "ipv4", address, assignee_type="load_balancer")
     return {
-        "enabled": enabled,
-        "ipv4": {"ip": address, "dns_ptr": None},
+        "enabled": bool(body.get("public_interface", True)),
+        "ipv4": {"id": primary["id"], "ip": primary["ip"], "dns_ptr": None},
         "ipv6": {"ip": None, "dns_ptr": None},
     }
 
@@ -101,9 +106,8 @@ def _target(project: Project, raw: Raw, body: Mapping[str, Any]) -> Raw:
         server = project.thing("servers", int(body["server"]["id"]))
         if private and not networks & {each["network"] for each in server["private_net"]}:
             raise Refused(422, "resolve_cloud_private_targets_error", "the server is not in the same network")
-        if not private and server["public_net"]["ipv4"] is None:
-            raise Refused(422, "resolve_cloud_public_targets_error", "the server has no public IPv4 address")
-        target: Raw = {"type": "server", "server": {"id": server["id"]}, "use_private_ip": private}
+        address = {} if private else _public_target(server, body["server"].get("ip", ""))
+        target: Raw = {"type": "server", "server": {"id": server["id"], **address}, "use_private_ip": private}
     elif body["type"] == "label_selector":
         selector = str(body["label_selector"]["selector"])
         target = {"type": "label_selector", "label_selector": {"selector": selector}, "use_private_ip": private}
@@ -116,6 +120,17 @@ def _target(project: Project, raw: Raw, body: Mapping[str, Any]) -> Raw:
     return target
 
 
+def _public_target(server: Raw, address: str) -> Raw:
+    public = server["public_net"]
+    if ":" in address:
+        if not public["ipv6"] or ipaddress.ip_address(address) not in ipaddress.ip_network(public["ipv6"]["ip"]):
+            raise invalid("server.ip", "is no address of the server")
+        return {"ip": address}
+    if public["ipv4"] is None:
+        raise Refused(422, "resolve_cloud_public_targets_error", "the server has no public IPv4 address")
+    return {}
+
+
 def _same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     keys = ("type", "server", "label_selector", "ip")
     return all(first.get(key) == second.get(key) for key in keys)
@@ -125,31 +140,24 @@ def act(project: Project, raw: Raw, command: str, body: Body) -> Raw:
     """``POST /load_balancers/{id}/actions/…``."""
     match command:
         case "add_target":
-            target = _target(project, raw, body)
-
-            def effect() -> None:
-                raw["targets"] = [*raw["targets"], target]
-
+            changes = {"targets": [*raw["targets"], _target(project, raw, body)]}
         case "remove_target":
-            left = [each for each in raw["targets"] if not _same(each, body)]
-            if len(left) == len(raw["targets"]):
+            changes = {"targets": [target for target in raw["targets"] if not _same(target, body)]}
+            if changes["targets"] == raw["targets"]:
                 raise Refused(404, "load_balancer_target_not_found", "there is no such target")
-
-            def effect() -> None:
-                raw["targets"] = left
-
         case "attach_to_network":
             network = project.thing("networks", int(body["network"]))
-            if network["id"] in [each["network"] for each in raw["private_net"]]:
-                raise Refused(409, "load_balancer_already_attached", "it is in that network already")
-            address = project.promised[raw["id"]].private
-
-            def effect() -> None:
-                raw["private_net"] = [*raw["private_net"], {"network": network["id"], "ip": address}]
-
+            if raw["private_net"]:
+                raise Refused(422, "load_balancer_already_attached", "it is already attached to a network")
+            address = body.get("ip", project.promised[raw["id"]].private)
+            changes = {"private_net": [{"network": network["id"], "ip": address}]}
+        case "detach_from_network":
+            if body["network"] not in [attachment["network"] for attachment in raw["private_net"]]:
+                raise Refused(422, "load_balancer_not_attached_to_network", "it is not attached to that network")
+            changes = {"private_net": []}
         case _:
             raise Refused(404, "not_found", f"this stand-in cannot {command}")
-    action = project.start(command, ("load_balancer", raw["id"]), effect=effect)
+    action = project.start(command, ("load_balancer", raw["id"]), effect=lambda: raw.update(changes))
     return {"action": action.document()}
 
 
@@ -158,6 +166,7 @@ def delete(project: Project, raw: Raw) -> Raw:
 
     def effect() -> None:
         project.things["load_balancers"].pop(raw["id"], None)
+        servers.release_primary_ips(project, raw["id"])
 
     action = project.start(
         "delete_load_balancer",

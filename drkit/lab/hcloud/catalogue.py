@@ -1,8 +1,14 @@
-"""What the stand-in offers: a few of Hetzner's server types, locations and images, in the API's form. Pure."""
+"""What the stand-in offers: a few of Hetzner's server types, locations and images, in the API's form."""
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from drkit.clock import from_text, to_text
+
+if TYPE_CHECKING:
+    from drkit.lab.hcloud.trouble import Trouble
 
 Raw = dict[str, Any]
 
@@ -12,11 +18,16 @@ _TYPES = {
     # name: processors, memory and disk in GB, architecture
     "cax11": (2, 4, 40, "arm"),
     "cax21": (4, 8, 80, "arm"),
-    "cx22": (2, 4, 40, "x86"),
-    "cx32": (4, 8, 80, "x86"),
+    "cx23": (2, 4, 40, "x86"),
+    "cx33": (4, 8, 80, "x86"),
+    "cpx21": (3, 4, 80, "x86"),
+    "cpx22": (2, 4, 80, "x86"),
 }
+_RETIRED_IN_EUROPE = {"cpx21": "2026-01-01T00:00:00Z"}
+"""Still listed there, but sold only in the US. The other types are sold only in Europe."""
+DEPRECATED_IMAGE = "ubuntu-22.04"
 _BALANCER_TYPES = {"lb11": (5, 25), "lb21": (15, 75)}
-_IMAGES = ("debian-12", "debian-13", "ubuntu-24.04")
+_IMAGES = ("debian-12", "debian-13", "ubuntu-24.04", DEPRECATED_IMAGE)
 _ARCHITECTURES = ("x86", "arm")
 
 
@@ -37,8 +48,8 @@ def locations() -> list[Raw]:
     ]
 
 
-def server_types(sold_out: set[tuple[str, str]]) -> list[Raw]:
-    """All server types; those in ``sold_out`` (type, location) are not to be had now."""
+def server_types(trouble: Trouble) -> list[Raw]:
+    """Return all server types, including those that are sold out or retired."""
     return [
         {
             "id": number,
@@ -51,22 +62,34 @@ def server_types(sold_out: set[tuple[str, str]]) -> list[Raw]:
             "category": "Shared",
             "cpu_type": "shared",
             "storage_type": "local",
-            "deprecated": False,
             "deprecation": None,
             "prices": [_price(location) for location in ZONES],
             "locations": [
-                {
-                    "id": place,
-                    "name": location,
-                    "deprecation": None,
-                    "available": (name, location) not in sold_out,
-                    "recommended": True,
-                }
+                {"id": place, **_offer(name, location, trouble)}
                 for place, location in enumerate(ZONES, 1)
+                if ZONES[location] == "eu-central" or name in _RETIRED_IN_EUROPE
             ],
         }
         for number, (name, (cores, memory, disk, architecture)) in enumerate(_TYPES.items(), 1)
     ]
+
+
+def _offer(name: str, location: str, trouble: Trouble) -> Raw:
+    retired = _RETIRED_IN_EUROPE.get(name) if ZONES[location] == "eu-central" else None
+    offer = {"name": location, "deprecation": _deprecation(trouble.removals.get(name, retired))}
+    available = (name, location) not in trouble.sold_out and not is_retired(offer)
+    return {**offer, "available": available, "recommended": available}
+
+
+def _deprecation(removal: str | None) -> Raw | None:
+    if removal is None:
+        return None
+    return {"announced": to_text(from_text(removal) - timedelta(days=90)), "unavailable_after": removal}
+
+
+def is_retired(offer: Raw) -> bool:
+    """Return whether the announced removal of a type or image is in the past."""
+    return bool(offer["deprecation"]) and from_text(offer["deprecation"]["unavailable_after"]) < datetime.now(UTC)
 
 
 def _price(location: str) -> Raw:
@@ -80,7 +103,7 @@ def _price(location: str) -> Raw:
     }
 
 
-def balancer_types() -> list[Raw]:
+def balancer_types(trouble: Trouble) -> list[Raw]:
     """All types of load balancers."""
     return [
         {
@@ -91,15 +114,16 @@ def balancer_types() -> list[Raw]:
             "max_services": services,
             "max_targets": targets,
             "max_assigned_certificates": 10,
-            "deprecated": None,
+            "deprecation": _deprecation(trouble.removals.get(name)),
             "prices": [_price(location) for location in ZONES],
         }
         for number, (name, (services, targets)) in enumerate(_BALANCER_TYPES.items(), 1)
     ]
 
 
-def images() -> list[Raw]:
+def images(trouble: Trouble) -> list[Raw]:
     """All images: each once for each architecture."""
+    removals = {DEPRECATED_IMAGE: f"{datetime.now(UTC).year + 2}-01-01T00:00:00Z", **trouble.removals}
     named = [(name, architecture) for name in _IMAGES for architecture in _ARCHITECTURES]
     return [
         {
@@ -117,7 +141,7 @@ def images() -> list[Raw]:
             "os_version": name.partition("-")[2],
             "rapid_deploy": True,
             "protection": {"delete": False},
-            "deprecated": None,
+            "deprecation": _deprecation(removals.get(name)),
             "deleted": None,
             "labels": {},
             "architecture": architecture,

@@ -227,7 +227,7 @@ class Project:
             return
         for raw in self.things["load_balancers"].values():
             services = [_service(each) for each in raw["services"]]
-            targets = {server["id"]: self.address_of(server, private=how) for server, how in self.behind(raw)}
+            targets = dict(self._behind(raw))
             arguments = (raw["id"], self.promised[raw["id"]].public, services, targets)
             self._tell_once(raw["id"], arguments, self.machines.balance)
         names = {
@@ -253,19 +253,15 @@ class Project:
                 self._told.pop(key, None)
                 self.problems.append(f"{key}: {error}")
 
-    def behind(self, raw: Raw) -> Iterator[tuple[Raw, bool]]:
-        """The servers that a load balancer sends traffic to, and whether by their private addresses."""
-        for target in raw["targets"]:
-            for server in self.things["servers"].values():
-                if is_target(target, server):
-                    yield server, bool(target.get("use_private_ip"))
-
-    @staticmethod
-    def address_of(server: Raw, *, private: bool) -> str:
-        """Where a load balancer reaches it."""
-        if private:
-            return str(server["private_net"][0]["ip"])
-        return str(server["public_net"]["ipv4"]["ip"])
+    def _behind(self, raw: Raw) -> Iterator[tuple[int, str]]:
+        """Yield id and address of each server that a load balancer can send traffic to."""
+        for target, server in itertools.product(raw["targets"], self.things["servers"].values()):
+            if not is_target(target, server):
+                continue
+            if target.get("use_private_ip"):
+                yield from ((server["id"], attachment["ip"]) for attachment in server["private_net"][:1])
+            elif address := target.get("server", {}).get("ip") or (server["public_net"]["ipv4"] or {}).get("ip"):
+                yield server["id"], address
 
 
 def _service(raw: Mapping[str, Any]) -> balancer.Service:

@@ -50,6 +50,8 @@ def _answer(project: Project, method: str, parts: list[str], query: Mapping[str,
             return 200, {"stand_in": WELCOME}
         case ("GET", collection, *rest) if collection in (*_OFFERED, "actions"):
             found = _actions(project) if collection == "actions" else _offered(project, collection)
+            if collection == "images" and not rest and query.get("include_deprecated", [""])[0].lower() != "true":
+                found = [image for image in found if not image["deprecation"]]
             return 200, _one(collection, rest[0], found) if rest else _list(collection, found, query)
         case (_, "storage_boxes", *rest):
             return storage_boxes.answer(project, method, rest, query, body)
@@ -80,11 +82,11 @@ def _offered(project: Project, collection: str) -> list[Raw]:
         case "locations":
             return catalogue.locations()
         case "server_types":
-            return catalogue.server_types(project.trouble.sold_out)
+            return catalogue.server_types(project.trouble)
         case "images":
-            return catalogue.images()
+            return catalogue.images(project.trouble)
         case _:
-            return catalogue.balancer_types()
+            return catalogue.balancer_types(project.trouble)
 
 
 def _actions(project: Project) -> list[Raw]:
@@ -130,6 +132,8 @@ def _thing(
 
 
 def _shown(project: Project, collection: str, raw: Raw) -> Raw:
+    if collection == "volumes":
+        return things.shown_volume(project, raw)
     return balancers.shown(project, raw) if collection == "load_balancers" else raw
 
 
@@ -141,7 +145,7 @@ def _create(project: Project, collection: str, body: Raw) -> Raw:
             return balancers.create(project, body)
         case "zones":
             return {
-                "zone": zones.add_zone(project, str(body["name"])),
+                "zone": zones.add_zone(project, str(body["name"]), mode=body["mode"]),
                 "action": project.start("create_zone").document(),
             }
         case _ if collection in things.MAKERS:
@@ -170,7 +174,7 @@ def _delete(project: Project, collection: str, raw: Raw) -> Answer:
         case "servers":
             return 200, servers.delete(project, raw)
         case "load_balancers":
-            return 200, balancers.delete(project, raw)
+            return 201, balancers.delete(project, raw)
         case _:
             things.delete(project, collection, raw)
     return 204, None
@@ -195,6 +199,8 @@ def _act(project: Project, collection: str, raw: Raw, command: str, body: Raw) -
 def _rrsets(
     project: Project, method: str, zone: Raw, rest: list[str], query: Mapping[str, list[str]], body: Raw
 ) -> Answer:
+    if zone["mode"] != "primary":
+        raise Refused(422, "incorrect_zone_mode", "the zone is not in primary mode")
     if not rest:
         if method == "GET":
             return 200, _list("rrsets", project.rrsets[zone["id"]].values(), query)
@@ -207,7 +213,7 @@ def _rrsets(
             rrset["labels"] = see_labels(body["labels"])
             return 200, {"rrset": rrset}
         case ("DELETE",):
-            return 200, zones.delete(project, zone, rrset)
+            return 201, zones.delete(project, zone, rrset)
         case ("POST", "actions", command):
             return 201, zones.act(project, zone, rrset, command, body)
         case _:

@@ -126,6 +126,7 @@ def _balancer(project: Project, engine: DockerClient, lab: Topology, network: in
 
 def _zone(project: Project, engine: DockerClient, lab: Topology) -> None:
     zone = zones.add_zone(project, lab.zone)
+    zones.add_zone(project, "secondary.example", mode="secondary")
     there = traffic.answers(engine.containers.get(lab.the(Role.DNS).name))
     for name, values in there.records.items():
         if name.endswith(f".{lab.zone}"):

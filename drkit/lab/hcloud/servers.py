@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.lab.hcloud import catalogue
 from drkit.lab.hcloud.machines import Addresses, MachineSpec
+from drkit.lab.hcloud.project import is_target
 from drkit.lab.hcloud.refused import Refused, invalid, locked
 
 if TYPE_CHECKING:
@@ -16,17 +17,17 @@ if TYPE_CHECKING:
 Raw = dict[str, Any]
 Body = dict[str, Any]
 _LARGEST_USER_DATA = 32 * 1024
+_LARGEST_GROUP = 10
 _POWER = {"poweron": "start_server", "poweroff": "stop_server", "reset": "reset_server"}
 
 
 def create(project: Project, body: Body) -> Raw:
     """``POST /servers``."""
-    kind = _offered(catalogue.server_types(project.trouble.sold_out), body, "server_type")
+    kind = _offered(catalogue.server_types(project.trouble), body, "server_type")
     # The API chooses a location itself where none is named.
     location = _offered(catalogue.locations(), {"location": 1, **body}, "location")
-    image = _image(body, kind["architecture"])
-    if (kind["name"], location["name"]) in project.trouble.sold_out:
-        raise Refused(412, "resource_unavailable", "error during placement: no room")
+    image = _image(project, body, kind["architecture"])
+    _check_placement(project, kind, location["name"], body.get("placement_group"))
     user_data = str(body.get("user_data") or "")
     if len(user_data.encode()) > _LARGEST_USER_DATA:
         raise invalid("user_data", "is too long")
@@ -69,6 +70,16 @@ def create(project: Project, body: Body) -> Raw:
     return {"server": made, "root_password": None if keys else "by-order-none", **started}
 
 
+def _check_placement(project: Project, kind: Raw, location: str, group: int | None) -> None:
+    offer = next((offer for offer in kind["locations"] if offer["name"] == location), None)
+    if offer is None or catalogue.is_retired(offer):
+        raise Refused(422, "invalid_input", "unsupported location for server type")
+    if not offer["available"]:
+        raise Refused(412, "resource_unavailable", "error during placement: no room")
+    if group is not None and len(project.thing("placement_groups", group)["servers"]) >= _LARGEST_GROUP:
+        raise Refused(422, "placement_group_member_limit_reached", "the placement group has too many members")
+
+
 def _begin(project: Project, made: Raw, spec: MachineSpec, *, start: bool) -> Raw:
     resource = ("server", made["id"])
 
@@ -100,9 +111,11 @@ def _offered(offered: list[Raw], body: Body, field: str) -> Raw:
     return found
 
 
-def _image(body: Body, architecture: str) -> Raw:
+def _image(project: Project, body: Body, architecture: str) -> Raw:
     value = body.get("image")
-    for each in catalogue.images():
+    for each in catalogue.images(project.trouble):
+        if catalogue.is_retired(each):
+            continue
         if value == each["name"] and each["architecture"] == architecture:
             return each
         if value in (each["id"], str(each["id"])):
@@ -113,6 +126,7 @@ def _image(body: Body, architecture: str) -> Raw:
 def _rest() -> Raw:
     """What a client's model of a server reads, and this stand-in has nothing of."""
     return {
+        "protection": {"delete": False, "rebuild": False},
         "iso": None,
         "rescue_enabled": False,
         "backup_window": None,
@@ -132,11 +146,14 @@ def _public(project: Project, made: Raw, wished: Mapping[str, Any], addresses: A
         if not wished.get(f"enable_{family}", True) or address is None:
             continue
         given = wished.get(family)
-        primary = primary_ip(project, made, family, address) if given is None else _assigned(project, made, given)
-        public[family] = {"id": primary["id"], "ip": primary["ip"], "blocked": False, "dns_ptr": None}
-        if family == "ipv6":
-            public[family]["dns_ptr"] = []
+        primary = primary_ip(project, made, family, address) if given is None else take_primary_ip(project, made, given)
+        public[family] = _public_address(primary)
     return public
+
+
+def _public_address(primary: Raw) -> Raw:
+    names = [] if primary["type"] == "ipv6" else "static.example"
+    return {"id": primary["id"], "ip": primary["ip"], "blocked": False, "dns_ptr": names}
 
 
 def primary_ip(project: Project, server: Raw, family: str, address: str, **more: Any) -> Raw:
@@ -162,12 +179,24 @@ def primary_ip(project: Project, server: Raw, family: str, address: str, **more:
     return made
 
 
-def _assigned(project: Project, server: Raw, number: int) -> Raw:
+def take_primary_ip(project: Project, owner: Raw, number: int, assignee_type: str = "server") -> Raw:
+    """Assign an existing Primary IP to a new server or load balancer."""
     primary = project.thing("primary_ips", number)
     if primary["assignee_id"] is not None:
         raise Refused(422, "primary_ip_assigned", "the primary IP is assigned already")
-    primary["assignee_id"] = server["id"]
+    if primary["location"] != owner["location"]:
+        raise invalid("public_net", "the primary IP is in another location")
+    primary.update(assignee_id=owner["id"], assignee_type=assignee_type)
     return primary
+
+
+def release_primary_ips(project: Project, number: int) -> None:
+    """Free or delete the Primary IPs of a deleted server or load balancer."""
+    for address in list(project.things["primary_ips"].values()):
+        if address["assignee_id"] == number:
+            address.update(assignee_id=None, assignee_type="unassigned")
+            if address["auto_delete"]:
+                del project.things["primary_ips"][address["id"]]
 
 
 def power(project: Project, server: Raw, command: str, _body: Body) -> Raw:
@@ -214,10 +243,7 @@ def delete(project: Project, server: Raw) -> Raw:
 def _let_go(project: Project, number: int) -> None:
     things = project.things
     things["servers"].pop(number, None)
-    for address in [each for each in things["primary_ips"].values() if each["assignee_id"] == number]:
-        address["assignee_id"] = None
-        if address["auto_delete"]:
-            del things["primary_ips"][address["id"]]
+    release_primary_ips(project, number)
     for address in [each for each in things["floating_ips"].values() if each["server"] == number]:
         address["server"] = None
     for volume in [each for each in things["volumes"].values() if each["server"] == number]:
@@ -240,16 +266,27 @@ def assign_primary(project: Project, address: Raw, command: str, body: Body) -> 
         raise Refused(422, "server_not_stopped", "the server must be powered off")
     if command == "assign" and address["assignee_id"] is not None:
         raise Refused(422, "primary_ip_assigned", "the primary IP is assigned already")
+    if command == "unassign" and _is_public_target(project, server, address["type"]):
+        raise Refused(422, "server_is_load_balancer_target", "the server's address is a load balancer target")
 
     def effect() -> None:
+        address["assignee_type"] = "server" if command == "assign" else "unassigned"
         address["assignee_id"] = server["id"] if command == "assign" else None
-        own = {"id": address["id"], "ip": address["ip"], "blocked": False, "dns_ptr": None}
+        own = _public_address(address)
         server["public_net"][address["type"]] = own if command == "assign" else None
 
     action = project.start(
         f"{command}_primary_ip", ("primary_ip", address["id"]), ("server", server["id"]), effect=effect
     )
     return {"action": action.document()}
+
+
+def _is_public_target(project: Project, server: Raw, family: str) -> bool:
+    return any(
+        is_target(target, server) and not target["use_private_ip"] and ("ip" in target.get("server", {})) == (family == "ipv6")
+        for balancer in project.things["load_balancers"].values()
+        for target in balancer["targets"]
+    )
 
 
 def assign_floating(project: Project, address: Raw, command: str, body: Body) -> Raw:

@@ -7,6 +7,7 @@ import hashlib
 import ipaddress
 from typing import TYPE_CHECKING, Any
 
+from drkit.lab.hcloud import catalogue
 from drkit.lab.hcloud.refused import Refused, invalid, not_unique
 
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 
 Raw = dict[str, Any]
 Body = dict[str, Any]
+_SUBNET_TYPE_SERVER_REMOVED, _VOLUME_SERVER_REMOVED = "2027-04-15", "2027-10-27"
 
 
 def network(project: Project, body: Body) -> Raw:
@@ -25,6 +27,8 @@ def network(project: Project, body: Body) -> Raw:
         subnets = [_subnet(each, whole) for each in body.get("subnets") or ()]
     except (ValueError, KeyError) as error:
         raise invalid("ip_range", str(error)) from None
+    if project.trouble.date >= _SUBNET_TYPE_SERVER_REMOVED and any(subnet["type"] == "server" for subnet in subnets):
+        raise invalid("subnets", "the type server was removed")
     return project.add(
         "networks",
         body,
@@ -86,18 +90,37 @@ def floating_ip(project: Project, body: Body) -> Raw:
         ip=address,
         type=body.get("type") or "ipv4",
         server=body.get("server"),
-        home_location=None,
+        home_location=catalogue.locations()[0],
         description=body.get("description"),
         blocked=False,
         dns_ptr=[],
     )
 
 
+def shown_volume(project: Project, volume: Raw) -> Raw:
+    """Return a volume as the API shows it."""
+    shown = {
+        "location": catalogue.locations()[0],
+        "size": 10,
+        "linux_device": f"/dev/disk/by-id/scsi-0HC_Volume_{volume['id']}",
+        "status": "available",
+        "format": None,
+        "assignee": None if volume["server"] is None else {"id": volume["server"], "type": "server"},
+        **volume,
+    }
+    if project.trouble.date >= _VOLUME_SERVER_REMOVED:
+        del shown["server"]
+    return shown
+
+
 def attach(project: Project, volume: Raw, command: str, body: Body) -> Raw:
     """``POST /volumes/{id}/actions/attach`` and ``detach``."""
     if command == "attach" and volume["server"] is not None:
         raise Refused(422, "volume_already_attached", "the volume is attached to a server")
-    server = project.thing("servers", int(body["server"]))["id"] if command == "attach" else None
+    server = None
+    if command == "attach":
+        by_assignee = "assignee" in body or project.trouble.date >= _VOLUME_SERVER_REMOVED
+        server = project.thing("servers", int(body["assignee"]["id"] if by_assignee else body["server"]))["id"]
     resource = ("volume", volume["id"])
     return {
         "action": project.start(f"{command}_volume", resource, effect=lambda: volume.update(server=server)).document()

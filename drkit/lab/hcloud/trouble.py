@@ -31,6 +31,7 @@ class Fault:
         cut: whether the connection is cut instead of an answer.
         delay: seconds before anything happens.
         passes: how many requests it leaves alone first.
+        message: the error's text.
     """
 
     path: str
@@ -42,6 +43,7 @@ class Fault:
     cut: bool = False
     delay: float = 0.0
     passes: int = 0
+    message: str = ""
 
     def hits(self, method: str, path: str) -> bool:
         """Whether it is this request's turn; counts."""
@@ -63,7 +65,7 @@ class Fault:
         if self.cut:
             raise Lost
         if self.status:
-            raise Refused(self.status, self.code, f"by order: {self.code or self.status}")
+            raise Refused(self.status, self.code, self.message or f"by order: {self.code or self.status}")
 
 
 @dataclass
@@ -91,6 +93,8 @@ class Trouble:
         limits: how many things of a collection the project may have.
         faults: what happens to requests.
         failing: actions that fail.
+        removals: when a type or image becomes unavailable (RFC 3339), by name.
+        date: the API changes that Hetzner has announced up to this day are in force.
     """
 
     seconds: float = 0.0
@@ -98,6 +102,8 @@ class Trouble:
     limits: dict[str, int] = field(default_factory=dict)
     faults: list[Fault] = field(default_factory=list)
     failing: list[FailedAction] = field(default_factory=list)
+    removals: dict[str, str] = field(default_factory=dict)
+    date: str = "2026-12-01"
 
     def order(self, document: Mapping[str, Any]) -> None:
         """Take an order as JSON: any of the attributes; ``sold_out`` as ``[["cax11", "nbg1"]]``.
@@ -106,6 +112,8 @@ class Trouble:
             Refused: it is none.
         """
         try:
+            self.date = str(document.get("date", self.date))
+            self.removals = dict(document.get("removals", self.removals))
             if "seconds" in document:
                 self.seconds = float(document["seconds"])
             if "sold_out" in document:

@@ -18,18 +18,18 @@ _SHORTEST_TTL = 60
 ZONE_TTL = 3600
 
 
-def add_zone(project: Project, name: str) -> Raw:
+def add_zone(project: Project, name: str, *, mode: str = "primary") -> Raw:
     """A zone without records, as somebody made it in the console."""
     return project.add(
         "zones",
         {"name": name},
-        mode="primary",
+        mode=mode,
         ttl=ZONE_TTL,
         status="ok",
         registrar="other",
         record_count=0,
         primary_nameservers=[],
-        authoritative_nameservers={"assigned": [], "delegated": [], "delegation_status": "unknown"},
+        authoritative_nameservers={"assigned": [], "delegated": [], "delegation_last_check": None, "delegation_status": "unknown"},
     )
 
 
@@ -80,7 +80,7 @@ def create(project: Project, zone: Raw, body: Body) -> Raw:
 
 
 def _records(records: Iterable[Any]) -> list[Raw]:
-    found = [{"value": str(each["value"]), "comment": each.get("comment")} for each in records]
+    found = [{"value": str(each["value"]), "comment": each.get("comment", "")} for each in records]
     values = [each["value"] for each in found]
     if not values or len(set(values)) != len(values):
         raise invalid("records", "must not be empty, and have distinct values")

@@ -149,8 +149,8 @@ def test_a_server_that_never_starts_is_named(api: StandIn) -> None:
 
 def test_an_alternative_never_changes_the_architecture(api: StandIn, provider: HetznerProvider) -> None:
     """Another architecture among the alternatives is refused before anything is made, with those that would do."""
-    wanted = asked(build(api), alternatives=[{"server_type": "cx22"}])
-    with pytest.raises(ConfigurationError, match="cx22 is x86") as caught:
+    wanted = asked(build(api), alternatives=[{"server_type": "cx23"}])
+    with pytest.raises(ConfigurationError, match="cx23 is x86") as caught:
         provider.check(wanted)
     assert "cax11, cax21" in caught.value.hint
 

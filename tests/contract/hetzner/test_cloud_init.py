@@ -1,0 +1,92 @@
+"""What new servers are configured with at their first boot."""
+
+from __future__ import annotations
+
+import subprocess
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from ruamel.yaml import YAML
+
+from tests.contract.hetzner.test_api_rules import first_server, named
+from tests.old_cluster import asked, build
+
+if TYPE_CHECKING:
+    from drkit.lab.hcloud.memory import MemoryMachines
+    from drkit.lab.hcloud.serve import StandIn
+    from drkit.providers.hetzner import HetznerProvider
+
+# A server with an empty /etc, whose private address arrives after the service has started, and without default route.
+_BOOT = """
+mount -t tmpfs none /etc
+mkdir -p /etc/systemd/system
+systemctl() { echo "systemctl $*"; }
+eval "$1"
+$(sed -n 's/^ExecStart=//p' /etc/systemd/system/drkit-default-route.service) &
+until [ -s /etc/resolv.conf ]; do sleep 0.05; done
+ip link add enp7s0 type veth peer name peer
+ip link set peer up
+ip link set enp7s0 up
+ip address add 10.0.0.7/32 dev enp7s0
+ip route add 10.0.0.1 dev enp7s0
+until ip route | grep default; do sleep 0.05; done
+cat /etc/resolv.conf
+"""
+_ISOLATED = ["unshare", "--net", "--mount", "--pid", "--kill-child"]
+
+
+def user_data(machines: MemoryMachines) -> Any:
+    """Return the cloud-config of the newest server."""
+    return YAML(typ="safe").load(machines.specs[max(machines.specs)].user_data)
+
+
+def without_ipv4(api: StandIn) -> dict[str, Any]:
+    """Return the topology of a cluster whose first server has no public IPv4 address."""
+    document = build(api)
+    document["hetzner"]["servers"][0]["public_net"]["ipv4"] = None
+    return document
+
+
+def test_default_route_without_public_ipv4(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:
+    """A server behind a NAT gateway gets route and resolvers once its address is there; other servers get neither."""
+    wanted = asked(without_ipv4(api))
+    gateway = named(api, "servers", "k3s-w1")["private_net"][0]["ip"]
+    named(api, "networks", "k3s-net")["routes"] = [{"destination": "0.0.0.0/0", "gateway": gateway}]
+    assert "no public IPv4" not in " ".join(provider.check(wanted))
+    first_server(provider, wanted)
+    (script,) = user_data(machines)["bootcmd"]
+    provider.server(wanted, wanted.servers[1].name)
+    assert "bootcmd" not in user_data(machines)
+    if subprocess.run([*_ISOLATED, "true"], check=False).returncode:
+        pytest.skip("cannot create namespaces")
+    output = subprocess.check_output([*_ISOLATED, "sh", "-ec", _BOOT, "sh", script], text=True, timeout=60)
+    assert "systemctl enable" in output
+    assert "default via 10.0.0.1 dev enp7s0" in output
+    assert "nameserver 185.12.64.1" in output
+
+
+@pytest.mark.parametrize("routes", [[], [{"destination": "0.0.0.0/0", "gateway": "10.0.0.250"}]])
+def test_missing_nat_gateway_is_reported(api: StandIn, provider: HetznerProvider, routes: list[Any]) -> None:
+    """The preflight warns if there is no default route, or no server behind it."""
+    wanted = asked(without_ipv4(api))
+    named(api, "networks", "k3s-net")["routes"] = routes
+    assert "k3s-mgr has no public IPv4" in " ".join(provider.check(wanted))
+
+
+def test_kube_hetzner_settings(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:
+    """/var grows, swap is as large as before, and sshd listens on the port that drkit connects to."""
+    document = build(api)
+    document["hosts"] = {"k3s-mgr": {"swap": 2 << 30}}
+    first_server(provider, asked(document, ssh={"port": 2222}))
+    config = user_data(machines)
+    assert config["growpart"]["devices"] == ["/", "/var"]
+    assert config["swap"]["size"] == 2 << 30
+    assert config["write_files"][0]["content"] == "Port 2222\n"
+
+
+def test_blocked_ssh_port_is_reported(api: StandIn, provider: HetznerProvider) -> None:
+    """The preflight warns if the firewall of the new servers would lock drkit out."""
+    document = build(api)
+    named(api, "firewalls", "k3s-fw")["rules"][0]["port"] = "2220-2229"
+    assert "blocks SSH port 22" in " ".join(provider.check(asked(document)))
+    assert "blocks" not in " ".join(provider.check(asked(document, ssh={"port": 2222})))

@@ -1,0 +1,46 @@
+"""The validation that every test applies to the stand-in's traffic."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.contract.hetzner.steps import all_of_it
+from tests.hetzner_openapi import DOCUMENT, Exchange, recorded, violations
+from tests.old_cluster import RESTORE, asked, build, lose
+
+if TYPE_CHECKING:
+    from drkit.lab.hcloud.serve import StandIn
+    from drkit.providers.hetzner import HetznerProvider
+
+pytestmark = pytest.mark.skipif(
+    not DOCUMENT.exists(), reason=f"{DOCUMENT} is missing: no test validates requests to Hetzner's API"
+)
+
+
+def test_restore_conforms(api: StandIn, provider: HetznerProvider) -> None:
+    """The requests of a restore are recorded as drkit's, and are valid."""
+    wanted = asked(build(api))
+    lose(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+    with recorded() as exchanges:
+        all_of_it(provider, wanted)
+        provider.destroy(RESTORE)
+    assert {exchange.method for exchange in exchanges if exchange.from_drkit} == {"GET", "POST", "PUT", "DELETE"}
+
+
+@pytest.mark.parametrize(
+    ("exchange", "expected"),
+    [
+        (Exchange(method="GET", url="/v1/machines"), "operation"),
+        (Exchange(method="GET", url="/v1/servers?colour=red"), "unknown parameter"),
+        (Exchange(method="GET", url="/v1/servers?status=asleep"), "asleep"),
+        (Exchange(method="POST", url="/v1/servers", body={"name": "a", "image": "b"}), "server_type"),
+        (Exchange(method="PUT", url="/v1/servers/1", body={"lables": {}}), "lables"),
+        (Exchange(method="DELETE", url="/v1/load_balancers/1", status=204), "unknown status"),
+        (Exchange(method="GET", url="/v1/servers/1", status=200, answer={"server": {}}), "required"),
+    ],
+)
+def test_violations_are_found(exchange: Exchange, expected: str) -> None:
+    """A wrong path, parameter, field, status or answer is reported."""
+    assert expected in "\n".join(violations(exchange))
