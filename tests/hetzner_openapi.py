@@ -48,7 +48,7 @@ def recorded() -> Iterator[list[Exchange]]:
     """Record the traffic of all stand-ins in this process."""
     exchanges: list[Exchange] = []
     pending: dict[_Handler, Exchange] = {}
-    read, answer = _Handler._body, _Handler._answered  # noqa: SLF001 - all traffic passes through these two
+    read, answer = _Handler._body, _Handler._answered  # all traffic passes through these two
 
     def reading(handler: Any) -> Any:
         body = read(handler)
@@ -157,7 +157,9 @@ def _updated(schema: dict[str, Any]) -> dict[str, Any]:
     if "deprecated" in required:  # 2026-11-02: replaced by `deprecation`
         required.remove("deprecated")
         properties["deprecated"] = False
-        properties.setdefault("deprecation", {"type": ["object", "null"], "required": ["announced", "unavailable_after"]})
+        properties.setdefault(
+            "deprecation", {"type": ["object", "null"], "required": ["announced", "unavailable_after"]}
+        )
     if schema.get("title") == "PrimaryIP":  # 2026-08-01 and 2026-10-05
         properties["assignee_type"]["enum"] += ["unassigned", "load_balancer"]
     if schema.get("title") == "CreateLoadBalancerRequest":  # 2026-10-05

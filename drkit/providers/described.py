@@ -39,12 +39,17 @@ def network(raw: Raw) -> WantedNetwork:
         raw["name"],
         raw["ip_range"],
         tuple(
-            Subnet(each["ip_range"], each["network_zone"], each["type"])
+            Subnet(each["ip_range"], each["network_zone"])
             for each in raw.get("subnets", ())
             # A vSwitch couples to servers elsewhere, by an order that the API does not take.
             if each["type"] != "vswitch"
         ),
         tuple(Route(each["destination"], each["gateway"]) for each in raw.get("routes", ())),
+        tuple(
+            (subnet["ip_range"], subnet.get("vswitch_id"))
+            for subnet in raw.get("subnets", ())
+            if subnet["type"] == "vswitch"
+        ),
     )
 
 
@@ -86,7 +91,14 @@ def balancer(raw: Raw, wished: str | None, targets: tuple[str, ...]) -> WantedBa
         private=any(each.get("use_private_ip") for each in raw.get("targets", ())),
         public=bool((raw.get("public_net") or {}).get("enabled", True)),
         by_cluster=_OF_A_SERVICE in (raw.get("labels") or {}),
+        ipv6=any(ipv6_of(target) for target in raw.get("targets", ())),
     )
+
+
+def ipv6_of(target: Raw) -> str:
+    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
+    address: str = (target.get("server") or {}).get("ip") or ""
+    return address if ":" in address else ""
 
 
 def _service(raw: Raw) -> Service:

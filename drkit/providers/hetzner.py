@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 from drkit.errors import PreflightFailed
 from drkit.providers import naming
-from drkit.providers.choices import choices
-from drkit.providers.hcloud import balancer, destroy, dns, foundation, servers, volumes
+from drkit.providers.hcloud import balancer, destroy, dns, foundation, preflight, servers, volumes
 from drkit.providers.hcloud.api import Api, understood
 
 if TYPE_CHECKING:
@@ -16,9 +15,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from drkit.observe.progress import Reporter
-    from drkit.providers.choices import Catalogue
     from drkit.providers.port import Balancer, Change, Fenced, Record, Server, TargetHealth, Thing
-    from drkit.providers.values import Wanted, WantedServer
+    from drkit.providers.values import Wanted
 
 
 class HetznerProvider:
@@ -47,12 +45,18 @@ class HetznerProvider:
                 raise PreflightFailed(
                     "\n".join(["Hetzner: this cannot be made:", *missing]), "see clusters in drkit.yaml"
                 )
-            return tuple(self._notes(wanted))
+            return (*self.warnings(wanted), *self._notes(wanted))
+
+    def warnings(self, wanted: Wanted) -> tuple[str, ...]:
+        """Return the part of ``check`` that does not depend on the old servers; see ``preflight.warnings``."""
+        with understood():
+            return preflight.warnings(self._api, wanted)
 
     def foundation(self, wanted: Wanted) -> tuple[Thing, ...]:
         """See ``Provider.foundation``."""
         with understood():
             balancer.keep_out(self._api, wanted)
+            balancer.release_addresses(self._api, wanted)
             volumes.free(self._api, wanted)
             return tuple(foundation.lay(self._api, wanted))
 
@@ -122,7 +126,6 @@ class HetznerProvider:
         if asked is not None and not asked.kind and self._api.named("load_balancers", asked.name) is None:
             yield f"load balancer {asked.name}: it is not there, and the backup does not know what it was like"
         there = {each["name"]: each for each in self._api.all("/servers", "servers")}
-        catalogue = servers.catalogue(self._api)
         for server in wanted.servers:
             taken = there.get(server.name)
             if taken is not None and not servers.is_ours(taken, wanted.restore_id):
@@ -130,27 +133,13 @@ class HetznerProvider:
                     yield f"server {server.name}: there is one of that name that this restore did not make"
                 elif not servers.is_old(taken, wanted):
                     yield f"server {server.name}: the one of that name is none of the old cluster's"
-            yield from self._image(server, catalogue)
-
-    def _image(self, server: WantedServer, catalogue: Catalogue) -> Iterator[str]:
-        architecture = catalogue.architectures.get(server.server_type, "")
-        if server.image.isdigit():
-            found = self._api.get(f"/images/{server.image}", "image")
-            images = [] if found is None else [found]
-        else:
-            images = self._api.all("/images", "images", name=server.image)
-        if not any(each["architecture"] == architecture for each in images):
-            yield f"server {server.name}: there is no image {server.image} for {architecture or server.server_type}"
 
     def _notes(self, wanted: Wanted) -> Iterator[str]:
-        catalogue = servers.catalogue(self._api)
-        zones = servers.network_zones(self._api, wanted)
-        for server in wanted.servers:
-            tried = choices(server, wanted.alternatives, catalogue, zones)
-            if not any(choice.server_type in catalogue.available[choice.location] for choice in tried):
-                yield f"server {server.name}: sold out now: {', '.join(map(str, tried))}"
+        for group in wanted.placement_groups:
+            if (other := foundation.group_name(self._api, wanted, group)) != group:
+                yield f"placement group {group} has no room for the new servers; they go into {other}"
         yield from self._of_others(wanted)
-        for collection, name in _adoptable(wanted):
+        for collection, name in _adoptable(self._api, wanted):
             if self._api.named(collection, name) is not None:
                 yield f"{foundation.KINDS[collection].replace('_', ' ')} {name}: is there, and is adopted"
 
@@ -165,12 +154,12 @@ class HetznerProvider:
                 )
 
 
-def _adoptable(wanted: Wanted) -> Iterator[tuple[str, str]]:
+def _adoptable(api: Api, wanted: Wanted) -> Iterator[tuple[str, str]]:
     if wanted.network is not None:
         yield foundation.NETWORKS, wanted.network.name
     for firewall in wanted.firewalls:
         yield foundation.FIREWALLS, firewall.name
     for group in wanted.placement_groups:
-        yield foundation.GROUPS, group
+        yield foundation.GROUPS, foundation.group_name(api, wanted, group)
     if wanted.balancer is not None:
         yield balancer.BALANCERS, wanted.balancer.name

@@ -93,12 +93,13 @@ def generate() -> HostKey:
     return HostKey(public, register(private))
 
 
-def user_data(key: HostKey) -> str:
-    """What a new server is told: its host key, and that nobody logs in with a password. Nothing else.
+def user_data(key: HostKey, **settings: object) -> str:
+    """Return a new server's cloud-config: its host key, no login by password, and further ``settings``.
 
     Who may log in comes through the API's ``ssh_keys``: without one Hetzner would send a root password by mail.
     """
     told = {
+        **settings,
         "ssh_deletekeys": True,
         "ssh_keys": {"ed25519_private": key.private, "ed25519_public": key.public},
         "ssh_pwauth": False,

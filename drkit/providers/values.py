@@ -22,7 +22,6 @@ class Subnet:
 
     ip_range: str
     zone: str
-    kind: str = "cloud"
 
 
 @dataclass(frozen=True)
@@ -42,6 +41,13 @@ class WantedNetwork:
     """Empty where it must be there already: what it would be is not known."""
     subnets: tuple[Subnet, ...] = ()
     routes: tuple[Route, ...] = ()
+    vswitches: tuple[tuple[str, int | None], ...] = ()
+    """Range and vSwitch id of the subnets that a restore does not recreate."""
+
+    @property
+    def nat_gateway(self) -> str | None:
+        """The address that the network sends traffic for the internet to."""
+        return next((route.gateway for route in self.routes if route.destination == "0.0.0.0/0"), None)
 
 
 @dataclass(frozen=True)
@@ -82,6 +88,8 @@ class WantedServer:
         role: ``server`` or ``agent``, as k3s has it.
         firewalls: names of those in front of it.
         primary_addresses: names of primary addresses that outlived its predecessor's server, and which it takes over.
+        swap: bytes of swap space.
+        ssh_port: where sshd shall listen; None for the default.
     """
 
     name: str
@@ -96,6 +104,8 @@ class WantedServer:
     public_ipv4: bool = True
     public_ipv6: bool = True
     primary_addresses: tuple[str, ...] = ()
+    swap: int = 0
+    ssh_port: int | None = None
 
 
 @dataclass(frozen=True)
@@ -152,6 +162,8 @@ class WantedBalancer:
         selector: the label selector that chose the targets before; empty where they were named one by one.
         private: whether it reaches them by their private addresses.
         by_cluster: whether the cluster's own cloud controller leads it: then the new one's does, as soon as it runs.
+        ipv6: whether it reaches its targets by their public IPv6 addresses.
+        primary_addresses: names of its Primary IPs, which it gets again if they outlive it.
     """
 
     name: str
@@ -165,6 +177,8 @@ class WantedBalancer:
     private: bool = False
     public: bool = True
     by_cluster: bool = False
+    ipv6: bool = False
+    primary_addresses: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

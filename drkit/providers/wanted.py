@@ -184,7 +184,9 @@ class _Making:
             placement_group=self._group(raw),
             public_ipv4=has_public["ipv4"],
             public_ipv6=has_public["ipv6"],
-            primary_addresses=tuple(self._primary(raw)) if self._replace else (),
+            primary_addresses=tuple(self._primary(raw, "server")) if self._replace else (),
+            swap=self._hosts.get(self._stands_for.get(node.name) or node.name, {}).get("swap", 0),
+            ssh_port=target.ssh.port,
         )
 
     def _said(self, key: str, node: _Node, wished: str | None, known: Raw, default: str | None) -> str:
@@ -210,9 +212,9 @@ class _Making:
         groups = self._known.get("placement_groups", ()) if raw else ()
         return next((str(each["name"]) for each in groups if raw["id"] in each.get("servers", ())), None)
 
-    def _primary(self, raw: Raw) -> Iterable[str]:
+    def _primary(self, raw: Raw, kind: str) -> Iterable[str]:
         for each in self._known.get("primary_ips", ()) if raw else ():
-            if each.get("assignee_id") == raw["id"] and not each.get("auto_delete"):
+            if select.assignee(each, kind) == raw["id"] and not each.get("auto_delete"):
                 yield str(each["name"])
 
     def _key(self, number: int, key: str) -> SshKey:
@@ -239,7 +241,8 @@ class _Making:
             raise self._unsaid("load_balancer", f"one of {', '.join(sorted(each['name'] for each in known))}")
         if not known:
             return None if name is None else WantedBalancer(name, targets=self._behind({}))
-        return described.balancer(known[0], self._target.location, self._behind(known[0]))
+        balancer = described.balancer(known[0], self._target.location, self._behind(known[0]))
+        return replace(balancer, primary_addresses=tuple(self._primary(known[0], "load_balancer")))
 
     def _behind(self, raw: Raw) -> tuple[str, ...]:
         """The new servers that stand for its targets; all agents where none is known (servers where there are none)."""

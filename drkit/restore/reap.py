@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from drkit.clock import from_text
 from drkit.cluster.api import connect
 from drkit.cluster.transport import ALONE
-from drkit.errors import DrkitError
+from drkit.errors import DrkitError, ProviderFailed
 from drkit.points import names
 from drkit.providers import find
 from drkit.restore.cluster_work import to_standing
@@ -112,10 +112,18 @@ def _outlived(target: str, now: datetime) -> list[Journal]:
 
 def reap_restores(provider: Provider, now: datetime) -> Iterator[Thing]:
     """Remove from a provider what rehearsals made, whichever machine began them, and nothing else."""
+    failures: list[ProviderFailed] = []
     for restore in provider.outlived(now):
         begun = journal.of(restore)
         if begun is not None:
             begun.write(status=journal.DESTROYED)
-        yield from provider.destroy(restore)
+        try:
+            yield from provider.destroy(restore)
+        except ProviderFailed as error:
+            failures.append(error)  # the other rehearsals cost money too
+            continue
         if begun is not None:
             begun.write(status=journal.REMOVED)
+    if failures:
+        first = failures[0]
+        raise ProviderFailed("\n".join(failure.message for failure in failures), first.hint, code=first.code) from first

@@ -50,7 +50,7 @@ def is_hetzners_own() -> bool:
 
 
 def read(token: str, endpoint: str) -> Project:
-    """Read the whole project; zones come with their record sets under ``rrsets``.
+    """Read the whole project; primary zones come with their record sets under ``rrsets``.
 
     Args:
         token: an API token; a read-only one is enough.
@@ -66,7 +66,8 @@ def read(token: str, endpoint: str) -> Project:
     try:
         project = {collection: list(_pages(client, f"/{collection}", collection)) for collection in COLLECTIONS}
         for zone in project["zones"]:
-            zone["rrsets"] = list(_pages(client, f"/zones/{zone['id']}/rrsets", "rrsets"))
+            if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
+                zone["rrsets"] = list(_pages(client, f"/zones/{zone['id']}/rrsets", "rrsets"))
     except hcloud.APIException as error:
         raise SourceFailed(f"Hetzner's API refused: {error.message} ({error.code})", _HINT) from None
     except (requests.RequestException, OSError) as error:

@@ -72,11 +72,13 @@ def look(node: Node) -> dict[str, Any]:
         return done.stdout.decode(errors="replace")
 
     try:
+        meminfo = ask("cat", "/proc/meminfo")
         return {
             "system": system(ask("cat", "/etc/os-release")),
             "architecture": ask("uname", "-m").strip(),
             "processors": int(ask("nproc")),
-            "memory": memory(ask("cat", "/proc/meminfo")),
+            "memory": memory(meminfo),
+            "swap": memory(meminfo, "SwapTotal"),
             "disks": disks(json.loads(ask("lsblk", "--json", "--bytes", "--output", "NAME,SIZE,TYPE"))),
             "interfaces": interfaces(json.loads(ask("ip", "-json", "-details", "address"))),
             "routes": routes(json.loads(ask("ip", "-json", "route"))),
@@ -92,9 +94,9 @@ def system(os_release: str) -> dict[str, str]:
     return {name.lower(): found[name] for name in ("ID", "VERSION_ID", "PRETTY_NAME") if name in found}
 
 
-def memory(meminfo: str) -> int:
+def memory(meminfo: str, field: str = "MemTotal") -> int:
     """Bytes of memory; proc(5): ``MemTotal:  3915032 kB``."""
-    total = next(line for line in meminfo.splitlines() if line.startswith("MemTotal:"))
+    total = next(line for line in meminfo.splitlines() if line.startswith(f"{field}:"))
     return int(total.split()[1]) * 1024
 
 

@@ -40,6 +40,7 @@ def belonging(project: Project, names: Collection[str], addresses: Collection[st
     ]
     ids = {server["id"] for server in servers}
     balancers = [each for each in project["load_balancers"] if _leads_to(each, servers)]
+    balancer_ids = {balancer["id"] for balancer in balancers}
     networks = {each["network"] for owner in (*servers, *balancers) for each in owner.get("private_net", [])}
     floating = [each for each in project["floating_ips"] if each.get("server") in ids]
     reached_by = {address for owner in (*servers, *balancers) for address in addresses_of(owner)}
@@ -51,13 +52,29 @@ def belonging(project: Project, names: Collection[str], addresses: Collection[st
         "firewalls": [each for each in project["firewalls"] if _applies(each, servers)],
         "load_balancers": balancers,
         "floating_ips": floating,
-        "primary_ips": [each for each in project["primary_ips"] if each.get("assignee_id") in ids],
+        "primary_ips": [
+            address
+            for address in project["primary_ips"]
+            if assignee(address) in ids or assignee(address, "load_balancer") in balancer_ids
+        ],
         "placement_groups": [each for each in project["placement_groups"] if ids & set(each.get("servers", []))],
         "ssh_keys": project["ssh_keys"],
-        "volumes": [each for each in project["volumes"] if each.get("server") in ids],
+        "volumes": [each for each in project["volumes"] if assignee(each) in ids],
         "zones": zones,
     }
     return {collection: _lasting(collection, each) for collection, each in found.items()}
+
+
+def assignee(resource: Mapping[str, Any], kind: str = "server") -> int | None:
+    """Return the id of the server, or other ``kind`` of resource, that has a Primary IP, Floating IP or volume.
+
+    Ids are unique only within a kind. Volumes lose the field ``server`` on 2027-10-27.
+    """
+    owner = resource.get("assignee") or {
+        "type": resource.get("assignee_type", "server"),
+        "id": resource.get("assignee_id", resource.get("server")),
+    }
+    return owner["id"] if owner["type"] == kind else None
 
 
 def addresses_of(thing: Any) -> set[str]:

@@ -55,7 +55,11 @@ def project() -> Project:
         ],
         "load_balancers": [balancer, {**balancer, "id": 21, "name": "other", "targets": []}],
         "floating_ips": [{"id": 40, "name": "f", "ip": "192.0.2.40", "server": 2}, {"id": 41, "ip": "x", "server": 9}],
-        "primary_ips": [{"id": 50, "name": "p", "assignee_id": 1, "assignee_type": "server"}, {"id": 52, "name": "same-id", "assignee_id": 1, "assignee_type": "load_balancer"}, {"id": 51, "name": "q", "assignee_id": 9, "assignee_type": "server"}],
+        "primary_ips": [
+            {"id": 50, "name": "p", "assignee_id": 1, "assignee_type": "server"},
+            {"id": 52, "name": "same-id", "assignee_id": 1, "assignee_type": "load_balancer"},
+            {"id": 51, "name": "q", "assignee_id": 9, "assignee_type": "server"},
+        ],
         "placement_groups": [{"id": 60, "name": "spread", "servers": [1, 2]}, {"id": 61, "name": "o", "servers": [9]}],
         "ssh_keys": [{"id": 70, "name": "admin", "public_key": "ssh-ed25519 AAAA"}],
         "volumes": [{"id": 80, "name": "v", "server": None}],

@@ -22,7 +22,10 @@ Body = dict[str, Any]
 
 def create(project: Project, body: Body) -> Raw:
     """``POST /load_balancers``."""
-    kind = next((each for each in catalogue.balancer_types(project.trouble) if each["name"] == body.get("load_balancer_type")), None)
+    kind = next(
+        (each for each in catalogue.balancer_types(project.trouble) if each["name"] == body.get("load_balancer_type")),
+        None,
+    )
     location = next((each for each in catalogue.locations() if each["name"] == body.get("location")), None)
     if kind is None or location is None:
         raise invalid("load_balancer_type" if kind is None else "location", "is not offered")
@@ -89,7 +92,8 @@ def _with_health(project: Project, raw: Raw, target: Raw, health: Mapping[tuple[
     words = {True: "healthy", False: "unhealthy", None: "unknown"}
     ports = [each["listen_port"] for each in raw["services"]]
     status = [{"listen_port": port, "status": words[health.get((target["server"]["id"], port))]} for port in ports]
-    return {**target, "health_status": status}
+    address = dict(project.behind({"targets": [target]})).get(target["server"]["id"], "")
+    return {**target, "server": {"ip": address, **target["server"]}, "health_status": status}
 
 
 def _target(project: Project, raw: Raw, body: Mapping[str, Any]) -> Raw:

@@ -227,7 +227,7 @@ class Project:
             return
         for raw in self.things["load_balancers"].values():
             services = [_service(each) for each in raw["services"]]
-            targets = dict(self._behind(raw))
+            targets = dict(self.behind(raw))
             arguments = (raw["id"], self.promised[raw["id"]].public, services, targets)
             self._tell_once(raw["id"], arguments, self.machines.balance)
         names = {
@@ -253,7 +253,7 @@ class Project:
                 self._told.pop(key, None)
                 self.problems.append(f"{key}: {error}")
 
-    def _behind(self, raw: Raw) -> Iterator[tuple[int, str]]:
+    def behind(self, raw: Raw) -> Iterator[tuple[int, str]]:
         """Yield id and address of each server that a load balancer can send traffic to."""
         for target, server in itertools.product(raw["targets"], self.things["servers"].values()):
             if not is_target(target, server):

@@ -152,7 +152,7 @@ def _create(project: Project, collection: str, body: Raw) -> Raw:
             made = things.MAKERS[collection](project, body)
             answer: Raw = {COLLECTIONS[collection]: made}
             if collection in {"firewalls", "placement_groups", "floating_ips"}:
-                answer |= {"action": None, "actions": []}
+                answer |= {"actions": []} if collection == "firewalls" else {"action": None}
             return answer
         case _:
             raise Refused(404, "not_found", f"this stand-in makes no {collection}")

@@ -31,7 +31,10 @@ def create(project: Project, body: Body) -> Raw:
     user_data = str(body.get("user_data") or "")
     if len(user_data.encode()) > _LARGEST_USER_DATA:
         raise invalid("user_data", "is too long")
-    keys = [project.thing("ssh_keys", int(each)) for each in body.get("ssh_keys") or ()]
+    keys = [
+        _offered(list(project.things["ssh_keys"].values()), {"ssh_keys": key}, "ssh_keys")
+        for key in body.get("ssh_keys") or ()
+    ]
     networks = [project.thing("networks", int(each)) for each in body.get("networks") or ()]
     firewalls = [project.thing("firewalls", int(each["firewall"])) for each in body.get("firewalls") or ()]
     for network in networks:
@@ -283,7 +286,9 @@ def assign_primary(project: Project, address: Raw, command: str, body: Body) -> 
 
 def _is_public_target(project: Project, server: Raw, family: str) -> bool:
     return any(
-        is_target(target, server) and not target["use_private_ip"] and ("ip" in target.get("server", {})) == (family == "ipv6")
+        is_target(target, server)
+        and not target["use_private_ip"]
+        and ("ip" in target.get("server", {})) == (family == "ipv6")
         for balancer in project.things["load_balancers"].values()
         for target in balancer["targets"]
     )

@@ -59,7 +59,9 @@ def firewall(project: Project, body: Body) -> Raw:
     for rule in rules:
         if rule["direction"] == "in" and not rule["source_ips"]:
             raise invalid("rules", "a rule for incoming traffic needs source_ips")
-    return project.add("firewalls", body, rules=rules, applied_to=list(body.get("apply_to") or ()))
+    made = project.add("firewalls", body, rules=rules, applied_to=list(body.get("apply_to") or ()))
+    del made["protection"]
+    return made
 
 
 def ssh_key(project: Project, body: Body) -> Raw:

@@ -29,7 +29,12 @@ def add_zone(project: Project, name: str, *, mode: str = "primary") -> Raw:
         registrar="other",
         record_count=0,
         primary_nameservers=[],
-        authoritative_nameservers={"assigned": [], "delegated": [], "delegation_last_check": None, "delegation_status": "unknown"},
+        authoritative_nameservers={
+            "assigned": [],
+            "delegated": [],
+            "delegation_last_check": None,
+            "delegation_status": "unknown",
+        },
     )
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.errors import ProviderFailed
-from drkit.providers import naming
+from drkit.providers import described, naming
 from drkit.providers.hcloud import foundation, servers
 from drkit.providers.port import ADOPTED, MADE, Balancer, TargetHealth
 from drkit.topology import select
@@ -19,8 +19,14 @@ if TYPE_CHECKING:
 BALANCERS, FLOATING = "load_balancers", "floating_ips"
 _ALREADY = "target_already_defined"
 
-Target = tuple[str, int | str, bool]
-"""A target as a value: its type, what it names, and whether by the private address."""
+
+class Target(NamedTuple):
+    """A load balancer's target; ``what`` is a server's id, a label selector or an address, depending on ``kind``."""
+
+    kind: str
+    what: int | str
+    private: bool
+    ipv6: str = ""
 
 
 def ensure(api: Api, wanted: Wanted) -> Balancer | None:
@@ -31,21 +37,64 @@ def ensure(api: Api, wanted: Wanted) -> Balancer | None:
         return None
     raw = api.named(BALANCERS, asked.name)
     raw = _make(api, asked, wanted) if raw is None else remember(api, raw, wanted.restore_id)
-    path = f"/load_balancers/{raw['id']}"
+    led = set(_targets(api, asked, wanted))
     if asked.private and wanted.network is not None:
         network = foundation.found(api, foundation.NETWORKS, wanted.network.name)
-        if network["id"] not in [each["network"] for each in raw["private_net"]]:
-            api.act(f"{path}/actions/attach_to_network", {"network": network["id"]})
-    led = set(_targets(api, asked, wanted))
+        raw = move_to_network(api, raw, {"network": network["id"]})
     there = set(targets_of(raw))
     for target in sorted(led - there, key=str):
-        api.act(f"{path}/actions/add_target", body_of(target), done=[_ALREADY])
+        add_target(api, raw, target)
     for target in sorted(there - led, key=str):
         remove_target(api, raw, target)
     became = MADE if servers.is_ours(raw, wanted.restore_id) else ADOPTED
     public = servers.public_addresses(raw) if asked.public else ()
     private = tuple(each["ip"] for each in raw["private_net"])
     return Balancer(asked.name, public or private, became, asked.targets)
+
+
+def move_to_network(api: Api, raw: Raw, attachment: Raw) -> Raw:
+    """Attach a load balancer to a network, and return it. It can be in only one, so it leaves any other first."""
+    path = f"/load_balancers/{raw['id']}/actions"
+    for current in raw["private_net"]:
+        if current["network"] == attachment["network"]:
+            return raw
+        api.reporter.warn(f"load balancer {raw['name']} moves to another network and gives up {current['ip']}")
+        for target in targets_of(raw):
+            if target.private:
+                remove_target(api, raw, target)
+        api.act(
+            f"{path}/detach_from_network",
+            {"network": current["network"]},
+            done=["load_balancer_not_attached_to_network"],
+        )
+    api.act(f"{path}/attach_to_network", attachment, done=["load_balancer_already_attached"])
+    return foundation.found(api, BALANCERS, raw["name"])
+
+
+def release_addresses(api: Api, wanted: Wanted) -> None:
+    """Remove the old servers whose Primary IPs are taken over from all load balancers that use a public address.
+
+    Hetzner refuses to unassign the address of a target. Other servers behind the same label selector stay targets.
+    """
+    names = {name for server in wanted.servers for name in server.primary_addresses}
+    if not names:
+        return
+    addresses = api.all(f"/{servers.PRIMARY}", servers.PRIMARY)
+    owners = {select.assignee(address) for address in addresses if address["name"] in names}
+    existing = api.all("/servers", "servers")
+    leaving = {server["id"] for server in existing if server["id"] in owners and servers.is_old(server, wanted)}
+    for raw in api.all(f"/{BALANCERS}", BALANCERS):
+        for target in targets_of(raw):
+            behind = [server for server in existing if not target.private and leads_to(target, server)]
+            if not any(server["id"] in leaving for server in behind):
+                continue
+            remember(api, raw, wanted.restore_id)
+            for server in behind:
+                if server["id"] in leaving:
+                    api.reporter.warn(f"removing the old server {server['name']} from load balancer {raw['name']}")
+                elif server["public_net"]["ipv4"]:
+                    add_target(api, raw, Target("server", server["id"], private=False))
+            remove_target(api, raw, target)
 
 
 def keep_out(api: Api, wanted: Wanted) -> None:
@@ -67,17 +116,17 @@ def keep_out(api: Api, wanted: Wanted) -> None:
             continue  # ``ensure`` was there already, and put it back
         remember(api, raw, wanted.restore_id)
         for each in means:
-            one = ("server", each["id"], target[2])
-            api.act(f"/load_balancers/{raw['id']}/actions/add_target", body_of(one), done=[_ALREADY])
+            add_target(api, raw, Target("server", each["id"], target.private))
         remove_target(api, raw, target)
 
 
 def remember(api: Api, raw: Raw, restore_id: str) -> Raw:
-    """Write what targets it has into its labels, before the first of them goes; not where it is this restore's own."""
+    """Record targets and network in the labels of an adopted load balancer, before the first change."""
     raw = foundation.found(api, BALANCERS, raw["name"])
     if servers.is_ours(raw, restore_id) or raw["labels"].get(naming.CHANGED_BY) == restore_id:
         return raw
-    labels = naming.changed(restore_id, raw["labels"], [list(each) for each in targets_of(raw)])
+    networks = [{"network": attachment["network"], "ip": attachment["ip"]} for attachment in raw["private_net"]]
+    labels = naming.changed(restore_id, raw["labels"], {"targets": list(targets_of(raw)), "networks": networks})
     return api.change(f"/load_balancers/{raw['id']}", "load_balancer", labels=labels)
 
 
@@ -91,6 +140,11 @@ def _make(api: Api, asked: WantedBalancer, wanted: Wanted) -> Raw:
     }
     if asked.private and wanted.network is not None:
         body["network"] = foundation.found(api, foundation.NETWORKS, wanted.network.name)["id"]
+    addresses, stranded = servers.free_addresses(api, asked.primary_addresses, asked.location)
+    if addresses:
+        body["public_net"] = addresses
+    for warning in stranded:
+        api.reporter.warn(f"{asked.name} is in {asked.location}: {warning}")
     made = foundation.ensure(api, BALANCERS, asked.name, body, wanted)
     # The addresses come while it is made.
     return foundation.found(api, BALANCERS, made["name"])
@@ -129,9 +183,12 @@ def _targets(api: Api, asked: WantedBalancer, wanted: Wanted) -> Iterator[Target
         raise ProviderFailed(f"{asked.name}: its targets are not there: {', '.join(sorted(missing))}")
     means = [each for each in there if asked.selector and select.matches(asked.selector, each["labels"])]
     if {each["id"] for each in means} == {each["id"] for each in chosen}:
-        yield "label_selector", asked.selector, asked.private
-    else:
-        yield from (("server", each["id"], asked.private) for each in chosen)
+        yield Target("label_selector", asked.selector, asked.private)
+        return
+    for server in chosen:
+        public = server["public_net"]
+        by_ipv6 = not asked.private and public["ipv6"] and (asked.ipv6 or not public["ipv4"])
+        yield Target("server", server["id"], asked.private, servers.public_addresses(server)[-1] if by_ipv6 else "")
 
 
 def targets_of(raw: Raw) -> Iterator[Target]:
@@ -141,19 +198,25 @@ def targets_of(raw: Raw) -> Iterator[Target]:
         private = bool(each.get("use_private_ip"))
         match kind:
             case "server":
-                yield kind, each["server"]["id"], private
+                yield Target(kind, each["server"]["id"], private, described.ipv6_of(each))
             case "label_selector":
-                yield kind, each["label_selector"]["selector"], private
+                yield Target(kind, each["label_selector"]["selector"], private)
             case _:
-                yield kind, each["ip"]["ip"], private
+                yield Target(kind, each["ip"]["ip"], private)
 
 
 def body_of(target: Target) -> dict[str, Any]:
     """A target as the API wants it."""
-    kind, what, private = target
+    kind, what, private, ipv6 = target
+    address = {"ip": ipv6} if ipv6 else {}
     inner = {"server": "id", "label_selector": "selector", "ip": "ip"}[kind]
     # An IP target has no choice of the kind.
-    return {"type": kind, kind: {inner: what}, **({} if kind == "ip" else {"use_private_ip": private})}
+    return {"type": kind, kind: {inner: what, **address}, **({} if kind == "ip" else {"use_private_ip": private})}
+
+
+def add_target(api: Api, raw: Raw, target: Target) -> None:
+    """Add a target, unless the load balancer has it."""
+    api.act(f"/load_balancers/{raw['id']}/actions/add_target", body_of(target), done=[_ALREADY])
 
 
 def remove_target(api: Api, raw: Raw, target: Target) -> None:
@@ -178,7 +241,7 @@ def fence(api: Api, wanted: Wanted) -> None:
 
 def leads_to(target: Target, server: Mapping[str, Any]) -> bool:
     """Whether it sends traffic to that server."""
-    kind, what, _ = target
+    kind, what, *_ = target
     match kind:
         case "server":
             return bool(server["id"] == what)

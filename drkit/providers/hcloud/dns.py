@@ -79,6 +79,11 @@ def _path(api: Api, name: str, kind: str) -> tuple[str, Raw, str]:
     parts = name.split(".")
     for begin in range(len(parts)):
         zone = zones.get(".".join(parts[begin:]))
+        if zone is not None and zone["mode"] != "primary":
+            raise PreflightFailed(
+                f"cannot change {name}: {zone['name']} is a secondary zone",
+                "change the record on its primary name server",
+            )
         if zone is not None:
             label = ".".join(parts[:begin]) or "@"
             return f"/zones/{zone['id']}/rrsets/{label}/{kind}", zone, label

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from drkit.errors import ProviderFailed
-from drkit.providers import naming
+from drkit.providers import described, naming
 from drkit.providers.port import ADOPTED, MADE, Thing
 
 if TYPE_CHECKING:
@@ -28,11 +28,12 @@ KINDS = {
     "volumes": "volume",
 }
 """Each collection, and how the API calls one thing of it."""
+_LARGEST_GROUP = 10
 
 
 def lay(api: Api, wanted: Wanted) -> Iterator[Thing]:
     """Make or adopt all of it; ``found`` then finds it."""
-    for collection, name, body in _parts(wanted):
+    for collection, name, body in _parts(api, wanted):
         if collection == NETWORKS and not body["ip_range"]:
             network = api.named(NETWORKS, name)
             if network is None:
@@ -44,13 +45,32 @@ def lay(api: Api, wanted: Wanted) -> Iterator[Thing]:
         yield thing(KEYS, key(api, each, wanted), wanted.restore_id)
 
 
-def _parts(wanted: Wanted) -> Iterator[tuple[str, str, dict[str, Any]]]:
+def _parts(api: Api, wanted: Wanted) -> Iterator[tuple[str, str, dict[str, Any]]]:
     if wanted.network is not None:
         yield NETWORKS, wanted.network.name, _network(wanted.network)
     for firewall in wanted.firewalls:
         yield FIREWALLS, firewall.name, {"rules": [_rule(rule) for rule in firewall.rules]}
     for group in wanted.placement_groups:
-        yield GROUPS, group, {"type": "spread"}
+        yield GROUPS, group_name(api, wanted, group), {"type": "spread"}
+
+
+def group_name(api: Api, wanted: Wanted, name: str) -> str:
+    """Return the placement group for new servers: ``name`` if all of them fit, else a group of this restore."""
+    own = naming.new_names(wanted.placement_groups, wanted.restore_id, replace=False)[name]
+    groups = {group["name"]: group["servers"] for group in api.all(f"/{GROUPS}", GROUPS)}
+    if own in groups:
+        return own
+    members = set(groups.get(name, ()))
+    room = _LARGEST_GROUP - sum(server.placement_group == name for server in wanted.servers)
+    if len(members) > room:
+        members -= {server["id"] for server in api.labelled("servers", naming.MADE_BY, wanted.restore_id)}
+    return name if len(members) <= room else own
+
+
+def current_network(api: Api, wanted: Wanted) -> WantedNetwork | None:
+    """Return the new servers' network as it exists, or as it will be created."""
+    existing = api.named(NETWORKS, wanted.network.name) if wanted.network else None
+    return described.network(existing) if existing else wanted.network
 
 
 def ensure(api: Api, collection: str, name: str, body: Mapping[str, Any], wanted: Wanted) -> Raw:
@@ -91,7 +111,7 @@ def _network(network: WantedNetwork) -> dict[str, Any]:
     return {
         "ip_range": network.ip_range,
         "subnets": [
-            {"type": each.kind, "ip_range": each.ip_range, "network_zone": each.zone} for each in network.subnets
+            {"type": "cloud", "ip_range": each.ip_range, "network_zone": each.zone} for each in network.subnets
         ],
         "routes": [asdict(each) for each in network.routes],
     }

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from drkit import process
 from drkit.errors import ProviderFailed
-from drkit.providers import hostkeys, naming
-from drkit.providers.choices import Catalogue, Choice, choices
-from drkit.providers.hcloud import foundation
+from drkit.providers import cloud_init, hostkeys, naming
+from drkit.providers.choices import Choice, choices
+from drkit.providers.hcloud import foundation, offers
 from drkit.providers.hcloud.api import SOLD_OUT
 from drkit.providers.port import Fenced, Server
+from drkit.topology import select
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -59,56 +60,31 @@ def is_ours(raw: Raw, restore_id: str) -> bool:
     return bool(raw["labels"].get(naming.MADE_BY) == restore_id)
 
 
-def catalogue(api: Api) -> Catalogue:
-    """What Hetzner offers now."""
-    types, locations = api.all("/server_types", "server_types"), api.all("/locations", "locations")
-    return Catalogue(
-        {each["name"]: each["architecture"] for each in types},
-        {each["name"]: each["network_zone"] for each in locations},
-        {
-            location["name"]: frozenset(each["name"] for each in types if _is_available(each, location["name"]))
-            for location in locations
-        },
-        frozenset(
-            (each["name"], location["name"])
-            for each in types
-            for location in locations
-            if location["name"] not in _places(each)
-        ),
-    )
-
-
-def _is_available(server_type: Raw, location: str) -> bool:
-    """Whether it can be had there now."""
-    return _places(server_type).get(location, False)
-
-
-def _places(server_type: Raw) -> dict[str, bool]:
-    """The locations that have a server type, and whether now; the API says so since 2025, before that only prices."""
-    listed = server_type.get("locations")
-    if listed is None:
-        return {each["location"]: True for each in server_type["prices"]}
-    return {each["name"]: each.get("available", True) for each in listed}
-
-
 def network_zones(api: Api, wanted: Wanted) -> set[str] | None:
     """The network zones that servers can be in; None where there is no network."""
-    if wanted.network is None:
-        return None
-    there = api.named(foundation.NETWORKS, wanted.network.name)
-    if there is None:
-        return {subnet.zone for subnet in wanted.network.subnets}
-    return {each["network_zone"] for each in there["subnets"]}
+    network = foundation.current_network(api, wanted)
+    return None if network is None else {subnet.zone for subnet in network.subnets}
 
 
 def _make(api: Api, wanted: Wanted, asked: WantedServer) -> Raw:
     """Make it where there is room; where there is none, again and again within the bound."""
-    tried = choices(asked, wanted.alternatives, catalogue(api), network_zones(api, wanted))
+    tried = list(choices(asked, wanted.alternatives, offers.catalogue(api), network_zones(api, wanted)))
+    settings = cloud_init.settings(asked, foundation.current_network(api, wanted))
     body = _body(api, wanted, asked)
     until = time.monotonic() + api.patience
     while True:
-        for choice in tried:
-            made = _try(api, body, asked, choice)
+        for choice in tuple(tried):
+            try:
+                made = _try(api, body, settings, asked, choice)
+            except ProviderFailed as error:
+                if not _is_not_offered(error):
+                    raise
+                tried.remove(choice)
+                if not tried:
+                    error.hint = "set another server_type, location or alternatives in the target, then --resume"
+                    raise
+                api.reporter.note(f"{asked.name}: skipping {choice}: {error.message}")
+                continue
             if made is not None:
                 return made
         listed = ", ".join(map(str, tried))
@@ -123,15 +99,20 @@ def _make(api: Api, wanted: Wanted, asked: WantedServer) -> Raw:
         process.pause(min(_AGAIN_SECONDS, max(api.pause, api.patience / 10)))
 
 
-def _try(api: Api, body: dict[str, Any], asked: WantedServer, choice: Choice) -> Raw | None:
+def _is_not_offered(error: ProviderFailed) -> bool:
+    if error.code == "invalid_input":
+        return "server type" in error.message.replace("_", " ")
+    return error.code in {"invalid_server_type", "unsupported_error"}
+
+
+def _try(api: Api, body: dict[str, Any], settings: dict[str, Any], asked: WantedServer, choice: Choice) -> Raw | None:
     """Make it there; None where there is no room."""
     placed = {**body, "server_type": choice.server_type, "location": choice.location}
-    kept = _kept_addresses(api, asked)
-    fit = {each["type"]: each["id"] for each in kept if _location(each) == choice.location}
+    fit, stranded = free_addresses(api, asked.primary_addresses, choice.location)
     placed["public_net"] = {"enable_ipv4": asked.public_ipv4, "enable_ipv6": asked.public_ipv6, **fit}
     key = hostkeys.generate()
     placed["labels"] = {**body["labels"], **hostkeys.labels((key.public, key.public))}
-    placed["user_data"] = hostkeys.user_data(key)
+    placed["user_data"] = hostkeys.user_data(key, **settings)
     try:
         made, started = api.make(SERVERS, "server", placed)
     except ProviderFailed as error:
@@ -145,18 +126,23 @@ def _try(api: Api, body: dict[str, Any], asked: WantedServer, choice: Choice) ->
             api.delete(f"/servers/{made['id']}")
             return None
         raise
-    for each in kept:
-        if _location(each) != choice.location:
-            api.reporter.warn(
-                f"{asked.name} is in {choice.location}: the address {each['ip']} stays in {_location(each)}, without it"
-            )
+    for warning in stranded:
+        api.reporter.warn(f"{asked.name} is in {choice.location}: {warning}")
     return made
 
 
-def _kept_addresses(api: Api, asked: WantedServer) -> list[Raw]:
-    """The addresses that outlived the old server, and that nobody has. Each is of one location and goes to no other."""
-    there = (api.named(PRIMARY, name) for name in asked.primary_addresses)
-    return [each for each in there if each is not None and each["assignee_id"] is None]
+def free_addresses(api: Api, names: Sequence[str], location: str) -> tuple[dict[str, int], list[str]]:
+    """Return the ids of the unassigned Primary IPs in a location by family, and a warning for each one elsewhere."""
+    usable, warnings = {}, []
+    for name in names:
+        address = api.named(PRIMARY, name)
+        if address is None or address["assignee_id"] is not None:
+            continue
+        if _location(address) == location:
+            usable[address["type"]] = address["id"]
+        else:
+            warnings.append(f"the address {address['ip']} stays in {_location(address)}, without it")
+    return usable, warnings
 
 
 def _location(raw: Raw) -> str:
@@ -168,7 +154,7 @@ def _body(api: Api, wanted: Wanted, asked: WantedServer) -> dict[str, Any]:
         "name": asked.name,
         "image": asked.image,
         "labels": naming.made(wanted.restore_id, asked.labels, wanted.expires) | {naming.STANDS_FOR: asked.was},
-        "ssh_keys": [foundation.key(api, each, wanted)["id"] for each in wanted.keys],
+        "ssh_keys": [foundation.key(api, each, wanted)["name"] for each in wanted.keys],
         "start_after_create": True,
     }
     if wanted.network is not None:
@@ -177,7 +163,8 @@ def _body(api: Api, wanted: Wanted, asked: WantedServer) -> dict[str, Any]:
         ids = [foundation.found(api, foundation.FIREWALLS, name)["id"] for name in asked.firewalls]
         body["firewalls"] = [{"firewall": each} for each in ids]
     if asked.placement_group is not None:
-        body["placement_group"] = foundation.found(api, foundation.GROUPS, asked.placement_group)["id"]
+        group = foundation.group_name(api, wanted, asked.placement_group)
+        body["placement_group"] = foundation.ensure(api, foundation.GROUPS, group, {"type": "spread"}, wanted)["id"]
     return body
 
 
@@ -218,7 +205,7 @@ def put_aside(api: Api, server: Raw, wanted: Wanted) -> None:
     if not is_old(server, wanted):
         raise ProviderFailed(f"there is a server {name} that is none of the old cluster's", "rename it", code="taken")
     taken = [each for each in api.all(f"/{PRIMARY}", PRIMARY) if each["name"] in wanted.server(name).primary_addresses]
-    mine = [each["id"] for each in taken if each["assignee_id"] == server["id"]]
+    mine = [each["id"] for each in taken if select.assignee(each) == server["id"]]
     power_off(api, server)
     if mine:
         for each in mine:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from drkit.providers import naming
 from drkit.providers.hcloud import servers
 from drkit.providers.port import PUT_BACK, Thing
+from drkit.topology import select
 
 if TYPE_CHECKING:
     from drkit.providers.hcloud.api import Api, Raw
@@ -24,7 +25,7 @@ def free(api: Api, wanted: Wanted) -> None:
     held = [each for each in api.all(f"/{VOLUMES}", VOLUMES) if each["id"] in wanted.volumes] if wanted.volumes else []
     for _, server in servers.old_servers(api, wanted) if held else ():
         for each in held:
-            if server is None or each["server"] != server["id"]:
+            if server is None or select.assignee(each) != server["id"]:
                 continue
             if server["status"] != "off":
                 where = f"the volume {each['name']} is attached to {server['name']}, which is not off"
@@ -38,7 +39,9 @@ def free(api: Api, wanted: Wanted) -> None:
 def put_back(api: Api, raw: Raw) -> Thing:
     """Give a volume back to the server that had it, where nobody has it now."""
     path, had = f"/{VOLUMES}/{raw['id']}", naming.remembered(raw["labels"])["server"]
-    if raw["server"] is None and api.get(f"/{servers.SERVERS}/{had}", "server") is not None:
-        api.act(f"{path}/actions/attach", {"server": had, "automount": False})
+    if select.assignee(raw) is None and api.get(f"/{servers.SERVERS}/{had}", "server") is not None:
+        # Hetzner replaces `server` with `assignee` on 2027-10-27.
+        owner = {"server": had} if "server" in raw else {"assignee": {"id": had, "type": "server"}}
+        api.act(f"{path}/actions/attach", {**owner, "automount": False})
     api.change(path, "volume", labels=naming.unchanged(raw["labels"]))
     return Thing("volume", raw["name"], PUT_BACK)

@@ -221,7 +221,11 @@ def test_volumes_without_the_field_server(api: StandIn, provider: HetznerProvide
     api.project.trouble.date = "2027-10-27"
     old = named(api, "servers", "k3s-w1")["id"]
     volume = api.project.add("volumes", {"name": "data"}, server=old)
-    api.project.add("volumes", {"name": "salvaged", "labels": {"drkit-restore": RESTORE}}, server=named(api, "servers", "shop")["id"])
+    api.project.add(
+        "volumes",
+        {"name": "salvaged", "labels": {"drkit-restore": RESTORE}},
+        server=named(api, "servers", "shop")["id"],
+    )
     all_of_it(provider, asked(topology(api)))
     assert volume["server"] is None
     provider.destroy(RESTORE)

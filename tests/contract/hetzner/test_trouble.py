@@ -87,7 +87,7 @@ def test_what_is_not_offered_any_more_is_not_waited_for(
 ) -> None:
     """Types leave locations for good: an alternative is taken at once; without one it is refused before anything."""
     document = build(api)
-    types = catalogue.server_types(set())
+    types = catalogue.server_types(api.project.trouble)
     for each in types:
         each["locations"] = [place for place in each["locations"] if place["name"] != "nbg1"]
     monkeypatch.setattr(catalogue, "server_types", lambda _: types)
