@@ -311,6 +311,21 @@ tests:
               runbook: runbooks/alerts/backup-is-late.md
       - {eval_time: 3h30m, alertname: DrkitDatedAhead, exp_alerts: []}
 
+  - name: shrinkage alerts until it is accepted
+    interval: 5m
+    input_series:
+      - {series: 'drkit_vault_shrunk_sources{cluster="docfast",vault="databases"}', values: "1x12 0x24"}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: DrkitDataShrank
+        exp_alerts:
+          - exp_labels: {cluster: docfast, vault: databases, severity: warning}
+            exp_annotations:
+              summary: "docfast: data that is backed up to vault databases shrank by half or more"
+              description: "drkit status names it. The last recovery point before the loss is kept until you accept the change."
+              runbook: runbooks/alerts/data-shrank.md
+      - {eval_time: 2h, alertname: DrkitDataShrank, exp_alerts: []}
+
   - name: metrics that nobody asks any more, and none at all
     interval: 5m
     input_series:

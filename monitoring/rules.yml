@@ -54,6 +54,14 @@ groups:
           description: "An older one is there; this becomes DrkitSourceTooOld when the next runs fail as well."
           runbook: runbooks/alerts/backup-is-late.md
 
+      - alert: DrkitDataShrank
+        expr: drkit_vault_shrunk_sources > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }}: data that is backed up to vault {{ $labels.vault }} shrank by half or more"
+          description: "drkit status names it. The last recovery point before the loss is kept until you accept the change."
+          runbook: runbooks/alerts/data-shrank.md
+
       - alert: DrkitVaultDown
         expr: drkit_vault_up == 0
         for: 30m

@@ -21,6 +21,7 @@ from drkit.restore.aside import working_name
 from tests import hetzner_openapi, stand_in_image
 from tests.lab.labs import LabUser
 from tests.lab.site import Site
+from tests.security.simulation import Simulation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -119,6 +120,12 @@ def absent(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
 def site(tmp_path: Path, postgres: LabPostgres) -> Site:
     """A user's site without a configuration yet."""
     return Site(tmp_path, postgres)
+
+
+@pytest.fixture
+def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
+    """Return an empty vault in memory with a clock that the test sets."""
+    return Simulation(tmp_path, monkeypatch)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ import json
 import re
 import shutil
 from datetime import timedelta
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from drkit import state
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 FOREIGN_AGE = timedelta(days=7)
 """Archives that another machine's run never sealed are taken for abandoned after this time: a first backup over a slow
 line takes days, and is sealed at its end."""
+_CONFIRMED_AGE = timedelta(days=3)
+"""How much of that time the dates of sealed points must confirm, because this machine's clock may have jumped."""
 
 
 def _records(vault: Vault) -> Path:
@@ -120,7 +123,7 @@ def debris(
         name
         for name, parts in parsed.items()
         if (parts.point not in sealed or name != str(parts))
-        and (parts.point in dead or _is_abandoned(parts.point, now))
+        and (parts.point in dead or _is_abandoned(parts.point, now, sealed))
     )
 
 
@@ -130,6 +133,11 @@ def _of(cluster: str, name: str) -> names.ArchiveName | None:
     return parts if parts and parts.cluster == cluster else None
 
 
-def _is_abandoned(point: str, now: datetime) -> bool:
+def _is_abandoned(point: str, now: datetime, sealed: Iterable[str]) -> bool:
     began = names.time_of(point)
-    return began is not None and now - began > FOREIGN_AGE
+    if began is None or now - began <= FOREIGN_AGE:
+        return False
+    # A jump of the clock shows as one long gap between backups, so the longest gap does not count.
+    since = sorted(time for time in map(names.time_of, sealed) if time and began < time < now)
+    longest_gap = max(later - earlier for earlier, later in pairwise([began, *since, now]))
+    return now - began - longest_gap >= _CONFIRMED_AGE

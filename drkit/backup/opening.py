@@ -27,6 +27,8 @@ class OpenVault:
     archives: tuple[Archive, ...] = ()
     newest: datetime | None = None
     """When the newest point that is known of was made."""
+    empty: bool = False
+    """Whether the vault was listed and held no archive."""
 
 
 def open_all(
@@ -88,7 +90,7 @@ def _open(config: Config, vault: Vault, others: Mapping[str, Vault], clock: Cloc
             leftovers.end(vault, point)
     parsed = (names.parse(archive.name) for archive in archives)
     times = [time for parts in parsed if parts and parts.cluster == cluster and (time := names.time_of(parts.point))]
-    return OpenVault(vault, archives, max(times, default=None))
+    return OpenVault(vault, archives, max(times, default=None), empty=not archives)
 
 
 def _sealed(cluster: str, vaults: Iterable[Vault]) -> frozenset[str] | None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from drkit import __version__, process
 from drkit.backup import leftovers, sealing
 from drkit.backup.opening import OpenVault, open_all
+from drkit.backup.review import Review, review
 from drkit.backup.storing import Storing
 from drkit.clock import to_text
 from drkit.errors import BackupFailed, DrkitError, Interrupted
@@ -36,11 +37,13 @@ if TYPE_CHECKING:
     from drkit.config.model import Config
     from drkit.observe.progress import Reporter
     from drkit.points.catalogue import VaultListing
+    from drkit.points.shrinkage import ShrinkageNotice
     from drkit.points.signing import Signer
     from drkit.sources.port import Source
     from drkit.vault.port import Vault
 
 _ONE_SECOND = timedelta(seconds=1)
+_MAX_POSTDATING = timedelta(days=1)
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,8 @@ class Outcome:
 
     descriptor: Descriptor
     unsealed: Mapping[str, DrkitError] = field(default_factory=dict)
+    shrinkage: tuple[ShrinkageNotice, ...] = ()
+    """Losses that the user has not accepted, found by this run or by earlier ones."""
 
     @property
     def complete(self) -> bool:
@@ -129,7 +134,7 @@ class Run:
                 leftovers.begin(each.vault, point)
             try:
                 entries = self._store_all(sources, ready, failed)
-                outcome = self._seal(point, later, entries, signer)
+                outcome = self._seal(point, later, entries, signer, ready)
             except KeyboardInterrupt:
                 self._undo()
                 self._forget(ready, point)
@@ -168,9 +173,18 @@ class Run:
         return not any(names.parse(archive.name) for each in ready for archive in each.archives)
 
     def _after_newest(self, now: datetime, ready: Iterable[OpenVault]) -> datetime:
-        """Now, or just after the newest point where the clock has gone back: newest must always mean latest made."""
+        """Return the new point's date: now, or just after the newest point if the clock went back by less than a day.
+
+        After a larger jump, ``Descriptor.follows`` keeps the order, and later points get their real date.
+        """
         newest = max((each.newest for each in ready if each.newest), default=now - _ONE_SECOND)
         if now > newest:
+            return now
+        if newest - now > _MAX_POSTDATING:
+            self._warn(
+                f"an earlier recovery point is dated {to_text(newest)}, but this machine's clock shows {to_text(now)}; "
+                "check the clock with timedatectl"
+            )
             return now
         warning = (
             f"this machine's clock ({to_text(now)}) is not after the newest recovery point ({to_text(newest)}); "
@@ -201,13 +215,20 @@ class Run:
         places = {source.name: list(source.vaults) for source in sources}
         return tuple(sorted(entries, key=lambda entry: (entry.name, places[entry.name].index(entry.vault))))
 
-    def _seal(self, point: str, created: datetime, stored: Sequence[SourceEntry], signer: Signer) -> Outcome:
+    def _seal(
+        self,
+        point: str,
+        created: datetime,
+        stored: Sequence[SourceEntry],
+        signer: Signer,
+        ready: Mapping[str, OpenVault],
+    ) -> Outcome:
         entries = tuple(self._lost_to_a_full_vault(entry) for entry in stored)
         touched = {entry.vault for entry in entries if entry.stored}
         if not touched:
             self._nothing_stored(entries)
         known = {name: self._changes(name, [each for each in entries if each.vault == name]) for name in touched}
-        sealed = Descriptor(
+        draft = Descriptor(
             id=point,
             cluster=self._config.cluster.name,
             created=to_text(created),
@@ -218,6 +239,12 @@ class Run:
             volumes=tuple({**asdict(each), "used_by": list(each.used_by)} for each in self._volumes),
             earlier=pins.told((self._vaults[name] for name in sorted(touched)), self._cluster),
         )
+        reviewed = Review(descriptor=draft)
+        if not self._part_of:
+            vaults = [self._vaults[name] for name in sorted(touched)]
+            empty = [name for name in touched if ready[name].empty]
+            reviewed = review(self._config, draft, vaults, self._reporter, empty=empty)
+        sealed = reviewed.descriptor
         part = names.PART if self._part_of else names.DESCRIPTOR
         seal = sealing.sign(self._cluster, sealed, created, signer, part)
 
@@ -226,7 +253,7 @@ class Run:
             leftovers.remember_names(self._vaults[name], self._cluster, known[name])
 
         unsealed = sealing.in_each(touched, put, self._reporter)
-        return Outcome(sealed, unsealed)
+        return Outcome(sealed, unsealed, reviewed.notices)
 
     def _changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
         """Warn of sources that came and went; returns the names to compare the next point with."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from drkit import __version__
 from drkit.backup import sealing
+from drkit.backup.review import review
 from drkit.backup.run import Outcome
 from drkit.clock import to_text
 from drkit.config.model import DATABASES, is_of
@@ -79,7 +80,9 @@ def seal(
                 reporter.warn(f"{entry.name}: {entry.error}")
         if not any(entry.stored for entry in whole.sources):
             raise BackupFailed("no run stored anything; nothing was sealed", "see what the other pods of the Job say")
-        return Outcome(whole, _seal(config, vaults, whole, parts, reporter))
+        reviewed = review(config, whole, (vaults[name] for name in sorted({*parts.found, *parts.sealed})), reporter)
+        whole = parts.whole or reviewed.descriptor
+        return Outcome(whole, _seal(config, vaults, whole, parts, reporter), reviewed.notices)
 
 
 def _read(cluster: str, vaults: Mapping[str, Vault], point: str, verifier: Verifier) -> _Parts:

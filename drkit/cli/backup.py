@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated
 
@@ -137,6 +138,7 @@ def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
                 "complete": outcome.complete,
                 "incomplete_in": list(outcome.incomplete_in),
                 "unsealed": unsealed,
+                "shrinkage": [asdict(notice) for notice in outcome.shrinkage],
                 "point": point.as_json(),
             }
         )
@@ -155,3 +157,5 @@ def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
     if outcome.complete:
         how += [f"incomplete in vault {name}" for name in outcome.incomplete_in]
     print(f"recovery point {point.id}: {', '.join(how)}")
+    for notice in outcome.shrinkage:
+        print(f"warning: {notice.message}\nhint: {notice.hint}")

@@ -1,4 +1,4 @@
-"""``drkit points``: list, show, diff."""
+"""``drkit points``: list, show, diff, accept, drop."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, table
+from drkit.cli.confirm import ConfirmOption, require_cluster_name
 from drkit.observe.text import printable
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ def add_to(app: typer.Typer) -> None:
     group.command("list", epilog=exits(*_TOLD))(list_points)
     group.command("show", epilog=exits(*_TOLD, 13))(show)
     group.command("diff", epilog=exits(*_TOLD, 13))(diff)
+    group.command("accept", epilog=exits(*_TOLD))(accept)
+    group.command("drop", epilog=exits(*_TOLD, 13, 16))(drop)
     app.add_typer(group, name="points")
 
 
@@ -78,6 +81,7 @@ def summary(point: Point) -> dict[str, Any]:
         "missing": list(point.missing),
         "removed": list(point.removed),
         "incomplete_in": list(point.incomplete_in),
+        "shrinkage": [asdict(loss) for loss in point.shrinkage],
         "sources": [
             {key: value for key, value in asdict(source).items() if key != "details"}
             for source in point.summary.sources
@@ -95,7 +99,8 @@ def _print_list(catalogue: Catalogue) -> None:
         whole = point.whole_sources
         count = f"{len(whole)} of {len(point.sources)}"
         moved = size(sum(each.size for each in whole))
-        rows.append([point.id, point.summary.created, state(point), count, moved, verified])
+        condition = f"{state(point)}, SHRANK" if point.shrinkage else state(point)
+        rows.append([point.id, point.summary.created, condition, count, moved, verified])
     table(["POINT", "CREATED", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
 
 
@@ -143,6 +148,8 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
     print(state(point))
     for warning in descriptor.warnings:
         print(f"warning: {printable(warning)}")
+    for loss in descriptor.shrinkage:
+        print(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
     for source in descriptor.sources:
         gone = " (its archive is GONE or changed)" if (source.name, source.vault) in point.gone else ""
         gone = " (removed by retention)" if gone and source.vault in point.thinned else gone
@@ -203,3 +210,64 @@ def _values(change: Change) -> str:
     return {"added": f"{change.after}", "removed": f"{change.before}"}.get(
         change.change, f"{change.before} → {change.after}"
     )
+
+
+@handled
+def accept(
+    point: Annotated[str, typer.Argument(help="The point that reported the loss: its id, or the start of it.")] = "",
+    accept_all: Annotated[bool, typer.Option("--all", help="Accept the losses that all points have reported.")] = False,
+    confirm: ConfirmOption = "",
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Accept that data shrank.
+
+    Retention may then remove the last recovery point that still has the data.
+    """
+    from drkit.clock import SystemClock
+    from drkit.errors import UsageError
+    from drkit.points import acceptance, shrinkage, signing
+
+    if bool(point) == accept_all:
+        raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
+    setup = set_up(config_file)
+    catalogue = setup.catalogue()
+    for problem in catalogue.problems:
+        reporter().warn(problem.message)
+    chosen = catalogue.points if accept_all else [catalogue.find(point)]
+    messages = [notice.message for notice in shrinkage.notices(shrinkage.unaccepted(chosen))]
+    if messages:
+        consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
+        require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
+        acceptance.store(chosen, setup.vaults, signing.signer(setup.config, may_create=False), SystemClock().now())
+    if as_json:
+        show_json({"accepted": [found.id for found in chosen if found.shrinkage]})
+    else:
+        print("\n".join(f"accepted: {message}" for message in messages) or "nothing to accept; see: drkit status")
+
+
+@handled
+def drop(
+    point: Annotated[str, typer.Argument(help="The point's id, or the start of it.")],
+    confirm: ConfirmOption = "",
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete one recovery point from all vaults.
+
+    Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
+    deleted. Other machines that know the point report it as missing until you run drkit prune --accept-vanished there.
+    """
+    from drkit.clock import SystemClock
+    from drkit.points.prune import Prune
+
+    setup = set_up(config_file, pruning=True)
+    point_id = setup.catalogue().find(point).id
+    consequence = f"this deletes recovery point {point_id} for good"
+    require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
+    with reporter() as progress:
+        Prune(setup.config, setup.vaults, setup.verifier, SystemClock(), progress).drop(point_id)
+    if as_json:
+        show_json({"dropped": point_id})
+    else:
+        print(f"recovery point {point_id}: deleted")

@@ -346,6 +346,13 @@ class Postgresql(Model):
     """For a scratch server where server programs are not here; ``{major}`` stands for PostgreSQL's version."""
 
 
+class ShrinkageSettings(Model):
+    """Exceptions from the check for lost content."""
+
+    ignore: list[str] = []
+    """Shell patterns for what shrinks in normal operation: ``SOURCE``, ``SOURCE:TABLE`` or ``manifests:GROUP/KIND``."""
+
+
 class Config(Model):
     """The whole of ``drkit.yaml``."""
 
@@ -360,6 +367,7 @@ class Config(Model):
     sealing: Literal["now", "later", "together"] = "now"
     """In pods that share the databases out: what one stores is sealed ``later``, and the last seals it ``together``."""
     proofs: Literal["rows", "content"] = "rows"
+    shrinkage: ShrinkageSettings = ShrinkageSettings()
     staging: Path | None = None
     postgresql: Postgresql = Postgresql()
     patches: Patches = []

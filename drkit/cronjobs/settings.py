@@ -124,6 +124,8 @@ def _told(config: Config, job: Job, needed: Needed) -> dict[str, Any]:
     found: dict[str, Any] = {}
     if config.notify.urls or config.notify.ping:
         found["notify"] = _notify(config, job, needed)
+    if job.kind == scheduled.BACKUP and config.shrinkage.ignore:
+        found["shrinkage"] = config.shrinkage.model_dump()
     if config.metrics.push is not None:
         part = {"name": job.place, "vaults": list(_known_vaults(config, job))}
         found["metrics"] = {"push": config.metrics.push, "part": part}

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from drkit import state
 from drkit.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.points import acceptance, names
 from drkit.points import descriptor as descriptors
-from drkit.points import names
 from drkit.points.point import Point
 
 if TYPE_CHECKING:
@@ -138,12 +138,36 @@ def assemble(cluster: str, listings: Iterable[VaultListing], verifier: Verifier)
                     before = points.get(point.id)
                     points[point.id] = replace(point, vaults={**before.vaults, **point.vaults}) if before else point
     records = _verifications(cluster, listings, verifier)
-    newest_first = sorted(points.values(), key=lambda point: (point.summary.created, point.id), reverse=True)
+    newest_first = _newest_first(_with_shrinkage(cluster, points.values(), listings, verifier))
     return Catalogue(
         tuple(replace(point, verifications=_in_order(records[point.id])) for point in newest_first),
         tuple(problems),
         unsealed,
     )
+
+
+def _with_shrinkage(
+    cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
+) -> list[Point]:
+    accepted = {listing.vault: acceptance.accepted_points(cluster, listing.comments, verifier) for listing in listings}
+    found = []
+    for point in points:
+        open_in = {vault for vault, ids in accepted.items() if point.id not in ids}
+        found.append(replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in open_in)))
+    return found
+
+
+def _newest_first(points: Sequence[Point]) -> list[Point]:
+    """Sort by date, except that a point ranks below every point that ``follows`` it."""
+    followed_at: dict[str, str] = {}
+    for point in sorted(points, key=lambda point: point.summary.created):
+        for earlier in point.summary.follows:
+            followed_at.setdefault(earlier, point.summary.created)
+
+    def rank(point: Point) -> tuple[str, bool, str]:
+        return followed_at.get(point.id, point.summary.created), point.id not in followed_at, point.id
+
+    return sorted(points, key=rank, reverse=True)
 
 
 def _point(
@@ -228,7 +252,7 @@ def listing(cluster: str, vault: Vault) -> VaultListing:
 
 def _has_comment(cluster: str, name: str) -> bool:
     parts = names.parse(name)
-    return (
+    return names.is_acceptance(cluster, name) or (
         parts is not None
         and parts.cluster == cluster
         and (parts.part == names.DESCRIPTOR or parts.part.startswith(names.VERIFIED))
@@ -246,7 +270,7 @@ def _comments(vault: Vault, wanted: Mapping[str, str], present: AbstractSet[str]
     comments = {name: known[archive_id] for name, archive_id in wanted.items() if archive_id in known}
     unknown = wanted.keys() - comments.keys()
     if unknown:
-        for part in (names.DESCRIPTOR, names.VERIFIED):
+        for part in (names.DESCRIPTOR, names.VERIFIED, names.ACCEPTED):
             comments.update(vault.comments({name for name in unknown if name.rpartition(".")[2].startswith(part)}))
     if unknown or len(known) > len(wanted):
         for gone in known.keys() - present:

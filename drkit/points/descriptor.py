@@ -31,7 +31,7 @@ _MALFORMED = "the summary of a recovery point is malformed"
 _SUMMARY_LARGEST_BYTES = 4 * 1024 * 1024
 _COMMENT_BYTES = 120 * 1024
 """Linux gives one argument of a program 128 KiB (MAX_ARG_STRLEN), and Borg takes a comment in no other way."""
-_IN_THE_TEXT = frozenset({"sha256", "file", "started", "ended", "error"})
+_IN_THE_TEXT = frozenset({"sha256", "file", "started", "ended", "error", "description"})
 """What a summary of very many sources goes without: the full text has it."""
 
 OK = "ok"
@@ -78,6 +78,16 @@ class SourceEntry:
         return self.status in {OK, PARTIAL}
 
 
+@dataclass(frozen=True, kw_only=True)
+class Shrinkage:
+    """A source lost most of its content since the point ``last_good`` in one vault; see ``drkit.points.shrinkage``."""
+
+    source: str
+    vault: str
+    last_good: str
+    description: str = ""
+
+
 @dataclass(frozen=True)
 class Descriptor:
     """What one run sealed."""
@@ -93,6 +103,9 @@ class Descriptor:
     """Volumes whose data is in no source: ``namespace``, ``claim``, ``size``, ``storage_class``, ``used_by``."""
     earlier: dict[str, dict[str, list[str]]] = field(default_factory=dict)
     """What who sealed it remembered of its vaults; see ``pins.told``."""
+    shrinkage: tuple[Shrinkage, ...] = ()
+    follows: tuple[str, ...] = ()
+    """The ids of points that were made before this one but have a later date, because one of the clocks was wrong."""
     format: int = FORMAT
 
     @property
@@ -125,6 +138,8 @@ class Summary:
     complete: bool
     sources: tuple[SourceEntry, ...]
     sha256: str
+    shrinkage: tuple[Shrinkage, ...] = ()
+    follows: tuple[str, ...] = ()
 
     @property
     def whole_sources(self) -> tuple[SourceEntry, ...]:
@@ -179,7 +194,14 @@ def _descriptor(body: dict[str, Any]) -> Descriptor:
     fields = {name: body[name] for name in ("id", "cluster", "created", "finished", "versions")}
     volumes = tuple(body.get("volumes", ()))  # the first ones had none, and said nothing of earlier points
     warnings, earlier = tuple(body["warnings"]), body.get("earlier", {})
-    return Descriptor(**fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier)
+    return Descriptor(**fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_review(body))
+
+
+def _review(body: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "shrinkage": tuple(Shrinkage(**loss) for loss in body.get("shrinkage", ())),
+        "follows": tuple(body.get("follows", ())),
+    }
 
 
 @dataclass(frozen=True)
@@ -250,6 +272,11 @@ def _summary(descriptor: Descriptor, full_text: bytes, signer: Signer, without: 
             "complete": descriptor.complete,
             "key": signer.public,
             "sha256": hashlib.sha256(full_text).hexdigest(),
+            "follows": descriptor.follows,
+            "shrinkage": [
+                {name: value for name, value in asdict(loss).items() if name not in without}
+                for loss in descriptor.shrinkage
+            ],
             "sources": [
                 {
                     name: value
@@ -287,6 +314,7 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         complete=document["complete"],
         sources=tuple(SourceEntry(**entry) for entry in document["sources"]),
         sha256=document["sha256"],
+        **_review(document),
     )
 
 

@@ -77,7 +77,9 @@ def is_gone(name: str, kind: str, points: Sequence[Point], known: Configured) ->
     asking = {kind, "manifests"} | ({"database"} if kind in changes.FOUND_OUT else set())
     for point in points:
         sources = point.summary.sources
-        if any(source.kind in alike and changes.below(source.name, server) for source in sources):
+        # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
+        sought_volumes = kind == "volumes" and any(source.kind == "topology" for source in sources)
+        if sought_volumes or any(source.kind in alike and changes.below(source.name, server) for source in sources):
             # Where the API did not answer, its own source says so, and nothing is known of what it would have named.
             unasked = [each.name for each in sources if each.status != OK and each.kind in asking]
             unknown = any(each == "manifests" or changes.below(name, each) for each in unasked)

@@ -20,6 +20,7 @@ DESCRIPTOR = "point"
 PART = "part"
 """What one of several runs stored that are sealed together; gone when they are."""
 VERIFIED = "verified-"
+ACCEPTED = "accepted-"
 _POINT = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
 _NAME = re.compile(rf"(?P<cluster>[A-Za-z0-9_-]+)\.(?P<point>{_POINT})\.(?P<part>[A-Za-z0-9_-]+)")
 _READABLE_CHARACTERS = 60
@@ -83,3 +84,13 @@ def time_of(point: str) -> datetime | None:
 def verification(at: datetime) -> str:
     """The part that names the record of a verification."""
     return f"{VERIFIED}{at.strftime(_TIME)}"
+
+
+def acceptance(cluster: str, at: datetime) -> str:
+    """Return a name for a record of accepted shrinkage. It belongs to no point, so ``parse`` does not match it."""
+    return f"{cluster}.{ACCEPTED}{new_point(at)}"
+
+
+def is_acceptance(cluster: str, name: str) -> bool:
+    """Return whether an archive is a record of accepted shrinkage."""
+    return re.fullmatch(rf"{re.escape(cluster)}\.{ACCEPTED}{_POINT}", name) is not None

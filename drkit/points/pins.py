@@ -39,6 +39,10 @@ class Pins:
     removed: Sequence[str] = ()
     """The points whose part this machine has removed, as the rules of then had it: today's may keep them."""
 
+    def listing(self, vault: str) -> VaultListing:
+        """Return the recorded archives as the vault would list them."""
+        return VaultListing(vault, [Archive(*pair) for pair in self.archives.items()], self.comments)
+
 
 def of(cluster: str, listing: VaultListing, going: Collection[str] = (), known: Pins | None = None) -> Pins:
     """What is worth remembering of a listing. Pure.
@@ -53,6 +57,7 @@ def of(cluster: str, listing: VaultListing, going: Collection[str] = (), known: 
     sealed = names.sealed(cluster, present)
     parsed = {name: parts for name in present if (parts := names.parse(name)) and parts.cluster == cluster}
     archives = {name: present[name] for name, parts in parsed.items() if parts.point in sealed}
+    archives |= {name: archive_id for name, archive_id in present.items() if names.is_acceptance(cluster, name)}
     comments = {name: comment for name, comment in listing.comments.items() if name in archives}
     return replace(known or Pins(), archives=archives, comments=comments)
 
@@ -62,9 +67,9 @@ def added(cluster: str, pins: Pins, sealed: VaultListing, rules: Keep, verifier:
 
     They are not missed where they are gone; so a machine that only ever seals does not remember more and more.
     """
-    archives = {**pins.archives, **{archive.name: archive.archive_id for archive in sealed.archives}}
-    comments = {**pins.comments, **sealed.comments}
-    everything = VaultListing(sealed.vault, [Archive(*pair) for pair in archives.items()], comments)
+    # Recorded ids win, so that an archive that was replaced in the vault is still noticed.
+    archives = {**{archive.name: archive.archive_id for archive in sealed.archives}, **pins.archives}
+    everything = Pins(archives, {**sealed.comments, **pins.comments}).listing(sealed.vault)
     points = assemble(cluster, [everything], verifier).points
     kept = retention.keep(points, rules, sealed.vault)
     going = [name for name in archives if (parts := names.parse(name)) and parts.point not in kept]

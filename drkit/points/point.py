@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
-    from drkit.points.descriptor import Descriptor, SourceEntry, Summary
+    from drkit.points.descriptor import Descriptor, Shrinkage, SourceEntry, Summary
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,8 @@ class Point:
     """Likewise those of ``gone`` of which the user knows."""
     verifications: tuple[Verification, ...] = ()
     """Oldest first. They add up: one that took a few sources says nothing of the others."""
+    shrinkage: tuple[Shrinkage, ...] = ()
+    """The losses that its summary reports and the user has not accepted."""
 
     @property
     def id(self) -> str:

@@ -13,10 +13,10 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from drkit.backup import leftovers, opening
-from drkit.errors import NoRepository, NoSuchPoint, VerificationFailed
+from drkit.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.observe.text import first_lines
 from drkit.points import catalogue as catalogues
-from drkit.points import names, pins, retention, vanished
+from drkit.points import gone, names, pins, retention, shrinkage, vanished
 from drkit.points.catalogue import VaultListing
 from drkit.restore.engine import journal
 from drkit.vault.lock import hold
@@ -99,9 +99,7 @@ class Prune:
         """
         with ExitStack() as stack:
             if carry_out:
-                for name, vault in self._vaults.items():
-                    wait = self._config.vaults[name].lock_wait
-                    stack.enter_context(hold(vault, "drkit prune", wait, self._reporter))
+                self._lock(stack, "drkit prune")
             parts, catalogue = self._see(accepted)
             results = []
             unfinished = journal.drawn_on(self._clock.now() - _RESUMED_WITHIN)
@@ -115,6 +113,30 @@ class Prune:
                     listed = {point.id for point in catalogue.points if {*point.vaults} - {part.vault.name}}
                     self._remove(part, result.removed, listed)
             return results
+
+    def drop(self, point_id: str) -> None:
+        """Remove one point from all vaults, whether or not retention keeps it.
+
+        Raises:
+            PreflightFailed: the point is the only good copy of something, or an interrupted restore needs it.
+            DrkitError: as ``execute`` does.
+        """
+        with ExitStack() as stack:
+            self._lock(stack, "drkit points drop")
+            parts, catalogue = self._see(())
+            point = catalogue.find(point_id)
+            if point.id in journal.drawn_on(self._clock.now() - _RESUMED_WITHIN):
+                raise PreflightFailed(
+                    f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
+                )
+            _require_dispensable(point, catalogue.points, gone.configured(self._config))
+            for part in parts:
+                if part.vault.name in point.vaults or point.part(part.vault.name):
+                    self._remove(part, [point.id], {other.id for other in catalogue.points})
+
+    def _lock(self, stack: ExitStack, command: str) -> None:
+        for name, vault in self._vaults.items():
+            stack.enter_context(hold(vault, command, self._config.vaults[name].lock_wait, self._reporter))
 
     def _see(self, accepted: Collection[str]) -> tuple[list[_Part], Catalogue]:
         listings = self._listings()
@@ -214,6 +236,28 @@ class Prune:
             raise VerificationFailed(
                 f"vault {vault.name}: archives vanished or changed while drkit pruned; no room was freed\n{listed}",
                 HINT,
+            )
+
+
+def _require_dispensable(point: Point, points: Sequence[Point], configured: gone.Configured) -> None:
+    refusal = f"cannot drop {point.id}"
+    for vault in point.vaults:
+        if reason := shrinkage.protected(points, vault).get(point.id):
+            raise PreflightFailed(f"{refusal}: {reason}", "review and accept the change first: drkit status")
+    others = [other for other in points if other.id != point.id]
+    complete = {source.name for other in others for source in other.whole_sources}
+    only_verified_here = point.proofs().keys() - {name for other in others for name in other.proofs()}
+    for source in point.whole_sources:
+        if gone.is_gone(source.name, source.kind, points, configured):
+            continue
+        if source.name not in complete:
+            raise PreflightFailed(
+                f"{refusal}: it is the only complete backup of {source.name}", "run drkit backup first"
+            )
+        if source.name in only_verified_here:
+            raise PreflightFailed(
+                f"{refusal}: it is the only verified backup of {source.name}",
+                "verify another point: drkit verify POINT",
             )
 
 

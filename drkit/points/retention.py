@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from drkit.config.model import GROUPS
+from drkit.points import shrinkage
 from drkit.points.gone import COMES_AND_GOES
 from drkit.points.select import group
 
@@ -39,7 +40,7 @@ def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
     so that a source which fails for weeks does not lose its last good backup, nor one vault what was lost in another.
     Of a source that was never whole it is the last one in part. A source that is there no more, as a database that was
     dropped, has half a year until somebody misses it. What a point has in another vault is that vault's to
-    keep: else either part would stay for the other.
+    keep: else either part would stay for the other. Points around unaccepted shrinkage are always kept.
 
     Args:
         points: those with a part in the vault, newest first.
@@ -68,7 +69,7 @@ def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
         if new:
             copied |= new
             kept.setdefault(point.id, f"last copy, in part, of {', '.join(sorted(new))}")
-    return kept
+    return {**kept, **shrinkage.protected(points, vault)}
 
 
 def _given_up(points: Sequence[Point]) -> set[str]:

@@ -96,9 +96,12 @@ def stand(config: Config, catalogue: Catalogue, now: datetime, descriptor: Descr
     problems = [problem.message for problem in catalogue.problems]
     problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalogue.unsealed.items() if archives]
     problems += _incomplete(catalogue.points)
-    if catalogue.points and catalogue.points[0].created - now > _AHEAD:
-        text = "is dated ahead of this machine's clock: until that time comes no backup counts as too old"
-        problems.append(f"the newest recovery point {catalogue.points[0].id} {text}")
+    future = next((point for point in catalogue.points if point.created - now > _AHEAD), None)
+    if future is not None:
+        problems.append(
+            f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
+            f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
+        )
     newest_id = catalogue.points[0].id if catalogue.points else None
     return Status(
         config.cluster.name,

@@ -11,6 +11,7 @@ from drkit.clock import to_text
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from drkit.points.shrinkage import ShrinkageNotice
     from drkit.schedule.jobs import Job
     from drkit.schedule.record import Ended, Record
     from drkit.schedule.timing import Due
@@ -77,6 +78,7 @@ class Event:
         failures: how many runs in a row have failed, this one included.
         missed: how many runs did not come.
         last_success: when the last good run ended, this one included.
+        shrinkage: the unaccepted losses that a backup reported.
     """
 
     cluster: str
@@ -94,6 +96,7 @@ class Event:
     failures: int = 0
     missed: int = 0
     last_success: datetime | None = None
+    shrinkage: tuple[ShrinkageNotice, ...] = ()
 
     @property
     def bad(self) -> bool:
@@ -150,6 +153,7 @@ def finished(cluster: str, job: Job, before: Record, ending: Ended, after: Recor
         summary=ending.summary,
         failures=after.failures,
         last_success=after.last_success,
+        shrinkage=ending.shrinkage,
     )
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from pydantic import AwareDatetime, BaseModel, ConfigDict
 
+from drkit.points.shrinkage import ShrinkageNotice
 from drkit.schedule.events import Health, Outcome, health
 from drkit.schedule.timing import Due, Times, after, believable, due
 
@@ -47,6 +48,7 @@ class Ended(Run):
     summary: str
     passes: bool = False
     sealed: bool = False
+    shrinkage: tuple[ShrinkageNotice, ...] = ()
 
 
 class Record(_Kept):

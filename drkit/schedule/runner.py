@@ -17,7 +17,7 @@ from drkit.schedule import child, events, record
 from drkit.schedule.events import Outcome
 from drkit.schedule.record import Ended
 from drkit.schedule.store import lock_name
-from drkit.schedule.summary import passes, sealed, summary
+from drkit.schedule.summary import passes, sealed, shrinkage, summary
 from drkit.schedule.timing import Due
 
 if TYPE_CHECKING:
@@ -215,6 +215,7 @@ class Runner:
             "summary": self._words(done),
             "passes": passes(done.printed),
             "sealed": sealed(done.printed),
+            "shrinkage": shrinkage(done.printed),
         }
 
     def _words(self, done: Result) -> str:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.errors import EXIT_CODES
 from drkit.observe.text import printable
 from drkit.points.descriptor import OK
+from drkit.points.shrinkage import ShrinkageNotice
 from drkit.posture.drift import APPLIED, KEPT
 from drkit.schedule import jobs
 
@@ -53,6 +54,14 @@ def passes(printed: bytes) -> bool:
 def sealed(printed: bytes) -> bool:
     """Whether a command sealed a recovery point, be it in part."""
     return bool(_document(printed).get("id")) and "complete" in _document(printed)
+
+
+def shrinkage(printed: bytes) -> tuple[ShrinkageNotice, ...]:
+    """Return the unaccepted losses that a backup reported."""
+    try:
+        return tuple(ShrinkageNotice(**notice) for notice in _document(printed).get("shrinkage", ()))
+    except TypeError:
+        return ()
 
 
 def _document(printed: bytes) -> dict[str, Any]:

@@ -150,7 +150,7 @@ def test_a_point_says_nothing_of_databases_that_another_pod_backs_up() -> None:
 
 
 def test_status_names_a_point_that_a_wrong_clock_dated() -> None:
-    """Those that follow are dated right behind it, so nobody would see for a year that backups have stopped."""
+    """While it is the newest point, backups that have stopped would not count as too old."""
     for ahead, problems in ((1, 0), (365 * 24, 1)):
         stands = status.stand(_config("billing"), Catalogue((point(NOON + ahead * HOUR),)), NOON, None)
         assert len(stands.problems) == problems
@@ -176,6 +176,7 @@ def test_descriptors_are_removed_first() -> None:
 def test_debris_is_what_no_point_and_no_living_run_owns() -> None:
     """Archives of dead runs of this machine go at once, of other machines after a week, sealed ones never."""
     archives = _archives(f"c.{OLD}.a", f"c.{NEW}.a", f"c.{NEW}.b", f"d.{OLD}.a", "by hand")
+    archives = [*archives, *_archives(*(f"c.{point_id(WEEK - day * 24 * HOUR)}.point" for day in (1, 2, 3, 4)))]
     assert debris("c", archives, [], WEEK) == [f"c.{OLD}.a"]
     assert debris("c", archives, [NEW], WEEK) == [f"c.{OLD}.a", f"c.{NEW}.a", f"c.{NEW}.b"]
     sealed = [*archives, *_archives(f"c.{OLD}.point", f"c.{NEW}.point")]

@@ -54,6 +54,7 @@ FAMILIES: dict[str, Family] = {
         ),
         Family("drkit_vault_up", "Whether the vault answered, or is in use (1 or 0).", ("vault",)),
         Family("drkit_vault_points", "Recovery points whose descriptor is in the vault.", ("vault",)),
+        Family("drkit_vault_shrunk_sources", "Sources with a loss that the user has not accepted.", ("vault",)),
         Family("drkit_vault_unsealed_archives", "Archives of runs that never sealed a point.", ("vault",)),
         Family(
             "drkit_source_last_success_timestamp_seconds",

@@ -51,6 +51,8 @@ def samples(standing: Standing) -> Iterator[Sample]:
         yield Sample("drkit_vault_up", vault.answers or vault.busy, (vault.name,))
         if vault.answers:
             yield Sample("drkit_vault_points", vault.points, (vault.name,))
+            shrunk = {loss.source for _, loss in known.shrinkage if loss.vault == vault.name}
+            yield Sample("drkit_vault_shrunk_sources", len(shrunk), (vault.name,))
             yield Sample("drkit_vault_unsealed_archives", vault.unsealed, (vault.name,))
     sources = [each for each in known.status.sources if not each.gone and each.source not in standing.unknown]
     for source in islice(sources, MOST["sources"]):

@@ -88,9 +88,8 @@ class Notifier:
             self._reporter.warn(f"{error.message}; those that were known go on to be told")
         if event.change in _PINGS:
             self._ping(event.job, event.kind, _PINGS[event.change], short(event.summary))
-        found, well = troubles.of_event(event)
         try:
-            self._tell(lambda _: (found, well), keeps=True)
+            self._tell(lambda memory: troubles.of_event(event, memory), keeps=True)
         except DrkitError as error:
             self._reporter.warn(error.message)
 

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 from drkit.errors import EXIT_CODES
 from drkit.observe.notify.news import Trouble
 from drkit.observe.standing.judge import BUSY, NOTE
+from drkit.points.shrinkage import KEY_PREFIX
 from drkit.schedule.events import Change
+from drkit.schedule.jobs import BACKUP
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,8 +30,19 @@ _HINTS = {
 }
 
 
-def of_event(event: Event) -> tuple[list[Trouble], list[str]]:
-    """What one piece of news of a job means: troubles, and keys of what is well."""
+def of_event(event: Event, reported: Iterable[str] = ()) -> tuple[list[Trouble], list[str]]:
+    """Return the troubles that an event shows, and the keys of those that are over. ``reported`` are the open keys."""
+    found, over = _of_job(event)
+    found += [Trouble(notice.key, "failure", notice.message, notice.hint) for notice in event.shrinkage]
+    if event.kind == BACKUP and event.exit_code == 0:
+        # The job backup/GROUP has seen the vaults of its own group only.
+        prefix = KEY_PREFIX + event.job.partition("/")[2]
+        remaining = {notice.key for notice in event.shrinkage}
+        over += [key for key in reported if key.startswith(prefix) and key not in remaining]
+    return found, over
+
+
+def _of_job(event: Event) -> tuple[list[Trouble], list[str]]:
     failing, missed = _keys(event.job)
     if event.change is Change.MISSED:
         count = f"{event.missed} runs" if event.missed > 1 else "a run"

@@ -15,7 +15,7 @@ from drkit.errors import DrkitError, NoRepository, VaultLocked, VerificationFail
 from drkit.observe.standing import limits
 from drkit.observe.standing.known import Known, PointSeen, RestoreSeen, VaultSeen
 from drkit.points import catalogue as catalogues
-from drkit.points import names, vanished
+from drkit.points import names, shrinkage, vanished
 from drkit.points.status import stand
 from drkit.verify import remembered as verified
 
@@ -81,6 +81,7 @@ def gather(
         drills=drills(config.cluster.name),
         restores=restores(state.state_dir() / "reports"),
         jobs=tuple(jobs),
+        shrinkage=tuple(shrinkage.unaccepted(catalogue.points)),
         escrow=escrow,
         proof_every=limits.every(config.schedule.verify_deep.cron) if config.schedule.verify_deep else None,
         wrong={key: f"{each.text} (found {each.at})" for key, each in verified.read(config.cluster.name).items()},

@@ -12,7 +12,7 @@ from drkit.cluster.volumes import shown
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.observe.standing import limits
 from drkit.observe.text import age
-from drkit.points import names
+from drkit.points import names, shrinkage
 from drkit.points.descriptor import RESTORED
 from drkit.points.select import group
 from drkit.points.status import INCOMPLETE, UNSEALED
@@ -202,6 +202,8 @@ def _points(known: Known) -> Iterator[Finding]:
             # Each backup has a point of its own, and may have the same trouble.
             key = hashlib.sha256(names.without_points(problem).encode()).hexdigest()[:_DIGITS]
             yield Finding(f"problem/{key}", AT_RISK, problem, "drkit verify")
+    for notice in shrinkage.notices(known.shrinkage):
+        yield Finding(notice.key, AT_RISK, notice.message, notice.hint)
     for volume in known.status.volumes:
         name = f"{volume['namespace']}/{volume['claim']}"
         text = f"no source has the data of the volume {shown(volume)}"

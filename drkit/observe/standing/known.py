@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from drkit.drill.verdict import Verdict
+    from drkit.points.descriptor import Shrinkage
     from drkit.points.status import Status
 
 
@@ -116,6 +117,7 @@ class Known:
         drills: the newest verdict on each scenario, of this cluster.
         restores: the newest one to each target, newest first.
         jobs: of the schedule; none where no scheduler ran on this machine.
+        shrinkage: each unaccepted loss, with the id of the point that reports it.
         escrow: None where nobody looked for it.
         proof_every: the longest time between two deep verifications as the configuration has it, seconds.
         wrong: what verifications on this machine found wrong and none has found well since, a sentence each, by key.
@@ -131,3 +133,4 @@ class Known:
     escrow: EscrowSeen | None = None
     proof_every: float | None = None
     wrong: Mapping[str, str] = field(default_factory=dict)
+    shrinkage: tuple[tuple[str, Shrinkage], ...] = ()

@@ -1,0 +1,102 @@
+"""Months of backups in seconds: the real backup and prune code, a vault in memory, and a clock that the test sets."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.run import Outcome, Run
+from drkit.config.model import Config
+from drkit.errors import SourceFailed
+from drkit.observe.progress import PlainReporter
+from drkit.points import catalogue
+from drkit.points.prune import Prune
+from drkit.points.signing import verifier
+from drkit.sources.port import MemoryStream
+from tests.contract.memory_vault import MemoryVault
+from tests.unit.builders import NOON
+from tests.unit.clocks import SetClock
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+    import pytest
+
+
+def rows(**tables: int) -> dict[str, Any]:
+    """Return the content of a backup of one database whose tables have these row counts."""
+    counts = {f"public.{name}": {"rows": count} for name, count in tables.items()}
+    return {"database/shop": {"proof": {"tables": counts}}}
+
+
+@dataclass(frozen=True)
+class _Source:
+    name: str
+    kind: str
+    details: dict[str, Any] | None
+    vaults: tuple[str, ...] = ("databases",)
+    file_name: str = "content"
+
+    @contextmanager
+    def open(self) -> Iterator[MemoryStream]:
+        if self.details is None:
+            raise SourceFailed("connection refused")
+        with MemoryStream(b"content", self.details) as stream:
+            yield stream
+
+
+class Simulation:
+    """One vault with default retention. Backups and pruning run on different machines, as CronJobs do."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._directory, self._monkeypatch = directory, monkeypatch
+        self.clock = SetClock(NOON)
+        self.vaults = {"databases": MemoryVault()}
+        self.config = Config.model_validate(
+            {
+                "cluster": {"name": "shop"},
+                "vaults": {"databases": {"url": str(directory / "vault"), "passphrase": {"env": "UNUSED"}}},
+                "signing_key": {"file": directory / "signing.key"},
+                "shrinkage": {"ignore": ["database/*:public.sessions"]},
+            }
+        )
+
+    def use_machine(self, name: str) -> None:
+        """Switch to the state and cache directories of another machine."""
+        self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / name / "state"))
+        self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / name / "cache"))
+
+    def backup(self, content: Mapping[str, Any], *, machine: str = "backup") -> Outcome:
+        """Back up sources, given as descriptor details by source name. A source with None fails."""
+        self.use_machine(machine)
+        self.clock.passes(minutes=1)
+        sources = [_Source(name, name.partition("/")[0], details) for name, details in content.items()]
+        return Run(self.config, self.vaults, self.clock, PlainReporter()).execute(sources)
+
+    def pruner(self) -> Prune:
+        """Switch to the machine that prunes."""
+        self.use_machine("prune")
+        return Prune(self.config, self.vaults, verifier(self.config), self.clock, PlainReporter())
+
+    def prune(self) -> None:
+        """Apply retention."""
+        self.pruner().execute(carry_out=True)
+
+    def nights(self, content: Mapping[str, Any], count: int) -> list[str]:
+        """Back up and prune once a day, and return the ids of the new points."""
+        ids = []
+        for _ in range(count):
+            ids.append(self.backup(content).descriptor.id)
+            self.prune()
+            self.clock.passes(days=1)
+        return ids
+
+    def catalogue(self) -> catalogue.Catalogue:
+        """Read the vault."""
+        return catalogue.read("shop", self.vaults, verifier(self.config))
+
+    def ids(self) -> list[str]:
+        """Return the ids of the points in the vault, newest first."""
+        return [point.id for point in self.catalogue().points]

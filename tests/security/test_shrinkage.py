@@ -1,0 +1,151 @@
+"""Data that is deleted at the source, by mistake or by its owner, must not age out of the backups unnoticed."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.points import acceptance, signing
+from tests.http_sink import sink
+from tests.runbooks import ALERTS, pages
+from tests.security.simulation import Simulation, rows
+from tests.unit.builders import signer
+
+if TYPE_CHECKING:
+    from tests.lab.site import Site
+
+
+def _volume(files: int, size: int) -> dict[str, Any]:
+    return {"volumes/shop/uploads": {"files": files, "bytes": size}}
+
+
+def _objects(counts: dict[str, int], **more: Any) -> dict[str, Any]:
+    return {"manifests": {"kinds": {kind: {"objects": count} for kind, count in counts.items()}, **more}}
+
+
+def _large_objects(count: int) -> dict[str, Any]:
+    return {"database/shop": {"proof": {"large_objects": count}}}
+
+
+LOSSES = {
+    "emptied table": (rows(orders=900, log=10**6), rows(orders=0, log=10**6)),
+    "halved table": (rows(orders=900), rows(orders=450)),
+    "emptied small table": (rows(settings=2), rows(settings=0)),
+    "dropped table": (rows(orders=900, log=5), rows(log=5)),
+    "many small tables": (rows(a=8, b=8, c=8), rows(a=1, b=1, c=1)),
+    "large objects": (_large_objects(40), _large_objects(3)),
+    "dropped database": ({**rows(a=1), "database/blog": {}}, rows(a=1)),
+    "deleted files": (_volume(500, 10**8), _volume(20, 10**8)),
+    "truncated files": (_volume(500, 10**8), _volume(500, 4000)),
+    "deleted claim": ({"topology": {}, **_volume(5, 100)}, {"topology": {}}),
+    "deleted secrets": (_objects({"core/secrets": 40}), _objects({"core/secrets": 4})),
+    "deleted custom resource definition": (_objects({"cert-manager.io/issuers": 2}), _objects({})),
+}
+HARMLESS = {
+    "growth": (rows(orders=900), rows(orders=9000, new=0)),
+    "less than half": (rows(orders=900), rows(orders=451)),
+    "a few rows": (rows(queue=6), rows(queue=1)),
+    "dropped empty table": (rows(a=5, empty=0), rows(a=5)),
+    "ignored table": (rows(a=5, sessions=900), rows(a=5, sessions=0)),
+    "finished jobs": (_objects({"batch/jobs": 30}), _objects({"batch/jobs": 0})),
+    "unreadable kind": (_objects({"core/secrets": 40}), _objects({}, lacking={"v1/secrets": "forbidden"})),
+    "failed database": ({**rows(a=1), "database/blog": {}}, {**rows(a=1), "database/blog": None}),
+    "backup of another group": ({**rows(a=50), **_volume(5, 100)}, rows(a=50)),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_loss_is_reported_and_the_point_before_it_is_kept(simulation: Simulation, loss: str) -> None:
+    """Retention would otherwise remove it at once, because a newer point of the same day exists."""
+    before, after = LOSSES[loss]
+    simulation.nights(before, 1)
+    good = simulation.backup(before).descriptor.id
+    (notice,) = simulation.backup(after).shrinkage
+    assert good in notice.message
+    simulation.nights(after, 2)
+    assert good in simulation.ids()
+    assert simulation.backup(after).shrinkage == (notice,)
+
+
+@pytest.mark.parametrize("change", HARMLESS)
+def test_ordinary_changes_are_not_reported(simulation: Simulation, change: str) -> None:
+    """A warning that comes every night is ignored on the night that matters."""
+    before, after = HARMLESS[change]
+    simulation.backup(before)
+    assert simulation.backup(after).shrinkage == ()
+
+
+def test_good_point_outlives_retention_until_the_loss_is_accepted(simulation: Simulation) -> None:
+    """Backup, prune and acceptance run on three machines, and none takes the pruned points for missing."""
+    good = simulation.nights(rows(orders=900), 3)[-1]
+    first_bad, *_ = simulation.nights(rows(orders=0), 60)
+    assert good in simulation.ids()
+
+    simulation.use_machine("laptop")
+    key = signing.signer(simulation.config, may_create=False)
+    acceptance.store([simulation.catalogue().find(first_bad)], simulation.vaults, key, simulation.clock.now())
+    simulation.prune()
+    assert not {good, first_bad} & set(simulation.ids())
+    simulation.nights(rows(orders=0), 2)
+    assert simulation.backup(rows(orders=0)).shrinkage == ()
+
+
+def test_forged_acceptance_releases_nothing(simulation: Simulation) -> None:
+    """Write access to the vault is not enough: the record needs the signing key."""
+    good = simulation.nights(rows(orders=900), 3)[-1]
+    (bad,) = simulation.nights(rows(orders=0), 1)
+    acceptance.store([simulation.catalogue().find(bad)], simulation.vaults, signer(9), simulation.clock.now())
+    assert good in simulation.backup(rows(orders=0)).shrinkage[0].message
+
+
+def test_gradual_loss_is_reported(simulation: Simulation) -> None:
+    """No single night halves the table."""
+    good, *_ = [simulation.nights(rows(orders=count), 1)[0] for count in (1000, 850, 700, 560)]
+    (notice,) = simulation.backup(rows(orders=450)).shrinkage
+    assert good in notice.message
+    assert simulation.backup(rows(orders=450)).shrinkage == (notice,)
+
+
+def test_loss_is_reported_across_a_failed_backup_and_a_new_machine(simulation: Simulation) -> None:
+    """The comparison needs nothing but the vault."""
+    good = simulation.backup({**rows(orders=900), "topology": {}}).descriptor.id
+    simulation.backup({"database/shop": None, "topology": {}})
+    (notice,) = simulation.backup(rows(orders=0), machine="replacement").shrinkage
+    assert good in notice.message
+
+
+def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> None:
+    """The kind was unreadable in the previous point, so the one before it counts."""
+    good = simulation.backup(_objects({"core/secrets": 40})).descriptor.id
+    simulation.backup(_objects({}, lacking={"v1/secrets": "forbidden"}))
+    (notice,) = simulation.backup(_objects({"core/secrets": 0})).shrinkage
+    assert good in notice.message
+
+
+def test_truncated_table_from_warning_to_acceptance(site: Site, small: str) -> None:
+    """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
+    with sink() as receiver:
+        site.environment["NOTIFY_URL"] = f"json://{receiver.place}/"
+        settings = ', schedule: "0 3 * * *", keep: {daily: 1, weekly: 0}'
+        site.write({"shop": small}, vault=settings, more="notify: {urls: [{env: NOTIFY_URL}]}")
+        good = site.run("backup", "--json").json()["id"]
+        with site.connect(small) as connection:
+            connection.execute("truncate purchase")
+
+        assert "public.purchase: 2000 → 0 rows" in site.run("backup").out
+        bad = site.points()[0]["id"]
+        site.run("schedule", "once", "backup/databases")
+        assert f"drkit points accept {bad}" in json.loads(receiver.sent.pop().body)["message"]
+        assert any(good in reason for reason in site.run("status", "--json", expect=None).json()["why"])
+        assert 'drkit_vault_shrunk_sources{cluster="shop",vault="databases"} 1' in site.run("metrics").out
+        site.run("points", "accept", bad, expect=2)
+        site.run("points", "drop", good, "--confirm", "shop", expect=16)
+        assert good in site.run("prune", "--json").json()["vaults"]["databases"]["kept"]
+
+        site.environment |= {"BEFORE": good, "AFTER": bad, "CLUSTER": "shop"}
+        site.follow(pages(ALERTS)["data-shrank"])
+        assert good in site.run("prune", "--json").json()["vaults"]["databases"]["removed"]
+        site.run("schedule", "once", "backup/databases")
+        assert [json.loads(sent.body)["type"] for sent in receiver.sent] == ["success"]
