@@ -279,5 +279,6 @@ def test_a_node_is_given_up_and_joins_again(scene: Scene) -> None:
 
 def test_every_page_is_followed() -> None:
     """No page that the audit or an alert leads to is without a test of its commands."""
-    source = Path(__file__).read_text(encoding="utf-8")
+    files = (Path(__file__), Path(__file__).parents[1] / "security/test_shrinkage.py")
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
     assert {page for page in PAGES if f'"{page}"' not in source} == set()
