@@ -120,14 +120,14 @@ def _local(path: Path) -> Seen:
 def _remote(vault: VaultConfig) -> Seen:
     """What the far side answers to programs; a key that may run ``borg serve`` alone hears only Borg's version."""
     said = [_version(vault)]
-    free = _run(vault, ["df", "-Pk", "."])
+    free = run_remote(vault, ["df", "-Pk", "."])
     room = room_of(free.stdout.decode(errors="replace")) if free.status == 0 else None
     if room is None:
-        said.append("its free space, append-only and clock are not told to this key, which may run Borg alone there")
+        said.append("its free space, append-only and clock are not told to this key, which may run Borg alone on this port")
         return Seen("; ".join(said))
     said += [str(room), "the key may run other programs than Borg, so it is not held to append-only"]
     before = time.time()
-    date = _run(vault, ["date", "+%s.%N"])
+    date = run_remote(vault, ["date", "+%s.%N"])
     skew = clocks.skew(before, date.stdout.decode(errors="replace"), time.time()) if date.status == 0 else None
     return _judged(said, room, skew)
 
@@ -142,7 +142,7 @@ def _judged(said: list[str], room: Room, skew: clocks.Skew | None) -> Seen:
 def _version(vault: VaultConfig) -> str:
     """Borg's there. A key with a forced ``borg serve`` says it too: that reads what was asked for."""
     program = vault.remote_path or "borg"
-    done = _run(vault, [program, "--version"])
+    done = run_remote(vault, [program, "--version"])
     if done.status == _SSH_FAILED:
         raise VaultUnreachable(f"{vault.url}: not reached\n{process.tail(done.stderr)}", "see the check of the vault")
     words = done.stdout.decode(errors="replace").split()
@@ -159,7 +159,8 @@ def _version(vault: VaultConfig) -> str:
     return f"Borg {words[1]} there"
 
 
-def _run(vault: VaultConfig, argv: list[str]) -> process.Completed:
+def run_remote(vault: VaultConfig, argv: list[str]) -> process.Completed:
+    """Run a command on the vault's host with the key that backups use."""
     parts = urlsplit(vault.url)
     target = f"{parts.username}@{parts.hostname}" if parts.username else str(parts.hostname)
     port = ["-p", str(parts.port)] if parts.port else []

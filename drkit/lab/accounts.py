@@ -23,7 +23,7 @@ class Account:
 
     @property
     def home(self) -> str:
-        """Where its repositories are."""
+        """Its directory in the container. The account sees it as ``/home``."""
         return f"/home/{self.user}"
 
     def url(self, address: str, port: int, repository: str) -> str:
@@ -40,7 +40,7 @@ class Account:
         return self._line(append_only, "--append-only") + self._line(full)
 
     def _line(self, public_key: str, *options: str) -> str:
-        serve = [BORG, "serve", *options, "--restrict-to-path", self.home, "--storage-quota", self.quota]
+        serve = [BORG, "serve", *options, "--restrict-to-path", "/home", "--storage-quota", self.quota]
         return f'restrict,command="{shlex.join(serve)}" {public_key.strip()}\n'
 
 

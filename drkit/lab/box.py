@@ -1,4 +1,8 @@
-"""A stand-in for a Storage Box: a real sshd on loopback that lets in one key, for ``borg serve`` on one path alone."""
+"""Stand-ins for a Storage Box: a real sshd on loopback.
+
+``box`` serves Borg and nothing else. ``storage_box`` adds what the lab's image has: the SFTP port, the restricted shell,
+the connection limit and snapshots.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import os
 import pwd
 import shlex
 import socket
+import sys
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,6 +20,7 @@ from typing import TYPE_CHECKING
 from drkit import process
 from drkit.errors import DrkitError, PreflightFailed
 from drkit.lab.ports import free_port
+from drkit.lab.recipes import IMAGES
 from drkit.vault.borg import find_borg
 
 if TYPE_CHECKING:
@@ -22,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 BANNER = "drkit lab: a stand-in for a Storage Box"
+_SCRIPT = (sys.executable, "-IS", str(IMAGES / "box/storage_box.py"))
 _START_SECONDS = 15.0
 _PAM = Path("/etc/pam.d/sshd")
 _SSHD = "/usr/sbin/sshd"
@@ -99,12 +106,8 @@ def box(directory: Path, *, quota: str = "", append_only: bool = False) -> Itera
         quota: the most that a repository may take, as ``borg serve --storage-quota`` reads it; unlimited when empty.
         append_only: whether the key is one that only appends; there is another one then, with full access.
     """
-    if not Path(_SSHD).exists():
-        raise PreflightFailed("sshd is not here", "install it (Debian: openssh-server), or run: make setup")
     made = LabBox(free_port(), directory / "box")
-    made.storage.mkdir(parents=True)
-    _generate(made.directory / "host_key")
-    _generate(made.key)
+    _prepare(made)
     serve = [find_borg(), "serve", "--restrict-to-path", str(made.storage)]
     serve += ["--storage-quota", quota] if quota else []
     allowed = [(made.key, [*serve, "--append-only"] if append_only else serve)]
@@ -116,14 +119,70 @@ def box(directory: Path, *, quota: str = "", append_only: bool = False) -> Itera
         for key, command in allowed
     ]
     (made.directory / "authorized_keys").write_text("".join(lines))
-    host = (made.directory / "host_key.pub").read_text().split()
-    made.known_hosts.write_text(f"[127.0.0.1]:{made.port} {host[0]} {host[1]}\n")
     (made.directory / "sshd_config").write_text(_configuration(made))
     try:
         made.restart()
         yield made
     finally:
         made.stop()
+
+
+@dataclass(kw_only=True)
+class StorageBox(LabBox):
+    """One account of a Storage Box. ``port`` stands for port 23, and ``full_key`` for the account's password."""
+
+    sftp_port: int
+
+    @property
+    def authorized_keys(self) -> Path:
+        """The account's keys, for both ports."""
+        return self.storage / ".ssh/authorized_keys"
+
+    def snapshot(self, name: str) -> Path:
+        """Take a read-only snapshot and return its directory."""
+        done = process.run([*_SCRIPT, "snapshot", str(self.storage), name], deadline=60)
+        if done.status != 0:
+            raise DrkitError(f"cannot take snapshot {name}: {process.tail(done.stderr)}")
+        return self.storage / ".zfs/snapshot" / name
+
+
+@contextmanager
+def storage_box(directory: Path) -> Iterator[StorageBox]:
+    """Run a new account with its files in ``directory``. ``key`` exists, but is not installed yet."""
+    account = StorageBox(free_port(), directory / "box", sftp_port=free_port())
+    _prepare(account)
+    _generate(account.full_key)
+    account.authorized_keys.parent.mkdir()
+    account.authorized_keys.write_text(account.full_key.with_suffix(".pub").read_text())
+    # sshd runs only programs that root owns.
+    keys = shlex.join(["/usr/bin/env", *_SCRIPT, "keys", str(account.storage)])
+    connections = shlex.quote(str(account.directory / "connections"))
+    lines = [
+        f"Port {account.sftp_port}",
+        f"SetEnv HOME={account.directory} PATH={Path(find_borg()).parent}:{os.defpath}",
+        _configuration(account),
+        "Subsystem sftp /usr/lib/openssh/sftp-server",
+        f"AuthorizedKeysCommandUser {pwd.getpwuid(os.geteuid()).pw_name}",
+        f"AuthorizedKeysCommand {keys} shell {connections}",
+        f"Match LocalPort {account.sftp_port}",
+        f"AuthorizedKeysCommand {keys} sftp {connections}",
+    ]
+    (account.directory / "sshd_config").write_text("\n".join([*lines, ""]))
+    try:
+        account.restart()
+        yield account
+    finally:
+        account.stop()
+
+
+def _prepare(made: LabBox) -> None:
+    if not Path(_SSHD).exists():
+        raise PreflightFailed("sshd is not here", "install it (Debian: openssh-server), or run: make setup")
+    made.storage.mkdir(parents=True)
+    _generate(made.directory / "host_key")
+    _generate(made.key)
+    host = (made.directory / "host_key.pub").read_text().split()
+    made.known_hosts.write_text(f"[127.0.0.1]:{made.port} {host[0]} {host[1]}\n")
 
 
 def _configuration(made: LabBox) -> str:

@@ -84,9 +84,12 @@ def test_no_shell(lab: Lab, key: str) -> None:
     assert ran.status != 0
     assert "forwarding" in ran.err or "prohibited" in ran.err
     argv = ["sftp", "-F", "none", "-b", "-", "-i", lab["box"][key], "-o", f"UserKnownHostsFile={known_hosts}"]
-    argv += ["-P", str(lab["box"]["port"]), destination]
-    sftp = subprocess.run(argv, input="ls\n", capture_output=True, text=True, timeout=60, check=False)
-    assert sftp.returncode != 0
+    for port in (lab["box"]["port"], 22):
+        alias = f"-oHostKeyAlias=[{lab['box']['address']}]:{lab['box']['port']}"
+        line = [*argv, alias, "-P", str(port), destination]
+        sftp = subprocess.run(line, input="ls\n", capture_output=True, text=True, timeout=60, check=False)
+        assert sftp.returncode != 0
+    assert "Permission denied" in sftp.stderr
 
 
 def test_an_account_cannot_reach_another(lab: Lab, site: Site) -> None:

@@ -121,7 +121,7 @@ def test_the_labs_configuration_is_one_that_drkit_takes(tmp_path: Path) -> None:
 def test_each_key_of_the_box_is_good_for_one_thing() -> None:
     """The backup's key only appends, the other one does all; both are held to the account's home, without a shell."""
     append, full = BACKUP.authorized_keys("ssh-ed25519 A comment", "ssh-ed25519 F").splitlines()
-    serve = "borg-1.4 serve {}--restrict-to-path /home/u1-sub1 --storage-quota 20G"
+    serve = "borg-1.4 serve {}--restrict-to-path /home --storage-quota 20G"
     assert append == f'restrict,command="{serve.format("--append-only ")}" ssh-ed25519 A comment'
     assert full == f'restrict,command="{serve.format("")}" ssh-ed25519 F'
 

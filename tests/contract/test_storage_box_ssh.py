@@ -1,0 +1,67 @@
+"""The Storage Box stand-in behaves as Hetzner documents and as users report."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.lab.box import StorageBox, storage_box
+from tests.lab.waiting import until
+from tests.storage_box import client, install_key, sftp, ssh
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@pytest.fixture(scope="module")
+def account(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StorageBox]:
+    """Run an account with one file, and with ``key`` installed for both ports."""
+    with storage_box(tmp_path_factory.mktemp("account")) as running:
+        (running.storage / "file").write_text("content")
+        install_key(running)
+        yield running
+
+
+def test_port_22_serves_sftp_to_rfc4716_keys(account: StorageBox) -> None:
+    """Port 22 runs no commands, and refuses a key that is listed in OpenSSH format only."""
+    assert "file" in sftp(account.key, account.sftp_port, "ls").stdout
+    assert ssh(account.key, account.sftp_port, "ls").stdout == ""
+    assert "Permission denied" in sftp(account.full_key, account.sftp_port, "ls").stderr
+    assert "file" in sftp(account.full_key, account.port, "ls").stdout
+
+
+@pytest.mark.parametrize("command", ["ls", "df", "du", "stat", "sha256sum"])
+def test_known_commands_work_in_home(account: StorageBox, command: str) -> None:
+    """The account's files are in /home."""
+    assert ssh(account.key, account.port, f"{command} /home/file").returncode == 0
+
+
+@pytest.mark.parametrize("command", ["date", "test -f file", "echo a"])
+def test_unknown_commands_exit_with_8(account: StorageBox, command: str) -> None:
+    """There is no general shell."""
+    done = ssh(account.key, account.port, command)
+    assert done.returncode == 8
+    assert "Command not found." in done.stderr
+
+
+def test_snapshots_are_read_only(account: StorageBox) -> None:
+    """A key with full access reads a snapshot, and cannot delete it on either port."""
+    account.snapshot("monday")
+    assert ssh(account.key, account.port, "rm -r /home/.zfs").returncode != 0
+    assert sftp(account.key, account.sftp_port, "rm .zfs/snapshot/monday/file").returncode != 0
+    assert ssh(account.key, account.port, "cat /home/.zfs/snapshot/monday/file").stdout == "content"
+
+
+def test_the_eleventh_connection_is_closed(account: StorageBox) -> None:
+    """Both ports count towards the limit, and a closed connection frees its slot."""
+    argv = [*client("ssh", account.key, account.port), "127.0.0.1", "cat file -"]
+    with ExitStack() as stack:
+        for _ in range(10):
+            connection = stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            assert connection.stdout is not None
+            assert connection.stdout.read(7) == b"content"
+        assert sftp(account.key, account.sftp_port, "ls").returncode == 255
+    until(lambda: sftp(account.key, account.sftp_port, "ls").returncode == 0, 30)

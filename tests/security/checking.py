@@ -1,0 +1,21 @@
+"""Run ``drkit check`` in the test's process."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def run_check(directory: Path, *, expect: int = 0) -> dict[str, dict[str, Any]]:
+    """Check the ``drkit.yaml`` in ``directory`` and return the results by name."""
+    environment = {"XDG_STATE_HOME": str(directory / "state"), "XDG_CACHE_HOME": str(directory / "cache")}
+    ran = CliRunner().invoke(app, ["check", "--config", str(directory / "drkit.yaml"), "--json"], env=environment)
+    assert ran.exit_code == expect, ran.output
+    return {result["name"]: result for result in json.loads(ran.stdout)["checks"]}

@@ -1,0 +1,147 @@
+"""A thief has every file of the machine that runs drkit: SSH keys, passphrases and the signing key."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from typing import TYPE_CHECKING
+
+import pytest
+import yaml
+
+from drkit.checks import vault_access
+from drkit.lab.box import StorageBox, storage_box
+from drkit.lab.ports import free_port
+from tests.lab.site import PASSPHRASE
+from tests.security.checking import run_check
+from tests.storage_box import client, install_key, sftp, ssh
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.lab.site import Site
+
+APPEND_ONLY = 'restrict,command="borg-1.4 serve --append-only" '
+KEY_CHECK = "SSH key of vault databases"
+
+
+@pytest.fixture
+def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StorageBox]:
+    """Run a Storage Box account on two free ports."""
+    with storage_box(tmp_path) as running:
+        monkeypatch.setitem(vault_access.SFTP_PORTS, running.port, running.sftp_port)
+        yield running
+
+
+def configure(site: Site, account: StorageBox, database: str, more: str = "") -> None:
+    """Back up one database to the account."""
+    login = f", ssh: {{key: {account.key}, known_hosts: {account.known_hosts}{more}}}"
+    site.write({"shop": database}, url=account.url("db"), vault=login)
+
+
+def restrict_key(account: StorageBox) -> None:
+    """Install the key for appending on port 23, and nothing else."""
+    account.authorized_keys.write_text(APPEND_ONLY + account.key.with_suffix(".pub").read_text())
+
+
+def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: StorageBox, small: str) -> None:
+    """After install-ssh-key, a restricted key deletes files on port 22 until the user follows the hint."""
+    public = install_key(account)
+    keys = account.authorized_keys
+    keys.write_text(keys.read_text().replace(public, APPEND_ONLY + public))
+    configure(site, account, small)
+    for name in ("first", "second"):
+        (account.storage / name).touch()
+    sftp(account.key, account.sftp_port, "rm first")
+    assert not (account.storage / "first").exists()
+
+    result = run_check(site.path, expect=16)[KEY_CHECK]
+    assert f"SFTP access on port {account.sftp_port}" in result["said"]
+    begin, end = re.findall(r"'(----.*?----)'", result["hint"])
+    keys.write_text(re.sub(f"(?s){begin}.*{end}", "", keys.read_text()))
+
+    assert run_check(site.path)[KEY_CHECK]["status"] == "ok"
+    sftp(account.key, account.sftp_port, "rm second")
+    sftp(account.key, account.port, "rm second")
+    ssh(account.key, account.port, "rm second")
+    assert (account.storage / "second").exists()
+
+
+def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: StorageBox, small: str) -> None:
+    """A firewall on drkit's side does not stop a thief who connects from elsewhere."""
+    restrict_key(account)
+    configure(site, account, small)
+    vault_access.SFTP_PORTS[account.port] = free_port()
+    result = run_check(site.path)[KEY_CHECK]
+    assert result["status"] == "warning"
+    assert "cannot test" in result["said"]
+
+
+def test_keys_that_can_delete_are_reported(site: Site, account: StorageBox, small: str) -> None:
+    """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key is a warning."""
+    public = install_key(account)
+    configure(site, account, small)
+    assert run_check(site.path)[KEY_CHECK]["status"] == "warning"
+    configure(site, account, small, f", prune_key: {account.full_key}")
+    assert "is not append-only" in run_check(site.path, expect=16)[KEY_CHECK]["said"]
+    account.authorized_keys.write_text(APPEND_ONLY + public + account.full_key.with_suffix(".pub").read_text())
+    result = run_check(site.path)[KEY_CHECK]
+    assert result["status"] == "warning"
+    assert "prune_key is on the same machine" in result["said"]
+
+
+def test_copied_credentials_are_reported_as_shared(site: Site, account: StorageBox, small: str) -> None:
+    """Credentials are compared by value, and are not printed."""
+    restrict_key(account)
+    configure(site, account, small)
+    shutil.copy(account.key, site.path / "copy")
+    config = yaml.safe_load(site.config.read_text())
+    config["vaults"]["cluster"] = {
+        "url": account.url("cluster"),
+        "passphrase": {"command": ["cat", str(site.path / "passphrase")]},
+        "ssh": {"key": "copy", "known_hosts": str(account.known_hosts)},
+    }
+    site.config.write_text(yaml.safe_dump(config))
+    result = run_check(site.path)["shared credentials"]
+    assert result["status"] == "warning"
+    assert result["said"].splitlines() == [
+        "vaults cluster and databases share the same passphrase",
+        "vaults cluster and databases share the same SSH key",
+    ]
+    assert PASSPHRASE not in str(result)
+
+
+def test_init_creates_separate_append_only_credentials(site: Site, account: StorageBox) -> None:
+    """What init writes passes the security checks, and the key of one vault does not reach the other."""
+    url = f"ssh://127.0.0.1:{account.port}/./k3s"
+    site.run("init", "--vault", url, "--make-passphrase")
+    uploaded = sftp(account.full_key, account.port, f"put {site.path}/authorized_keys .ssh/authorized_keys")
+    assert uploaded.returncode == 0, uploaded.stderr
+    shutil.copy(account.known_hosts, site.path / "known_hosts")
+    results = run_check(site.path)
+    for name in ("shared credentials", "file permissions", "SSH key of vault cluster", KEY_CHECK):
+        assert results[name]["status"] == "ok", results[name]
+    site.environment["BORG_RSH"] = shlex.join(client("ssh", site.path / "databases.ssh-key", account.port))
+    site.borg("init", "--encryption=none", "--make-parent-dirs", f"{url}/databases")
+    assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
+
+
+def test_snapshot_survives_what_append_only_allows(site: Site, account: StorageBox, small: str) -> None:
+    """Borg refuses to delete the repository, but lets the thief replace its key; the snapshot still restores."""
+    restrict_key(account)
+    configure(site, account, small)
+    site.run("backup")
+    snapshot = account.snapshot("nightly")
+    site.environment = {
+        "BORG_RSH": shlex.join(client("ssh", account.key, account.port)),
+        "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "YES",
+        "BORG_NEW_PASSPHRASE": "ransom",
+    }
+    assert "append-only" in site.borg("delete", account.url("db"), expect=None).err
+    site.borg("key", "change-passphrase", account.url("db"))
+    site.environment = {}
+    site.run("verify", expect=12)
+    shutil.copyfile(snapshot / "db/config", account.storage / "db/config")
+    site.run("verify", "latest")
