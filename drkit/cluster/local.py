@@ -47,6 +47,6 @@ class LocalNode(WatchedNode):
         return NodeUnreachable(f"{self.name}: a program's end was not seen\n{process.tail(said)}")
 
     @contextmanager
-    def forward(self, host: str, port: int) -> Iterator[tuple[str, int]]:
+    def forward(self, host: str, port: int, *, private: bool = False) -> Iterator[tuple[str, int]]:  # noqa: ARG002 - opens no port
         """See ``Node.forward``."""
         yield host, port

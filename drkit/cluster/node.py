@@ -103,8 +103,10 @@ class Node(Protocol):
         """
         ...
 
-    def forward(self, host: str, port: int) -> AbstractContextManager[tuple[str, int]]:
+    def forward(self, host: str, port: int, *, private: bool = False) -> AbstractContextManager[tuple[str, int]]:
         """A way to a TCP port that the node reaches: an address and a port of this machine, for the time of the body.
+
+        A ``private`` tunnel refuses other local users, at the cost of a relay in this process.
 
         Raises what ``run`` does.
         """

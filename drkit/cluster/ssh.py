@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import atexit
+import secrets
 import shlex
 import socket
 import subprocess
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from tempfile import gettempdir
 from typing import TYPE_CHECKING
 
 from drkit import process
 from drkit.cluster import ssh_command, watched
+from drkit.cluster.private_port import private_port
 from drkit.cluster.watched_node import WatchedNode
 from drkit.config.model import VaultSsh
 from drkit.errors import NodeUnreachable
@@ -58,24 +60,27 @@ class SshNode(WatchedNode):
             self._socket = None
 
     @contextmanager
-    def forward(self, host: str, port: int) -> Iterator[tuple[str, int]]:
+    def forward(self, host: str, port: int, *, private: bool = False) -> Iterator[tuple[str, int]]:
         """See ``Node.forward``."""
         line = self._line()
-        here, way = self._open_forward(line, host, port)
+        unix_socket = self._where().with_name(secrets.token_hex(4)) if private else None
+        here, way = self._open_forward(line, host, port, unix_socket)
         try:
-            yield "127.0.0.1", here
+            with nullcontext(here) if unix_socket is None else private_port(unix_socket) as local_port:
+                yield "127.0.0.1", local_port
         finally:
             if self._socket is not None:  # else the way went with its connection
                 argv = ssh_command.sharing(line, self._socket, "-O", "cancel", "-L", way)
                 process.run(argv, deadline=_FORWARD_SECONDS, env=process.clean_environment())
 
-    def _open_forward(self, line: Sequence[str], host: str, port: int) -> tuple[int, str]:
+    def _open_forward(self, line: Sequence[str], host: str, port: int, unix_socket: Path | None) -> tuple[int, str]:
         """The port here that leads there, and what ssh calls the way."""
         said = ""
         for _ in range(_PORT_ATTEMPTS):
             with socket.create_server(("127.0.0.1", 0)) as probe:
                 here = int(probe.getsockname()[1])
-            way = f"127.0.0.1:{here}:[{host}]:{port}"
+            local_end = unix_socket or f"127.0.0.1:{here}"
+            way = f"{local_end}:[{host}]:{port}"
             argv = ssh_command.sharing(line, self._where(), "-O", "forward", "-L", way)
             done = process.run(argv, deadline=_FORWARD_SECONDS, env=process.clean_environment())
             if done.status == 0:

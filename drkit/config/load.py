@@ -34,11 +34,24 @@ def find(explicit: Path | None) -> Path:
     places = [Path("drkit.yaml"), base / "drkit/drkit.yaml", Path("/etc/drkit/drkit.yaml")]
     for place in places:
         if place.is_file():
+            if place == places[0]:
+                _require_trusted_owner(place)
             return place
     raise ConfigurationError(
         f"no configuration: looked for {', '.join(map(str, places))}",
         "drkit init writes a drkit.yaml; or name one with --config",
     )
+
+
+def _require_trusted_owner(path: Path) -> None:
+    """Refuse another user's file in the working directory, as git does: ``{command: …}`` runs programs."""
+    trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}
+    for owner in (path.lstat().st_uid, path.stat().st_uid):
+        if str(owner) not in trusted:
+            raise ConfigurationError(
+                f"refusing to load {path.absolute()}: it belongs to another user (uid {owner})",
+                f"if you trust the file, name it: --config {path}",
+            )
 
 
 def load(path: Path) -> Config:

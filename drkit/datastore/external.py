@@ -114,7 +114,7 @@ def _connected(node: Node, endpoint: str, context: ssl.SSLContext | None) -> Ite
     if parts.hostname is None:
         raise SourceFailed("not an address")
     port = parts.port or (443 if parts.scheme == "https" else 80)
-    with node.forward(parts.hostname, port) as way:
+    with node.forward(parts.hostname, port, private=True) as way:
         connection = _Connection(parts.hostname, way, context)
         try:
             yield connection

@@ -128,7 +128,7 @@ def _certified(stack: ExitStack, node: Node, settings: Settings, dsn: Dsn) -> Ds
 def _through(stack: ExitStack, node: Node, dsn: Dsn) -> Dsn:
     """Reached through the server's network. ``host`` stays what certificates and password files know it as."""
     host, port = dsn.parameters.get("host", "localhost"), int(dsn.parameters.get("port", _PORT))
-    address, here = stack.enter_context(node.forward(dsn.parameters.get("hostaddr", host), port))
+    address, here = stack.enter_context(node.forward(dsn.parameters.get("hostaddr", host), port, private=True))
     if (address, here) == (host, port):
         return dsn
     way = {"host": host, "hostaddr": "127.0.0.1", "port": str(here)} if address == "127.0.0.1" else {}
