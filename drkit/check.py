@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit import process
-from drkit.checks import databases, metrics, scratch, targets, tokens, vaults
+from drkit.checks import credentials, databases, metrics, scratch, targets, tokens, vault_access, vaults
 from drkit.checks.pages import looks as pages
 from drkit.checks.result import Look, Result
 from drkit.checks.together import Together
@@ -54,6 +54,9 @@ def everything(config: Config, file: Path | None = None) -> list[Result]:
     cluster, wrong = _cluster(config)
     running = together.begin(cluster)
     found = [*(each.end() for each in begun), *wrong, *(each.end() for each in [*running, *after])]
+    # Last, because a Storage Box accepts only ten connections at a time.
+    security = together.begin([*vault_access.looks(config), *credentials.looks(config, file)])
+    found += [check.end() for check in security]
     return found if file is None else [*found, _escrow(config, read_text(file))]
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from drkit.checks.result import Look, Seen
 from drkit.config import secrets
-from drkit.errors import PreflightFailed
+from drkit.errors import DrkitError, PreflightFailed
 from drkit.topology import hetzner
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def looks(config: Config) -> list[Look]:
         said = "of a lab: the stand-in for Hetzner's API that knows it runs in drkit lab rehearse alone"
         return [Look(f"token {section}", lambda: Seen(said, skipped=True)) for section, _, _ in _tokens(config)]
     return [
-        Look(f"token {section}", partial(_see, token, section, writes), late_code=PreflightFailed.exit_code)
+        Look(f"token {section}", partial(_see, config, token, section, writes), late_code=PreflightFailed.exit_code)
         for section, token, writes in _tokens(config)
     ]
 
@@ -49,7 +49,7 @@ def _tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
             yield f"clusters.{name}.token", target.token, True
 
 
-def _see(secret: Secret, section: str, writes: bool) -> Seen:  # noqa: FBT001 - part of a table's row
+def _see(config: Config, secret: Secret, section: str, writes: bool) -> Seen:  # noqa: FBT001 - part of a table's row
     import hcloud  # noqa: PLC0415 - a third of a second that only who has a token pays
     import requests  # noqa: PLC0415 - see above
 
@@ -73,7 +73,25 @@ def _see(secret: Secret, section: str, writes: bool) -> Seen:  # noqa: FBT001 - 
     if writes and not may_write:
         raise PreflightFailed(f"{section}: {said}", "name a token with the permission Read & Write")
     more = may_write and section == "cluster.token"
-    return Seen(f"{said}; reading would be enough" if more else said)
+    said += "; reading would be enough" if more else ""
+    return _check_storage_boxes(config, token, said) if may_write else Seen(said)
+
+
+def _check_storage_boxes(config: Config, token: str, summary: str) -> Seen:
+    """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
+    from drkit.providers.hcloud import storage_box  # noqa: PLC0415 - imports hcloud
+
+    api = storage_box.connect(token)
+    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.shares]
+    hint = "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection"
+    try:
+        names = sorted({box.name for url in urls if (box := storage_box.find(api, url))})
+    except DrkitError as error:
+        message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
+        return Seen(message, warning=True, hint="run drkit check again")
+    if not names:
+        return Seen(summary)
+    return Seen(f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", warning=True, hint=hint)
 
 
 def _may_write(client: hcloud.Client) -> bool:

@@ -70,7 +70,10 @@ def _check_key(name: str, vault: VaultConfig) -> Seen:
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
         message = f"{key} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
         return Seen(message, warning=True, hint="prune from another machine, or rely on Storage Box snapshots")
-    return Seen("restricted to Borg, no SFTP access; Borg does not reveal whether --append-only is set")
+    return Seen(
+        "restricted to Borg, no SFTP access; Borg does not reveal whether --append-only is set",
+        hint="enable snapshots too: append-only does not stop a modified Borg client",
+    )
 
 
 def _try_sftp(vault: VaultConfig, port: int) -> process.Completed:

@@ -123,7 +123,9 @@ def _remote(vault: VaultConfig) -> Seen:
     free = run_remote(vault, ["df", "-Pk", "."])
     room = room_of(free.stdout.decode(errors="replace")) if free.status == 0 else None
     if room is None:
-        said.append("its free space, append-only and clock are not told to this key, which may run Borg alone on this port")
+        said.append(
+            "its free space, append-only and clock are not told to this key, which may run Borg alone on this port"
+        )
         return Seen("; ".join(said))
     said += [str(room), "the key may run other programs than Borg, so it is not held to append-only"]
     before = time.time()

@@ -41,17 +41,16 @@ def init(
         str, typer.Option("--vault", metavar="URL", help="Below which both vaults are: ssh://… or a directory.")
     ] = "",
     make_passphrase: Annotated[
-        bool, typer.Option("--make-passphrase", help="Make the file with the vaults' passphrase beside it, mode 0600.")
+        bool, typer.Option("--make-passphrase", help="Create a passphrase and an SSH key for each vault.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Write over a configuration that is there.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Find cluster, machines, databases and Hetzner project, and write a commented drkit.yaml. Changes nothing else."""
-    from drkit.setup.found import PASSPHRASE_FILE, Login
+    from drkit.setup.found import AUTHORIZED_KEYS_FILE, STORAGE_BOX, Login
     from drkit.setup.look import Asked, look
     from drkit.setup.render import render
-    from drkit.setup.write import make_passphrase as make
-    from drkit.setup.write import refused, write
+    from drkit.setup.write import make_credentials, refused, write
 
     if not force and to.exists():
         raise refused(to)
@@ -59,15 +58,16 @@ def init(
     login = Login(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
     found = look(Asked(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _full(vault)))
     write(to, render(found), force=force)
-    passphrase = to.parent / PASSPHRASE_FILE
-    made = make_passphrase and make(passphrase)
+    credentials = make_credentials(to.parent, vault or STORAGE_BOX) if make_passphrase else {}
     if as_json:
-        show_json(_document(found, to, passphrase if made else None))
+        show_json(_document(found, to, [path for path, created in credentials.items() if created]))
         return
     _show(found)
-    if make_passphrase:
-        what = "made; keep a copy where the cluster is not" if made else "was there already, and stays"
-        print(f"passphrase: {printable(str(passphrase))}: {what}")
+    for path, created in credentials.items():
+        advice = "keep a copy outside the cluster"
+        if path.name == AUTHORIZED_KEYS_FILE:
+            advice = "add its lines to .ssh/authorized_keys on the vault's host"
+        print(printable(f"{'created' if created else 'kept'}: {path}; {advice}"))
     print(f"written: {printable(str(to))}; look through it, then: drkit check --config {printable(str(to))}")
 
 
@@ -110,10 +110,10 @@ def _show(found: Found) -> None:
             print(printable(f"    hint: {lack.hint}"))
 
 
-def _document(found: Found, to: Path, passphrase: Path | None) -> dict[str, object]:
+def _document(found: Found, to: Path, created: list[Path]) -> dict[str, object]:
     from dataclasses import asdict
 
     told = asdict(found)
     for part in (told, told["login"]):
         part.update({key: str(value) for key, value in part.items() if isinstance(value, Path)})
-    return {"written": str(to), "passphrase": None if passphrase is None else str(passphrase), "found": told}
+    return {"written": str(to), "created": [str(path) for path in created], "found": told}

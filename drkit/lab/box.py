@@ -1,7 +1,7 @@
 """Stand-ins for a Storage Box: a real sshd on loopback.
 
-``box`` serves Borg and nothing else. ``storage_box`` adds what the lab's image has: the SFTP port, the restricted shell,
-the connection limit and snapshots.
+``box`` serves Borg and nothing else. ``storage_box`` adds what the lab's image has: the SFTP port, the restricted
+shell, the connection limit and snapshots.
 """
 
 from __future__ import annotations

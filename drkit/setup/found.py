@@ -9,8 +9,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the name of a variable, that of the ``hcloud`` command
-PASSPHRASE_FILE = "passphrase"  # noqa: S105 - the name of a file
-STORAGE_BOX = "ssh://u000000-sub1@u000000.your-storagebox.de:23/./drkit"
+PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
+AUTHORIZED_KEYS_FILE = "vaults.authorized_keys"
+STORAGE_BOX = "ssh://u000000-sub1@u000000-sub1.your-storagebox.de:23/./drkit"
 """A place for vaults that has the right form and is nobody's."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.setup.found import PASSPHRASE_FILE, STORAGE_BOX, TOKEN_VARIABLE, Machine
+from drkit.setup.found import PASSPHRASE_FILE, SSH_KEY_FILE, STORAGE_BOX, TOKEN_VARIABLE, Machine
 from drkit.setup.scalar import remark, scalar
 
 if TYPE_CHECKING:
@@ -102,11 +102,13 @@ def _vaults(address: str) -> Iterator[str]:
     yield _line("vaults:", "where backups go")
     if not address:
         yield "  # CHANGE the two addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
+    yield "  # Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
+    yield "  # Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
     if remote:
-        yield "  # A key for the box alone: ssh-keygen -t ed25519 -f box_key -N ''; its public half goes into the box:"
-        yield "  # cat box_key.pub | ssh -p 23 USER@HOST install-ssh-key. Then name it below: ssh: {key: box_key}"
-    yield f"  # Its passphrase: `drkit init --make-passphrase`, or (umask 077; openssl rand -hex 32 >{PASSPHRASE_FILE})"
-    yield "  # Keep a copy where the cluster is not: without it no backup can be opened."
+        yield "  # Add the lines of vaults.authorized_keys to .ssh/authorized_keys on the Storage Box. Their form:"
+        yield '  #   restrict,command="borg-1.4 serve --append-only --restrict-to-repository PATH" PUBLIC_KEY'
+        yield "  # Do not use install-ssh-key: its block ---- BEGIN SSH2 PUBLIC KEY ---- lets the key delete all"
+        yield "  # backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
     for name, what, schedule in (
         ("cluster", "datastore, servers' files, objects, topology", "0 3 * * *"),
         ("databases", "PostgreSQL", "0 */6 * * *"),
@@ -114,12 +116,12 @@ def _vaults(address: str) -> Iterator[str]:
         base = (address or STORAGE_BOX).rstrip("/")
         yield _line(f"  {name}:", what)
         yield _line(f"    url: {scalar(f'{base}/{name}')}", "a Borg repository; the first backup makes it")
-        yield _line(f"    passphrase: {{file: {PASSPHRASE_FILE}}}", "opens it")
+        yield _line(f"    passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}", "opens it")
         yield _line("    keep: {daily: 7, weekly: 4}", "how many recovery points `drkit prune` keeps")
         yield _line(f'    schedule: "{schedule}"', "when `drkit schedule run` backs it up; UTC")
         if remote:
-            login = "key: box_key, prune_key: box_prune_key, known_hosts: known_hosts"
-            yield _off(f"    ssh: {{{login}}}", "how the box is logged in to; prune_key where key only appends")
+            login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
+            yield _line(f"    ssh: {{{login}}}", "an append-only key for this vault")
             yield _off("    remote_path: borg-1.4", "Borg's program there; a Storage Box has several")
 
 

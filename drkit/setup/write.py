@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
+from drkit import process, state
+from drkit.config.model import GROUPS
 from drkit.errors import ConfigurationError, UsageError
+from drkit.setup.found import AUTHORIZED_KEYS_FILE, PASSPHRASE_FILE, SSH_KEY_FILE
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 _RANDOM_BYTES = 32
+_STORAGE_BOX_PORT = 23
 
 
 def write(path: Path, text: str, *, force: bool) -> None:
@@ -48,6 +54,43 @@ def write(path: Path, text: str, *, force: bool) -> None:
 def refused(path: Path) -> UsageError:
     """The error for a file that is there."""
     return UsageError(f"{path} is there already, and was not changed", "write elsewhere with --to, or over it: --force")
+
+
+def make_credentials(directory: Path, url: str) -> dict[Path, bool]:
+    """Create a passphrase for each vault below ``url`` and, for remote vaults, SSH keys and their authorized_keys.
+
+    Returns:
+        Each file, and whether it was created. Existing credentials are kept.
+    """
+    passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in GROUPS]
+    files = {path: make_passphrase(path) for path in passphrases}
+    if not url.startswith("ssh://"):
+        return files
+    lines = []
+    for vault in GROUPS:
+        key = directory / SSH_KEY_FILE.format(vault=vault)
+        files[key] = not key.exists()
+        if files[key]:
+            _ssh_keygen(key, "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-{vault}")
+        lines.append(authorized_key(f"{url.rstrip('/')}/{vault}", _ssh_keygen(key, "-y", "-P", "")))
+    state.write_durably(directory / AUTHORIZED_KEYS_FILE, "".join(lines))
+    return files | {directory / AUTHORIZED_KEYS_FILE: True}
+
+
+def authorized_key(url: str, public_key: str) -> str:
+    """Return the line for authorized_keys that lets a key append to the repository at ``url``, and nothing else."""
+    parts = urlsplit(url)
+    program = "borg-1.4" if parts.port == _STORAGE_BOX_PORT else "borg"
+    path = parts.path.removeprefix("/./").removeprefix("/~/")
+    command = shlex.join([program, "serve", "--append-only", "--restrict-to-repository", path]).replace('"', '\\"')
+    return f'restrict,command="{command}" {public_key.strip()}\n'
+
+
+def _ssh_keygen(key: Path, *options: str) -> str:
+    done = process.run(["ssh-keygen", *options, "-f", str(key)], deadline=30, env=process.clean_environment())
+    if done.status != 0:
+        raise ConfigurationError(f"ssh-keygen failed for {key}: {process.tail(done.stderr)}", "move the file away")
+    return done.stdout.decode()
 
 
 def make_passphrase(path: Path) -> bool:

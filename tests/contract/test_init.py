@@ -102,7 +102,7 @@ def test_a_cluster_is_found_whole(
     assert [each["trouble"] for each in document["found"]["machines"]] == ["", ""]
     assert [each["what"] for each in document["found"]["missing"]] == []
     text = (tmp_path / "drkit.yaml").read_text()
-    passphrase = (tmp_path / "passphrase").read_text().strip()
+    passphrase = (tmp_path / "cluster.passphrase").read_text().strip()
     for secret in (hetzner.TOKEN, "of-the-test", passphrase):
         assert secret not in text
         assert secret not in said
@@ -132,6 +132,7 @@ def test_what_is_written_passes_the_check(
     checks = {each["name"]: each["status"] for each in json.loads(ran.stdout)["checks"]}
     assert ran.exit_code == 0, ran.output
     assert checks["cluster API"] == checks["node k3s-w1"] == checks["vault databases"] == "ok"
+    assert checks["shared credentials"] == "ok"
 
 
 def test_what_is_not_there_is_said_with_its_reason(

@@ -80,7 +80,7 @@ def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: StorageBo
 
 
 def test_keys_that_can_delete_are_reported(site: Site, account: StorageBox, small: str) -> None:
-    """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key is a warning."""
+    """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key warns."""
     public = install_key(account)
     configure(site, account, small)
     assert run_check(site.path)[KEY_CHECK]["status"] == "warning"
@@ -117,7 +117,7 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Stor
     """What init writes passes the security checks, and the key of one vault does not reach the other."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
     site.run("init", "--vault", url, "--make-passphrase")
-    uploaded = sftp(account.full_key, account.port, f"put {site.path}/authorized_keys .ssh/authorized_keys")
+    uploaded = sftp(account.full_key, account.port, f"put {site.path}/vaults.authorized_keys .ssh/authorized_keys")
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
     results = run_check(site.path)
@@ -129,7 +129,7 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Stor
 
 
 def test_snapshot_survives_what_append_only_allows(site: Site, account: StorageBox, small: str) -> None:
-    """Borg refuses to delete the repository, but lets the thief replace its key; the snapshot still restores."""
+    """``borg delete`` is refused, but the thief can replace the repository key; the snapshot brings it back."""
     restrict_key(account)
     configure(site, account, small)
     site.run("backup")

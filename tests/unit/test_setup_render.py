@@ -119,7 +119,7 @@ def test_what_was_found_is_what_the_configuration_says() -> None:
     assert config.vaults["cluster"].url == "ssh://u1-sub1@box.example:23/./k3s/cluster"
     passphrase = config.vaults["databases"].passphrase.file
     assert passphrase is not None
-    assert passphrase.name == "passphrase"
+    assert passphrase.name == "databases.passphrase"
     target = config.clusters["new-cluster"]
     assert (target.server_type, target.location, target.network) == ("cax11", "nbg1", "k3s-net")
     assert (target.servers, target.agents, target.load_balancer) == (["k3s-mgr"], ["k3s-w1"], "k3s-lb")

@@ -1,6 +1,6 @@
 """Make OpenSSH behave like a Hetzner Storage Box. Uses the standard library only, because it also runs in the image.
 
-sshd runs ``keys`` as its ``AuthorizedKeysCommand``. That forces each key into ``shell`` (port 23) or ``sftp`` (port 22).
+sshd runs ``keys`` as its ``AuthorizedKeysCommand``. It forces each key into ``shell`` (port 23) or ``sftp`` (port 22).
 Sources: https://docs.hetzner.com/storage/storage-box/backup-space-ssh-keys and .../access/access-ssh-rsync-borg.
 
 There is no chroot: ``/home`` is translated in the shell's arguments only. SFTP and Borg clients need relative paths.
