@@ -6,12 +6,14 @@ cluster:
 vaults:
   cluster:
     url: ssh://u1-sub1@192.0.2.10:23/./k3s-cluster
-    passphrase: {file: passphrase}
+    passphrase: {file: cluster.passphrase}
+    ssh: {key: cluster.ssh-key}
     remote_path: borg-1.4
     schedule: "0 3 * * *"
   databases:
     url: ssh://u1-sub1@192.0.2.10:23/./k3s-db
-    passphrase: {file: passphrase}
+    passphrase: {file: databases.passphrase}
+    ssh: {key: databases.ssh-key}
     remote_path: borg-1.4
     schedule: "0 */6 * * *"
 signing_key: {file: signing.key}

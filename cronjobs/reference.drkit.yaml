@@ -6,14 +6,16 @@ cluster:
   servers: [{name: k3s-mgr, address: 10.0.0.2}]
 vaults:
   cluster:
-    url: ssh://u1-sub1@u1.example.invalid:23/./k3s-cluster
-    passphrase: {file: passphrase}
+    url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s-cluster
+    passphrase: {file: cluster.passphrase}
+    ssh: {key: cluster.ssh-key}
     remote_path: borg-1.4
     schedule: "0 3 * * *"
     keep: {daily: 7, weekly: 4}
   databases:
-    url: ssh://u1-sub1@u1.example.invalid:23/./k3s-db
-    passphrase: {file: passphrase}
+    url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s-db
+    passphrase: {file: databases.passphrase}
+    ssh: {key: databases.ssh-key}
     remote_path: borg-1.4
     schedule: "0 */6 * * *"
     keep: {daily: 7, weekly: 4}

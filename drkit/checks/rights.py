@@ -7,13 +7,14 @@ A SelfSubjectAccessReview is answered and not stored
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import resources
 from typing import TYPE_CHECKING, Any
 
 from drkit.checks.result import Look, Seen
 from drkit.cluster import cnpg
+from drkit.cluster.kube import list_if_served
 from drkit.config.model import CnpgDatabase
 from drkit.errors import KubeRefused
 from drkit.observe.text import few
@@ -60,6 +61,31 @@ class Right:
         plural, _, part = self.resource.partition("/")
         asked = {"group": self.group, "resource": plural, "subresource": part, "namespace": self.namespace}
         return {"resourceAttributes": {"verb": self.verb, **{key: value for key, value in asked.items() if value}}}
+
+
+_EVERYTHING = Right("*", "*", "*")
+_RBAC = "rbac.authorization.k8s.io"
+# A right in all namespaces also answers a review for kube-system.
+# https://kubernetes.io/docs/concepts/security/rbac-good-practices/#privilege-escalation-risks
+_NEVER_NEEDED = (
+    Right("get", "", "nodes/proxy"),
+    Right("create", "", "nodes/proxy"),
+    *(Right("impersonate", "", subject) for subject in ("users", "groups", "serviceaccounts")),
+    *(Right(verb, _RBAC, "clusterroles") for verb in ("bind", "escalate")),
+    Right("create", _RBAC, "clusterrolebindings"),
+    Right("update", "certificates.k8s.io", "certificatesigningrequests/approval"),
+    Right("create", "", "persistentvolumes"),
+    *(Right("delete", "", kind) for kind in ("namespaces", "nodes", "persistentvolumes", "persistentvolumeclaims")),
+    *(
+        Right("create", "", kind, "kube-system")
+        for kind in ("pods", "pods/attach", "pods/portforward", "serviceaccounts/token")
+    ),
+    *(Right(verb, "", "secrets", "kube-system") for verb in ("create", "update", "patch", "delete")),
+)
+_FOR_DRILLS = (Right("delete", "", "pods"), Right("create", "", "pods/eviction"), Right("patch", "", "nodes"))
+_FOR_PATCHES = tuple(
+    Right(verb, "apps", kind, "kube-system") for verb in ("create", "patch") for kind in ("deployments", "daemonsets")
+)
 
 
 def text(file: str) -> str:
@@ -117,6 +143,7 @@ def looks(config: Config, api: Api) -> list[Look]:
         Look("rights to read the cluster", partial(_see, api, READING)),
         Look("rights to read its databases", partial(_see_databases, config, api)),
         Look("rights to drill", partial(_see_drills, config, api)),
+        Look("excess rights", partial(_check_excess, config, api), warns=True),
     ]
 
 
@@ -133,9 +160,56 @@ def _see(api: Api, file: str) -> Seen:
 
 
 def _see_databases(config: Config, api: Api) -> Seen:
-    if not any(isinstance(each, CnpgDatabase) for each in config.databases) and not cnpg.clusters(api):
+    namespaces = _database_namespaces(config, api)
+    if not namespaces:
         return Seen("there is no CloudNativePG cluster", skipped=True)
-    return _see(api, DATABASES)
+    missing = lacking(api, (replace(right, namespace=name) for right in read(DATABASES) for name in namespaces))
+    if missing:
+        commands = {f"kubectl apply -n {right.namespace} -f drkit/cluster/{DATABASES}" for right in missing}
+        message = f"the user of cluster.kubeconfig may not: {few([str(right) for right in missing], _SHOWN)}"
+        raise KubeRefused(403, message, "; ".join(sorted(commands)))
+    return Seen(f"all of drkit/cluster/{DATABASES} in {few(namespaces, _SHOWN)}")
+
+
+def _database_namespaces(config: Config, api: Api) -> list[str]:
+    names = {entry.cnpg.partition("/")[0] for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    try:
+        return sorted(names | {cluster.namespace for cluster in cnpg.clusters(api)})
+    except KubeRefused:
+        if not names:
+            raise
+        return sorted(names)  # as in a backup, an account that cannot list clusters uses the configured ones
+
+
+def _check_excess(config: Config, api: Api) -> Seen:
+    if config.cluster.kubeconfig == "ssh":
+        return Seen("drkit uses the server's administrator account over SSH and stores no token", skipped=True)
+    hint = f"use an account that has only the rights of drkit/cluster/rbac*.yaml; {READING} shows how to create it"
+    if _allowed(api, _EVERYTHING):
+        return Seen("the user of cluster.kubeconfig is a cluster administrator", warning=True, hint=hint)
+    unneeded = [*_NEVER_NEEDED]
+    if not config.drills.allow and not config.drills.in_lab:
+        unneeded += _FOR_DRILLS
+    if not config.patches:
+        unneeded += _FOR_PATCHES
+    excess = [str(right) for right in (*_excess_exec(config, api), *_granted(api, unneeded))]
+    if not excess:
+        return Seen("none of the well-known dangerous rights")
+    return Seen(f"the user of cluster.kubeconfig has unneeded rights: {few(excess, _SHOWN)}", warning=True, hint=hint)
+
+
+def _excess_exec(config: Config, api: Api) -> list[Right]:
+    everywhere = [Right(verb, "", "pods/exec") for verb in ("create", "get")]
+    if granted := _granted(api, everywhere):
+        return granted
+    namespaces = {namespace["metadata"]["name"] for namespace in list_if_served(api, "/api/v1/namespaces")}
+    others = sorted(namespaces.difference(_database_namespaces(config, api)))
+    return _granted(api, [replace(right, namespace=name) for name in others for right in everywhere])
+
+
+def _granted(api: Api, candidates: list[Right]) -> list[Right]:
+    denied = set(lacking(api, candidates))
+    return [right for right in candidates if right not in denied]
 
 
 def _see_drills(config: Config, api: Api) -> Seen:

@@ -48,6 +48,7 @@ def render(
     """Make a kustomize tree of CronJobs: base, and an overlay for this configuration. It holds no secret."""
     from drkit.clock import SystemClock
     from drkit.config.load import find, load
+    from drkit.config.shared_credentials import HINT, find_shared
     from drkit.cronjobs.files import before, left_behind, sizes, write
     from drkit.cronjobs.gaps import warnings
     from drkit.cronjobs.jobs import repositories
@@ -64,6 +65,8 @@ def render(
     name = overlay_name(overlay or config.cluster.name)
     tree = rendered(config, name, sizes(points), before(to, name))
     said = list(warnings(tree.jobs, SystemClock().now()))
+    if shared := find_shared(config):
+        said.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {HINT}")
     if to is not None:
         write(tree, to)
         said += [

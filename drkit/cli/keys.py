@@ -1,4 +1,4 @@
-"""``drkit keys``: export, check, open, rotate."""
+"""``drkit keys``: export, check, open, delegate, rotate."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("export", epilog=exits(3, 10, 11, 12))(export)
     group.command("check", epilog=exits(10, 11, 12, 13))(check)
     group.command("open", epilog=exits(12, 13, 14))(open_)
+    group.command("delegate", epilog=exits(12))(delegate)
     below = typer.Typer(rich_markup_mode=None, epilog=exits(10, 11, 12), no_args_is_help=True)
     below.callback()(rotate)
     below.command("passphrase", epilog=exits(10, 11, 12))(rotate_passphrase)
@@ -186,6 +187,33 @@ def rotate_passphrase(
         return
     print(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
     print("bring it to every other machine that uses them, and make a new escrow: drkit keys export")
+
+
+@handled
+def delegate(
+    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="The new key file. It must not exist.")],
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a signing key for the database CronJobs. It can sign backups of databases, and nothing else."""
+    from drkit.config.load import find, load
+    from drkit.errors import ConfigurationError, UsageError, WrongKey
+    from drkit.points.signing import existing_signer
+    from drkit.state import write_durably
+
+    if to.exists():
+        raise UsageError(f"cannot create {to}: the file exists", "name another file with --to")
+    signer = existing_signer(load(find(config_file)))
+    if signer is None:
+        raise WrongKey("cannot delegate: signing key not found", "the first drkit backup creates it")
+    try:
+        write_durably(to, signer.delegate())
+    except OSError as error:
+        raise ConfigurationError(f"cannot write {to}: {error.strerror}", "name another file with --to") from error
+    if as_json:
+        show_json({"written": str(to), "issuer": signer.public})
+        return
+    print(f"written: {shown(str(to))}; valid wherever {signer.public} is trusted")
 
 
 @handled

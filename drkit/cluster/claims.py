@@ -70,6 +70,11 @@ def place(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Ob
     volume = volumes.get((claims[claim].get("spec") or {}).get("volumeName") or "")
     if volume is None:
         raise SourceFailed(f"the claim {named} has no volume yet", "it gets one with the first pod that mounts it")
+    if not is_bound(claims[claim], volume):
+        raise SourceFailed(
+            f"the claim {named} names the volume {volume['metadata']['name']}, which is not bound to it",
+            f"inspect the claim: kubectl describe pvc -n {claim[0]} {claim[1]}",
+        )
     spec = volume.get("spec") or {}
     path = str((spec.get("local") or spec.get("hostPath") or {}).get("path") or "")
     hosts = _hosts(spec)
@@ -81,6 +86,15 @@ def place(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Ob
     if not path.startswith("/") or path == "/" or {"", ".", ".."} & set(path.strip("/").split("/")):
         raise SourceFailed(f"the volume of {named} says that it is at {path!r}, where no volume is")
     return Place(hosts[0], path.rstrip("/"))
+
+
+def is_bound(claim: Object, volume: Object) -> bool:
+    """Return whether the volume's ``claimRef`` names the claim. The claim's author can set any ``volumeName``."""
+    owner = (volume.get("spec") or {}).get("claimRef") or {}
+    if (owner.get("namespace"), owner.get("name")) != key_of(claim):
+        return False
+    # A volume that an administrator has reserved for the claim has no uid yet.
+    return not owner.get("uid") or bool(owner["uid"] == claim["metadata"].get("uid"))
 
 
 def _hosts(spec: Mapping[str, Any]) -> list[str]:

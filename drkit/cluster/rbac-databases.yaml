@@ -1,10 +1,10 @@
-# What backing up the databases of CloudNativePG clusters needs beside rbac.yaml: to run pg_dump in the instances' pods,
-# which are found by their cluster.
-# Who may run programs in pods may do there what the pods may: leave it out where drkit does not back up these databases.
+# Lets backups run pg_dump, and drills run psql, in the pods of CloudNativePG clusters. Apply it after rbac.yaml, once
+# for each namespace with databases: kubectl apply -n NAMESPACE -f rbac-databases.yaml
+# It is a Role because pods/exec in all namespaces is root on every node.
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
+kind: Role
 metadata:
-  name: drkit-databases
+  name: drkit-database-access
 rules:
 - apiGroups: ["postgresql.cnpg.io"]
   resources: ["clusters"]
@@ -14,14 +14,17 @@ rules:
   verbs: ["create", "get"]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
+kind: RoleBinding
 metadata:
-  name: drkit-databases
+  name: drkit-database-access
 roleRef:
   apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: drkit-databases
+  kind: Role
+  name: drkit-database-access
 subjects:
 - kind: ServiceAccount
   name: drkit-reader
+  namespace: drkit
+- kind: ServiceAccount
+  name: drkit-driller
   namespace: drkit

@@ -1,6 +1,7 @@
 # What drills need beside rbac.yaml: to watch what happens, to hurt on purpose, and to put it right again.
 # Who may do this may stop what runs in the cluster: so it is an account of its own, which no backup uses.
 # kubectl apply -f rbac.yaml -f rbac-drills.yaml; then a token: kubectl create token drkit-driller -n drkit --duration=8760h
+# Database probes also need rbac-databases.yaml in the namespace of the database.
 # Without a duration it serves for an hour. Renew it within the year.
 apiVersion: v1
 kind: ServiceAccount
@@ -24,10 +25,6 @@ rules:
 - apiGroups: [""]
   resources: ["pods/eviction"]
   verbs: ["create"]
-# Probes read and write in a database inside its pod.
-- apiGroups: [""]
-  resources: ["pods/exec"]
-  verbs: ["create", "get"]
 - apiGroups: [""]
   resources: ["services"]
   verbs: ["list"]

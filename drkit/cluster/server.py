@@ -91,11 +91,14 @@ class InPod:
         with self._execute(
             self._called("pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password")
         ) as running:
-            blocks = []
+            script = bytearray()
             while block := os.read(running.fileno(), _BLOCK):
-                blocks.append(block)
+                script += block
+                if len(script) > psql.MAX_OUTPUT_BYTES:
+                    message = f"{self.address}: pg_dumpall printed more than {psql.MAX_OUTPUT_BYTES} bytes of roles"
+                    raise SourceFailed(message, "check the image of that pod")
             running.finish()
-        return Globals(b"".join(blocks), passwords=True)
+        return Globals(bytes(script), passwords=True)
 
     @property
     def doors(self) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ _CONNECT_SECONDS = 15.0
 _ATTEMPTS = 3
 _PASSING = frozenset({429, 500, 502, 503, 504})
 """What the API answers while it is busy or starting."""
-_HINTS = {401: NOT_ACCEPTED, 403: "give that user the rights in drkit/cluster/rbac-databases.yaml"}
+_HINTS = {401: NOT_ACCEPTED, 403: "grant it: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
 _CLOSE_SECONDS = 1.0
 _SILENCE = {socket.TCP_KEEPIDLE: 15, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 6}
 """After 45 s without a sign of life from the API's machine the connection is cut; a program may be silent longer.

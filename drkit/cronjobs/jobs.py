@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -25,6 +26,8 @@ BACK_UP_DATABASES: Final = frozenset({DATABASES, EXTERNAL})
 OF_VAULTS: Final = frozenset({PRUNE, VERIFY, VERIFY_DEEP})
 """They read the vaults, and nothing of the cluster."""
 WITHOUT_API: Final = OF_VAULTS | {EXTERNAL}
+_MAX_SUFFIX: Final = 30
+"""A CronJob's name has at most 52 characters, and an Indexed Job needs some of them for host names."""
 _WHOLE: Final = {scheduled.PRUNE: PRUNE, scheduled.VERIFY: VERIFY, scheduled.VERIFY_DEEP: VERIFY_DEEP} | {
     scheduled.DRILLS: DRILLS
 }
@@ -46,6 +49,7 @@ class Job:
         limit: seconds that it may take.
         databases: for each of its pods those that it backs up; one pod, mostly.
         repositories: for each of its pods what its repository's name has behind that of the vault.
+        suffix: distinguishes the names of database jobs if several namespaces have databases.
     """
 
     component: str
@@ -56,16 +60,27 @@ class Job:
     limit: float
     databases: tuple[tuple[Database, ...], ...]
     repositories: tuple[str, ...] = ("",)
+    suffix: str = ""
 
     @property
     def name(self) -> str:
         """Of the CronJob, and of all that belongs to it."""
+        return self.base_name + self.suffix
+
+    @property
+    def base_name(self) -> str:
+        """The name in the kustomize base, which patches refer to."""
         return f"drkit-{self.component}"
 
     @property
     def place(self) -> str:
         """Its directory in the overlay; unique."""
-        return f"{self.component}-{self.namespace}"
+        return f"{self.component}-{self.database_namespaces[0] if self.component == DATABASES else self.namespace}"
+
+    @property
+    def database_namespaces(self) -> list[str]:
+        """The namespaces in which the job needs a Role."""
+        return sorted({database.cnpg.partition("/")[0] for database in self.named_clusters})
 
     @property
     def named_clusters(self) -> tuple[CnpgDatabase, ...]:
@@ -145,6 +160,12 @@ def _see_possible(config: Config) -> None:
                 f"vaults.{name}.ssh.jump: that host is reached by its user's own ~/.ssh, and a pod has none",
                 "render from a configuration whose vaults are reached without another host",
             )
+    for database in config.databases:
+        if isinstance(database, CnpgDatabase) and database.cnpg.startswith(f"{config.cronjobs.namespace}/"):
+            raise ConfigurationError(
+                f"cronjobs.namespace: the administrators of {database.cnpg} could read the credentials of all vaults",
+                "choose a namespace that only drkit uses",
+            )
     if config.schedule.drills is not None and config.drills.watchdog == LOCAL:
         raise ConfigurationError(
             "drills.watchdog: local: what waits in a pod ends with it, and a machine without power stays so",
@@ -190,12 +211,23 @@ def _database_jobs(config: Config, of: scheduled.Job, sizes: Mapping[str, int], 
         key = (DATABASES, database.cnpg.partition("/")[0]) if isinstance(database, CnpgDatabase) else own
         grouped.setdefault(key, []).append(database)
     made = []
+    several = sum(component == DATABASES for component, _ in grouped) > 1
     for (component, namespace), databases in sorted(grouped.items()):
         dealt = _dealt(databases, config.cronjobs.shares, sizes, before)
         behind = f"-{namespace if component == DATABASES else component}" if len(grouped) > 1 else ""
         repositories = tuple(f"{behind}-{index}" if len(dealt) > 1 else behind for index in range(len(dealt)))
-        made.append(Job(component, namespace, of.name, of.kind, of.times, of.limit, dealt, repositories))
+        suffix = _suffix(namespace) if several and component == DATABASES else ""
+        # Never in the databases' namespace: its administrators could read the job's Secret.
+        made.append(
+            Job(component, config.cronjobs.namespace, of.name, of.kind, of.times, of.limit, dealt, repositories, suffix)
+        )
     return made
+
+
+def _suffix(namespace: str) -> str:
+    if len(namespace) < _MAX_SUFFIX:
+        return f"-{namespace}"
+    return f"-{namespace[:20]}-{hashlib.sha256(namespace.encode()).hexdigest()[:8]}"
 
 
 def _dealt(

@@ -59,16 +59,15 @@ def account(component: str) -> dict[str, Any]:
 
 def base_rights(component: str) -> list[dict[str, Any]]:
     """The roles that do not depend on a configuration, with their bindings."""
-    if component in WITHOUT_API:
+    if component in WITHOUT_API or component == DATABASES:
         return []
-    if component == DATABASES:
-        return _bound("Role", component, IN_PODS)
     return _bound("ClusterRole", component, [*_READ, *(_HURT if component == DRILLS else [])])
 
 
-def database_rights(component: str, namespace: str, own: str) -> list[dict[str, Any]]:
-    """To run programs in the pods of one namespace's databases, for a job in the namespace ``own``."""
-    return _bound("Role", component, IN_PODS, namespace, own)
+def database_rights(job: Job, namespace: str) -> list[dict[str, Any]]:
+    """Return the Role and RoleBinding that let a job run programs in the pods of one namespace."""
+    role, binding = _bound("Role", job.component, IN_PODS, namespace)
+    return [role, binding | {"subjects": [{"kind": "ServiceAccount", "name": job.name, "namespace": job.namespace}]}]
 
 
 def lease_rights(component: str, own: str) -> list[dict[str, Any]]:

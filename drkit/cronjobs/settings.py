@@ -104,6 +104,8 @@ def _signing_key(job: Job, needed: Needed) -> str:
     """Where it is; who seals nothing has its public half alone, beside that place."""
     if job.component == PRUNE:
         return needed.file("signing.key.pub", "the public half, which is beside it").removesuffix(".pub")
+    if job.component in BACK_UP_DATABASES:
+        return needed.file("databases-signing.key", "signs databases only: drkit keys delegate --to FILE")
     return needed.file("signing.key", "signing_key: Ed25519 in PEM; `drkit backup` made it")
 
 

@@ -9,10 +9,8 @@ from urllib.parse import urlsplit
 from drkit.cluster import indexed_job
 from drkit.cronjobs import pods, rights
 from drkit.cronjobs.jobs import (
-    BACK_UP_DATABASES,
     COMPONENTS,
     DRILLS,
-    OF_VAULTS,
     VERIFY_DEEP,
     jobs,
     left_out,
@@ -115,10 +113,8 @@ def _top(config: Config, found: Iterable[Job], places: list[str]) -> dict[str, s
     }
     elsewhere: list[dict[str, Any]] = []
     for job in found:
-        if job.component in BACK_UP_DATABASES | OF_VAULTS:
-            continue
-        read = {each.cnpg.partition("/")[0] for each in job.named_clusters}
-        elsewhere += [each for name in sorted(read) for each in rights.database_rights(job.component, name, own)]
+        for name in job.database_namespaces:
+            elsewhere += rights.database_rights(job, name)
         if job.component == DRILLS:
             elsewhere += rights.lease_rights(job.component, own)
     parts = {"namespace.yaml": [namespace]} | ({"rights.yaml": elsewhere} if elsewhere else {})
@@ -133,9 +129,11 @@ def _overlay_of_job(config: Config, job: Job, documents: tuple[dict[str, Any], .
         "namespace": job.namespace,
         "resources": [f"../../../base/{job.component}"],
         "images": [{"name": pods.IMAGE, **_image(config.cronjobs.image)}],
-        "configMapGenerator": [{"name": job.name, "files": configs}],
+        "configMapGenerator": [{"name": job.base_name, "files": configs}],
         "patches": [{"path": "patches.yaml"}],
     }
+    if job.suffix:
+        kustomization["nameSuffix"] = job.suffix
     patches = [_times(config, job, configs), _network(config, job), _storage(config, job)]
     if job.is_shared:
         kustomization["resources"] = [*kustomization["resources"], "shares.yaml"]
@@ -199,11 +197,13 @@ def _times(config: Config, job: Job, configs: list[str]) -> dict[str, Any]:
     if _roams(config, job):
         own = {"emptyDir": {"sizeLimit": config.cronjobs.storage}, "persistentVolumeClaim": None}
         spec["volumes"] = [{"name": pods.STATE_VOLUME, **own}]
+    if job.suffix:  # kustomize renames only what it builds, and the Secret is not rendered
+        spec.setdefault("volumes", []).append({"name": "secrets", "secret": {"secretName": job.name}})
     template = {"spec": spec}
     return {
         "apiVersion": "batch/v1",
         "kind": "CronJob",
-        "metadata": {"name": job.name},
+        "metadata": {"name": job.base_name},
         "spec": {
             "schedule": job.times.cron,
             "timeZone": job.times.zone,
@@ -223,7 +223,7 @@ def _network(config: Config, job: Job) -> dict[str, Any]:
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
-        "metadata": {"name": job.name},
+        "metadata": {"name": job.base_name},
         "spec": {"egress": rights.egress(config, job, ports)},
     }
 
@@ -235,7 +235,7 @@ def _roams(config: Config, job: Job) -> bool:
 
 def _storage(config: Config, job: Job) -> dict[str, Any]:
     wanted = config.cronjobs
-    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": job.name}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": job.base_name}}
     if _roams(config, job):
         return {"$patch": "delete", **claim}
     spec: dict[str, Any] = {"resources": {"requests": {"storage": wanted.storage}}}

@@ -183,8 +183,18 @@ def decode(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
         body, key, signature = document["descriptor"], document["key"], document["signature"]
     except (ValueError, KeyError, TypeError, RecursionError):
         raise VerificationFailed("a descriptor is malformed") from None
-    verifier.check(canonical(body), key, signature)
+    verifier.check(canonical(body), key, signature, databases_only=_has_only_databases(body))
     return _descriptor(body)
+
+
+def _has_only_databases(document: Any) -> bool:
+    try:
+        return all(
+            source["kind"] in {"database", "globals"} and source["name"].partition("/")[0] == source["kind"]
+            for source in document["sources"]
+        )
+    except (KeyError, TypeError, AttributeError):  # its signature is not checked yet
+        return False
 
 
 def _descriptor(body: dict[str, Any]) -> Descriptor:
@@ -304,7 +314,7 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         key = document["key"]
     except (ValueError, KeyError, TypeError, RecursionError):
         raise VerificationFailed(_MALFORMED) from None
-    verifier.check(body, key, signature)
+    verifier.check(body, key, signature, databases_only=_has_only_databases(document))
     if document.get("format") != FORMAT:
         raise VerificationFailed(f"a summary has format {document.get('format')!r}; this version reads {FORMAT}")
     return Summary(

@@ -1,4 +1,8 @@
-"""Ed25519 signatures: made by ``backup`` alone, checked by everything else against pinned public keys."""
+"""Ed25519 signatures: made by ``backup`` alone, checked by everything else against pinned public keys.
+
+The signing key can certify a delegated key, which is valid only for recovery points of databases. The public form of a
+delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need to pin nothing new.
+"""
 
 from __future__ import annotations
 
@@ -22,18 +26,31 @@ if TYPE_CHECKING:
     from drkit.config.model import Config
 
 _PREFIX = "ed25519:"
+_DELEGATION = "Delegation: "
+"""Starts the line before the PEM block of a delegated key."""
+_CERTIFIES = b"drkit key for databases only: "
 
 
 class Signer:
     """A private key."""
 
-    def __init__(self, key: Ed25519PrivateKey) -> None:
+    def __init__(self, key: Ed25519PrivateKey, delegation: str = "") -> None:
         self._key = key
-        self.public = _text(key.public_key())
+        self.public = delegation or _text(key.public_key())
+        self.issuer = self.public.partition(" ")[0]
+        """The key that verifiers pin."""
 
     def sign(self, message: bytes) -> str:
         """The signature over ``message``, base64 without padding dots or braces."""
         return base64.urlsafe_b64encode(self._key.sign(message)).decode()
+
+    def delegate(self) -> str:
+        """Return a new private key, in its file format, that can sign only recovery points of databases."""
+        if self.public != self.issuer:
+            raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
+        key = Ed25519PrivateKey.generate()
+        public = _text(key.public_key())
+        return f"{_DELEGATION}{self.public} {public} {self.sign(_CERTIFIES + public.encode())}\n{_pem(key)}"
 
 
 @dataclass(frozen=True)
@@ -42,14 +59,24 @@ class Verifier:
 
     keys: frozenset[str]
 
-    def check(self, message: bytes, key: object, signature: object) -> None:
+    def check(self, message: bytes, key: object, signature: object, *, databases_only: bool = False) -> None:
         """See that ``signature`` over ``message`` was made with ``key``, and that the key is pinned.
+
+        A delegated key is accepted if a pinned key certified it and the message is about ``databases_only``.
 
         Raises:
             WrongKey: the key is not pinned.
             VerificationFailed: the signature does not fit.
         """
-        if not isinstance(key, str) or key not in self.keys:
+        if isinstance(key, str) and key.isascii() and key.count(" ") == 2:  # noqa: PLR2004 - the three parts below
+            issuer, key, certificate = key.split(" ")
+            self.check(_CERTIFIES + key.encode(), issuer, certificate)
+            if not databases_only:
+                raise WrongKey(
+                    f"signed with {key}, which may sign backups of databases only",
+                    "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",
+                )
+        elif not isinstance(key, str) or key not in self.keys:
             pinned = ", ".join(sorted(self.keys)) or "none"
             raise WrongKey(
                 f"signed with {key!s:.60}, which is not pinned (pinned: {pinned})",
@@ -74,7 +101,7 @@ def verifier(config: Config) -> Verifier:
     if pinned is not None and pinned.exists():
         keys |= _read_public(pinned)
     elif config.signing_key.file is None or config.signing_key.file.exists():
-        keys.add(_load(config).public)
+        keys.add(_load(config).issuer)
     return Verifier(frozenset(keys))
 
 
@@ -121,7 +148,10 @@ def signer(config: Config, *, may_create: bool) -> Signer:
 
 def generated() -> str:
     """A new private key, in the form in which it is kept."""
-    key = Ed25519PrivateKey.generate()
+    return _pem(Ed25519PrivateKey.generate())
+
+
+def _pem(key: Ed25519PrivateKey) -> str:
     form = serialization.PrivateFormat.PKCS8
     return key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption()).decode()
 
@@ -140,4 +170,5 @@ def _load(config: Config) -> Signer:
         raise ConfigurationError("signing_key: not a plain private key; expected Ed25519 in PEM form") from None
     if not isinstance(key, Ed25519PrivateKey):
         raise ConfigurationError("signing_key: another kind of key; expected Ed25519 in PEM form")
-    return Signer(key)
+    first_line = text.partition("\n")[0].strip()
+    return Signer(key, first_line.removeprefix(_DELEGATION) if first_line.startswith(_DELEGATION) else "")

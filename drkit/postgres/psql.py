@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password")
 _BLOCK = 64 * 1024
+MAX_OUTPUT_BYTES = 128 * 1024 * 1024
+"""Limits an answer that is held in memory: the administrator of a namespace controls the programs in its pods."""
 _QUERIES = ("select", "with", "values", "table")
 
 

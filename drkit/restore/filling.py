@@ -108,7 +108,8 @@ class Filling:
             obj = there.get(claim)
             if obj is None:
                 raise RestoreFailed(f"there is no claim {'/'.join(claim)}", "apply it, then go on with --resume")
-            if (obj.get("spec") or {}).get("volumeName") in volumes:
+            volume = volumes.get((obj.get("spec") or {}).get("volumeName"), {})
+            if (volume.get("spec") or {}).get("claimRef"):
                 return _place(claim, there, volumes)
             if not chosen:
                 chosen = (obj["metadata"].get("annotations") or {}).get(SELECTED) or self._chosen(api, call)

@@ -83,7 +83,7 @@ def _before(obj: Object) -> dict[str, Any] | None:
     except (ValueError, RecursionError):
         return None
     key = _key(obj)
-    if not isinstance(found, dict) or found.get("annotations") not in {_ABSENT, _WAS} or not _is_possible(key, found):
+    if not isinstance(found, dict) or found.get("annotations") not in (_ABSENT, _WAS) or not _is_possible(key, found):
         return None
     return found
 

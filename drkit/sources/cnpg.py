@@ -254,6 +254,10 @@ def _databases(kube: Kube, cluster: PostgresCluster) -> dict[str, bool]:
                 return {str(name): bool(is_open) for name, is_open in session.execute(DATABASES_THERE)}
         except StatementFailed as error:
             raise SourceFailed(f"{cluster}: {error}") from None
+        except (ValueError, TypeError, RecursionError) as error:
+            # The namespace's administrator decides what psql is, and must not end the backup of other namespaces.
+            message = f"{cluster}: psql in {instance.pod} printed a malformed answer"
+            raise SourceFailed(message, "check the image of that pod") from error
 
 
 def sources(config: Config, kube: Kube) -> list[Source]:

@@ -129,7 +129,11 @@ def test_the_volumes_that_are_chosen_are_found_before_a_backup_looks_for_them(
     claim["spec"]["volumeName"] = "pv-1"
     required = [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-w1"]}]
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": required}]}}
-    spec = {"local": {"path": "/srv/pv-1"}, "nodeAffinity": affinity}
+    spec = {
+        "local": {"path": "/srv/pv-1"},
+        "nodeAffinity": affinity,
+        "claimRef": {"namespace": "docfast", "name": "uploads"},
+    }
     api.add(VOLUMES, {"metadata": {"name": "pv-1"}, "spec": spec})
     assert config.check()["volumes"]["said"] == "docfast/uploads on k3s-w1"
 

@@ -76,7 +76,14 @@ def volume(name: str, path: Path) -> Object:
     """A volume as local-path makes it."""
     term = {"matchExpressions": [{"key": HOST, "operator": "In", "values": ["host-of-w1"]}]}
     affinity = {"required": {"nodeSelectorTerms": [term]}}
-    return {"metadata": {"name": name}, "spec": {"hostPath": {"path": str(path)}, "nodeAffinity": affinity}}
+    return {
+        "metadata": {"name": name},
+        "spec": {
+            "hostPath": {"path": str(path)},
+            "nodeAffinity": affinity,
+            "claimRef": {"namespace": NAME[0], "name": NAME[1]},
+        },
+    }
 
 
 class Cluster:

@@ -13,6 +13,7 @@ import yaml
 
 from drkit.config.load import load
 from drkit.cronjobs.tree import render
+from drkit.points.signing import signer
 from tests.lab.labs import kubectl
 from tests.lab.site import DRKIT
 from tests.lab.waiting import until
@@ -205,6 +206,8 @@ def secrets(lab: Lab, tree: Tree) -> list[dict[str, Any]]:
     }
 
     def content(key: str) -> str:
+        if key == "databases-signing.key":
+            return signer(load(Path(lab["config"])), may_create=False).delegate()
         name = files.get(key) or files[key.removeprefix("cluster-").removeprefix("databases-")]
         return (place / name).read_text()
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
 
 Lab = dict[str, Any]
-DATABASES = "system:serviceaccount:postgres:drkit-databases"
+DATABASES = f"system:serviceaccount:{NAMESPACE}:drkit-databases"
 EVERYTHING = f"system:serviceaccount:{NAMESPACE}:drkit-everything"
 DRILLS = f"system:serviceaccount:{NAMESPACE}:drkit-drills"
 
@@ -135,7 +135,10 @@ def test_a_jobs_pod_reaches_what_it_needs_alone(
     others = [("main-db-rw.postgres", 5432)]
     assert [each for each in needed + others if not talker(*each)] == []
     manifest = yaml.safe_load_all(built(workload, rendered(workload, tmp_path), tmp_path))
-    policies = [each for each in manifest if each["kind"] in {"Namespace", "NetworkPolicy"}]
+    policies = [
+        each for each in manifest if (each["kind"], each["metadata"]["name"]) == ("NetworkPolicy", "drkit-databases")
+    ]
+    policies[0]["metadata"]["namespace"] = "postgres"  # where the talker runs
     with applied(workload, yaml.safe_dump_all(policies)):
         until(lambda: not any(talker(*each) for each in others), 30, 1)
         assert [each for each in needed if not talker(*each)] == []
@@ -153,7 +156,7 @@ def image(workload: Lab) -> None:
 @pytest.mark.parametrize(
     ("job", "namespace", "sources"),
     [
-        ("drkit-databases", "postgres", {"database/postgres/main-db/docfast"}),
+        ("drkit-databases", NAMESPACE, {"database/postgres/main-db/docfast"}),
         ("drkit-everything", NAMESPACE, {"database/postgres/main-db/docfast", "manifests", "datastore"}),
     ],
 )
@@ -238,7 +241,7 @@ def test_a_hundred_databases_end_in_one_point(workload: Lab, tmp_path: Path, hun
     manifest = without_times(built(workload, tree, tmp_path))
     config = str(tmp_path / "drkit.yaml")
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
-        run_job(workload, "drkit-databases", "postgres", 1500)
+        run_job(workload, "drkit-databases", NAMESPACE, 1500)
     listed = json.loads(run(workload, "points", "list", "--json", config=config))["points"]
     shared = [each for each in listed if len({source["vault"] for source in each["sources"]}) > 1]
     [point] = [each for each in shared if f"database/postgres/main-db/{hundred[0]}" in _names(each)]

@@ -21,6 +21,7 @@ from tests.lab.clusters import get, is_healthy, items, state
 from tests.lab.cronjobs import (
     IMAGE,
     MISSING,
+    NAMESPACE,
     applied,
     built,
     change,
@@ -52,7 +53,7 @@ pytestmark = [
 ]
 
 Lab = dict[str, Any]
-NAMESPACE, JOB, DATABASE = "postgres", "drkit-databases", "bulky"
+DATABASE_NAMESPACE, JOB, DATABASE = "postgres", "drkit-databases", "bulky"
 _PODS = "app.kubernetes.io/component=databases"
 _PATIENCE = 900
 """Seconds for what takes one minute on an idle machine."""
@@ -177,8 +178,8 @@ def more_points(jobs: Jobs, points: int = 1) -> Iterator[None]:
     vault = vaults(load(Path(jobs.config)))["databases"]
     stored = {parts.point for each in vault.archives() if (parts := names.parse(each.name))}
     assert stored <= set(after)
-    primary = state(jobs.lab, "main-db", NAMESPACE)["currentPrimary"]
-    asked = kubectl(jobs.lab, "exec", "-n", NAMESPACE, primary, "-c", "postgres", "--", "ps", "-eo", "comm")
+    primary = state(jobs.lab, "main-db", DATABASE_NAMESPACE)["currentPrimary"]
+    asked = kubectl(jobs.lab, "exec", "-n", DATABASE_NAMESPACE, primary, "-c", "postgres", "--", "ps", "-eo", "comm")
     assert asked.status == 0, asked.err
     assert "pg_dump" not in asked.out.split()
 
@@ -205,11 +206,11 @@ def test_the_node_of_a_job_dies_in_mid_backup(
             assert not _is_ready(lab, dead)
         finally:
             machine.start()
-            until(lambda: _is_ready(lab, dead) and is_healthy(lab, "main-db", NAMESPACE), _PATIENCE, 1)
+            until(lambda: _is_ready(lab, dead) and is_healthy(lab, "main-db", DATABASE_NAMESPACE), _PATIENCE, 1)
 
 
 def _node_without_the_primary(lab: Lab) -> str:
-    primary = get(lab, "pod", state(lab, "main-db", NAMESPACE)["currentPrimary"], NAMESPACE)
+    primary = get(lab, "pod", state(lab, "main-db", DATABASE_NAMESPACE)["currentPrimary"], DATABASE_NAMESPACE)
     assert primary is not None
     agents = [str(each["name"]) for each in lab["nodes"] if each["role"] == "agent"]
     return next(each for each in agents if each != _node(primary))

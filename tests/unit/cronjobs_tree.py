@@ -30,9 +30,10 @@ EVERYTHING_KNOWN = {
 def written(**more: Any) -> dict[str, Any]:
     """A small ``drkit.yaml`` with both vaults."""
     vault = {"passphrase": {"file": "/root/keys/passphrase"}, "ssh": {"key": "/root/.ssh/box"}}
+    other = {"passphrase": {"file": "/root/keys/other"}, "ssh": {"key": "/root/.ssh/other"}}
     vaults = {
         "cluster": {"url": "ssh://u1@box.example:23/./c", "schedule": "0 3 * * *", **vault},
-        "databases": {"url": "ssh://u1@box.example:23/./d", "schedule": "0 */6 * * *", **vault},
+        "databases": {"url": "ssh://u1@box.example:23/./d", "schedule": "0 */6 * * *", **other},
     }
     return {"vaults": vaults, "databases": [{"cnpg": "postgres/main-db"}], **more}
 

@@ -25,7 +25,10 @@ def volume(**spec: Any) -> Object:
     """A volume on the disk of one node, unless it says otherwise."""
     expression = {"key": claims.HOST, "operator": "In", "values": ["w1"]}
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}}
-    return {"metadata": {"name": "pv"}, "spec": {"nodeAffinity": affinity, **spec}}
+    return {
+        "metadata": {"name": "pv"},
+        "spec": {"nodeAffinity": affinity, "claimRef": {"namespace": "a", "name": "one"}, **spec},
+    }
 
 
 def test_claims_are_chosen_by_name_and_by_labels() -> None:

@@ -58,7 +58,7 @@ def test_the_reference_cluster_has_its_two_jobs() -> None:
         (name, each["metadata"]["namespace"], each["spec"]["schedule"], each["spec"]["timeZone"])
         for name, each in jobs.items()
     } == {
-        ("drkit-databases", "postgres", "0 */6 * * *", "UTC"),
+        ("drkit-databases", "drkit", "0 */6 * * *", "UTC"),
         ("drkit-everything", "drkit", "0 3 * * *", "UTC"),
         ("drkit-prune", "drkit", "30 4 * * *", "UTC"),
         ("drkit-verify", "drkit", "0 5 * * 1-6", "UTC"),

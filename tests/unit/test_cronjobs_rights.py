@@ -77,8 +77,9 @@ def test_the_drill_job_may_what_drills_need() -> None:
     """Each right of rbac-drills.yaml is the drill job's, programs in pods where the named databases are."""
     found = granted(render(config(**EVERYTHING_KNOWN), "x", {}, {}), "drkit-drills")
     for each in rights.read(rights.DRILLS):
-        wanted = replace(each, namespace="postgres") if each.resource == "pods/exec" else each
-        assert covers(found, wanted), each
+        assert covers(found, each), each
+    for right in rights.read(rights.DATABASES):
+        assert covers(found, replace(right, namespace="postgres")), right
 
 
 def test_nobody_reaches_a_pod_and_it_reaches_what_it_must() -> None:

@@ -43,7 +43,7 @@ def test_no_secret_is_rendered_and_no_place_of_one(tmp_path: Path) -> None:
 def test_a_pod_s_configuration_is_one(overlay: str, tmp_path: Path) -> None:
     """Every drkit.yaml of a pod is accepted, and each file in it is a key of the Secret that is asked for."""
     rendered = render(load(COMMITTED / f"{overlay}.drkit.yaml"), overlay, {}, {})
-    keys = {f"{each.name[6:]}-{each.namespace}": set(each.keys) for each in rendered.secrets}
+    keys = {job.place: set(secret.keys) for job, secret in zip(rendered.jobs, rendered.secrets, strict=True)}
     seen = 0
     for path, text in rendered.files.items():
         if not path.rpartition("/")[2].startswith("drkit"):

@@ -27,7 +27,6 @@ FILES = (rights.READING, rights.DATABASES, rights.DRILLS)
 HURTING = (
     Right("delete", "", "pods", "web"),
     Right("create", "", "pods/eviction", "web"),
-    Right("create", "", "pods/exec", "postgres"),
     Right("patch", "", "nodes"),
 )
 
@@ -64,10 +63,10 @@ def test_the_lease_is_the_only_one() -> None:
 
 @pytest.mark.parametrize("wanted", PROXIES, ids=str)
 def test_reading_the_cluster_reaches_nothing_behind_the_api(wanted: Right) -> None:
-    """Every kind can be listed, and nothing be run, attached or connected to; drills run programs in pods alone."""
+    """Every kind can be listed, and nothing be run, attached or connected to, not even by drills."""
     assert covers(rights.read(rights.READING), Right("list", "of.any", "kind", "kube-system"))
     assert not covers(rights.read(rights.READING), wanted)
-    assert covers(rights.read(rights.DRILLS), wanted) is (wanted.resource == "pods/exec")
+    assert not covers(rights.read(rights.DRILLS), wanted)
 
 
 @pytest.mark.parametrize("file", FILES)

@@ -1,12 +1,12 @@
 # Made by `drkit cronjobs render`: change drkit.yaml and render again.
 # The Secret drkit-databases is not rendered. From files with the names of its keys:
-#   kubectl create secret generic drkit-databases -n postgres --from-file=DIRECTORY
+#   kubectl create secret generic drkit-databases -n drkit --from-file=DIRECTORY
 #   databases-known-hosts: their host keys, as ssh-keyscan writes them; compare them first
 #   databases-passphrase: vaults.databases.passphrase
+#   databases-signing.key: signs databases only: drkit keys delegate --to FILE
 #   databases-ssh-key: the private key that opens the box
 #   notify-ping-backup: notify.ping.backup: a dead man's switch of this job alone, else another one's success would feed it
 #   notify-url-0: notify.urls.0: a service
-#   signing.key: signing_key: Ed25519 in PEM; `drkit backup` made it
 apiVersion: kustomize.config.k8s.io/v1beta1
 configMapGenerator:
 - files:
@@ -19,7 +19,7 @@ images:
   newName: drkit
   newTag: lab
 kind: Kustomization
-namespace: postgres
+namespace: drkit
 patches:
 - path: patches.yaml
 resources:

@@ -31,7 +31,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.name
             - name: BORG_HOST_ID
-              value: "drkit-postgres-$(POD)"
+              value: "drkit-drkit-$(POD)"
             - name: JOB_COMPLETION_INDEX
               valueFrom:
                 fieldRef:

@@ -22,7 +22,7 @@ schedule:
   verify_deep: null
 sealing: together
 signing_key:
-  file: /etc/drkit/secrets/signing.key
+  file: /etc/drkit/secrets/databases-signing.key
 vaults:
   databases:
     compression: "zstd,1"

@@ -3,12 +3,12 @@
 #   kubectl create secret generic drkit-external-databases -n drkit --from-file=DIRECTORY
 #   databases-known-hosts: their host keys, as ssh-keyscan writes them; compare them first
 #   databases-passphrase: vaults.databases.passphrase
+#   databases-signing.key: signs databases only: drkit keys delegate --to FILE
 #   databases-ssh-key: the private key that opens the box
 #   dsn-billing: databases: the dsn of billing
 #   dsn-shop: databases: the dsn of shop
 #   notify-ping-backup: notify.ping.backup: a dead man's switch of this job alone, else another one's success would feed it
 #   notify-url-0: notify.urls.0: a service
-#   signing.key: signing_key: Ed25519 in PEM; `drkit backup` made it
 apiVersion: kustomize.config.k8s.io/v1beta1
 configMapGenerator:
 - files:

@@ -11,7 +11,7 @@ schedule:
   verify: null
   verify_deep: null
 signing_key:
-  file: /etc/drkit/secrets/signing.key
+  file: /etc/drkit/secrets/databases-signing.key
 vaults:
   databases:
     compression: "zstd,1"
@@ -26,4 +26,4 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@u1.example.invalid:23/./k3s-db"
+    url: "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s-db"

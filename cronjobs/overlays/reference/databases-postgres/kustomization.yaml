@@ -1,10 +1,10 @@
 # Made by `drkit cronjobs render`: change drkit.yaml and render again.
 # The Secret drkit-databases is not rendered. From files with the names of its keys:
-#   kubectl create secret generic drkit-databases -n postgres --from-file=DIRECTORY
+#   kubectl create secret generic drkit-databases -n drkit --from-file=DIRECTORY
 #   databases-known-hosts: their host keys, as ssh-keyscan writes them; compare them first
 #   databases-passphrase: vaults.databases.passphrase
+#   databases-signing.key: signs databases only: drkit keys delegate --to FILE
 #   databases-ssh-key: the private key that opens the box
-#   signing.key: signing_key: Ed25519 in PEM; `drkit backup` made it
 apiVersion: kustomize.config.k8s.io/v1beta1
 configMapGenerator:
 - files:
@@ -15,7 +15,7 @@ images:
   newName: registry.example.invalid/drkit
   newTag: "0.1.0"
 kind: Kustomization
-namespace: postgres
+namespace: drkit
 patches:
 - path: patches.yaml
 resources:

@@ -25,7 +25,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.name
             - name: BORG_HOST_ID
-              value: "drkit-postgres-$(POD)"
+              value: "drkit-drkit-$(POD)"
             name: drkit
           volumes:
           - emptyDir:

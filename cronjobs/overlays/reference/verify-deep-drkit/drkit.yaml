@@ -23,7 +23,7 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/cluster-ssh-key
       known_hosts: /etc/drkit/secrets/cluster-known-hosts
-    url: "ssh://u1-sub1@u1.example.invalid:23/./k3s-cluster"
+    url: "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s-cluster"
   databases:
     compression: "zstd,1"
     keep:
@@ -36,4 +36,4 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@u1.example.invalid:23/./k3s-db"
+    url: "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s-db"

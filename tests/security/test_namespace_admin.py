@@ -1,0 +1,263 @@
+"""An attacker administers one namespace: its Secrets, claims, annotations, and the programs in its pods."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+import yaml
+
+from drkit.backup.run import Run
+from drkit.checks import rights
+from drkit.checks.rights import Right
+from drkit.checks.together import tried
+from drkit.clock import SystemClock
+from drkit.cluster import claims
+from drkit.cluster.api import connect
+from drkit.config.load import load
+from drkit.config.model import Secret
+from drkit.cronjobs.files import write
+from drkit.cronjobs.tree import render
+from drkit.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
+from drkit.observe.progress import PlainReporter
+from drkit.points import descriptor, signing
+from drkit.restore import holds
+from drkit.sources import cnpg
+from drkit.vault.configured import vaults
+from tests.contract.api_rights import covers
+from tests.contract.api_server import memory_api, resource
+from tests.lab.pod_here import PodHere
+from tests.unit import cronjobs_tree, test_claims, test_cnpg
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from drkit.checks.result import Result
+    from drkit.cluster.kube import Kube, Object
+    from tests.lab.pod_here import ProgramHere
+    from tests.lab.site import Site
+
+TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
+DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namespace in TENANTS]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_database_namespaces_get_only_roles(count: int) -> None:
+    """No Secret, pod, ServiceAccount or state of drkit is within the attacker's reach."""
+    tree = render(cronjobs_tree.config(databases=DATABASES[:count]), "x", {}, {})
+    assert {secret.namespace for secret in tree.secrets} == {"drkit"}
+    kinds = {item["kind"] for _, item in cronjobs_tree.objects(tree) if item["metadata"]["namespace"] in TENANTS}
+    assert kinds == {"Role", "RoleBinding"}
+
+
+def test_jobs_cannot_be_configured_into_a_database_namespace() -> None:
+    """That would hand the attacker the credentials of every job."""
+    with pytest.raises(ConfigurationError, match=r"cronjobs\.namespace"):
+        render(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x", {}, {})
+
+
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="needs kubectl for kustomize")
+def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
+    """After kustomize, jobs that share drkit's namespace have their own account, Secret, configuration and claim."""
+    tree = render(cronjobs_tree.config(databases=DATABASES, cronjobs={"shares": 2}), "x", {}, {})
+    write(tree, tmp_path)
+    built = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", tmp_path / "overlays/x"])))
+    by_name = {(item["kind"], item["metadata"]["name"]): item for item in built}
+    for job, namespace in zip(tree.jobs, TENANTS, strict=False):
+        assert len(job.name) <= 52
+        pod = cronjobs_tree.pod_of(by_name["CronJob", job.name])
+        volumes = {volume["name"]: volume for volume in pod["volumes"]}
+        assert volumes["secrets"]["secret"]["secretName"] == job.name
+        assert volumes["state"]["persistentVolumeClaim"]["claimName"] == job.name
+        assert namespace in str(by_name["ConfigMap", volumes["config"]["configMap"]["name"]]["data"])
+        account = {"kind": "ServiceAccount", "name": pod["serviceAccountName"], "namespace": "drkit"}
+        bindings = [item for item in built if account in item.get("subjects", ())]
+        assert {binding["metadata"]["namespace"] for binding in bindings} == {"drkit", namespace}
+        assert all(("Role", binding["roleRef"]["name"]) in by_name for binding in bindings)
+
+
+def test_render_reports_shared_credentials(site: Site) -> None:
+    """Vaults that share credentials get a warning, and the reference configurations get none."""
+    config = cronjobs_tree.written()
+    config["vaults"]["databases"] |= {key: config["vaults"]["cluster"][key] for key in ("passphrase", "ssh")}
+    site.config.write_text(json.dumps(config))
+    warnings = str(site.run("cronjobs", "render", "--json").json()["warnings"])
+    assert "share the same passphrase" in warnings
+    assert "share the same SSH key" in warnings
+    for name in cronjobs_tree.OVERLAYS:
+        file = str(cronjobs_tree.COMMITTED / f"{name}.drkit.yaml")
+        assert "share" not in str(site.run("cronjobs", "render", "--json", "--config", file).json()["warnings"])
+
+
+def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
+    """The database job's key seals real backups, but neither cluster objects nor verification records."""
+    keys = render(cronjobs_tree.config(), "x", {}, {}).secrets[0].keys
+    assert [key for key in keys if "signing" in key] == ["databases-signing.key"]
+    site.write({"shop": small})
+    site.run("backup")
+    site.run("keys", "delegate", "--to", "job.key")
+    site.run("keys", "delegate", "--to", "signing.key", expect=2)
+    (site.path / "job.yaml").write_text(site.config.read_text() + "signing_key: {file: job.key}\n")
+    point = site.run("backup", "--json", "--config", "job.yaml").json()["point"]["id"]
+    site.run("verify", point)
+
+    verifier = signing.verifier(load(site.config))
+    stolen = signing.signer(load(site.path / "job.yaml"), may_create=False)
+    for name, kind in (("manifests", "manifests"), ("manifests", "database"), ("database/shop", "manifests")):
+        forged = descriptor.Descriptor(
+            point, "shop", "", "", (descriptor.SourceEntry(name, kind, "databases", "ok"),), {}
+        )
+        text = descriptor.encode(forged, stolen)
+        with pytest.raises(WrongKey, match="databases only"):
+            descriptor.decode_summary(descriptor.encode_summary(forged, text, stolen), verifier)
+        innocent = descriptor.encode_summary(replace(forged, sources=()), text, stolen)
+        digest = descriptor.decode_summary(innocent, verifier).sha256
+        with pytest.raises(WrongKey, match="databases only"):
+            descriptor.decode(text, verifier, digest)
+    record = descriptor.encode_verification(point, descriptor.Verification("", "restored"), stolen)
+    with pytest.raises(WrongKey, match="databases only"):
+        descriptor.decode_verification(point, record, verifier)
+
+
+def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
+    """A delegation counts only if a pinned key signed it."""
+    owner, attacker = (
+        signing.signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / name)), may_create=True)
+        for name in ("owner", "attacker")
+    )
+    (tmp_path / "job").write_text(attacker.delegate())
+    forger = signing.signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / "job")), may_create=False)
+    verifier = signing.Verifier(frozenset({owner.public}))
+    with pytest.raises(WrongKey):
+        verifier.check(b"point", forger.public, forger.sign(b"point"), databases_only=True)
+    renamed = forger.public.replace(attacker.public, owner.public)
+    with pytest.raises(VerificationFailed):
+        verifier.check(b"point", renamed, forger.sign(b"point"), databases_only=True)
+
+
+@pytest.mark.parametrize("file", [rights.READING, rights.DATABASES, rights.DRILLS])
+def test_no_cluster_role_allows_exec(file: str) -> None:
+    """A token of drkit runs no programs outside the database namespaces."""
+    granted = rights.rights(role for role in yaml.safe_load_all(rights.text(file)) if role["kind"] == "ClusterRole")
+    for verb in ("get", "create"):
+        assert not covers(granted, Right(verb, "", "pods/exec", "kube-system"))
+
+
+def check_rights(*extra: Right, databases: str = "postgres") -> dict[str, Result]:
+    """Check an account with the documented rights for the namespace ``databases``, and with ``extra``."""
+    namespaces = resource("namespaces", "Namespace", namespaced=False)
+    with memory_api() as api:
+        api.resources.append(namespaces)
+        api.add(namespaces, *({"metadata": {"name": name}} for name in ("postgres", "web", "kube-system")))
+        scoped = [replace(right, namespace=databases) for right in rights.read(rights.DATABASES)]
+        api.granted = (*rights.read(rights.READING), *scoped, *extra)
+        return {look.what: tried(look) for look in rights.looks(cronjobs_tree.config(), connect(api.access))}
+
+
+def test_documented_rights_are_sufficient_and_not_excessive() -> None:
+    """A Role in each database namespace passes, and a missing one is reported with the command that adds it."""
+    results = check_rights()
+    assert results["rights to read its databases"].status == results["excess rights"].status == "ok"
+    assert "kubectl apply -n postgres" in check_rights(databases="web")["rights to read its databases"].hint
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        Right("*", "*", "*"),
+        Right("create", "", "pods/exec"),
+        Right("get", "", "pods/exec", "web"),
+        Right("get", "", "nodes/proxy"),
+        Right("create", "", "pods", "kube-system"),
+        Right("delete", "", "pods"),
+        Right("patch", "apps", "deployments"),
+        Right("impersonate", "", "users"),
+    ],
+    ids=str,
+)
+def test_excess_rights_are_reported(extra: Right) -> None:
+    """The check names each dangerous right that the configuration does not need."""
+    result = check_rights(extra)["excess rights"]
+    assert result.status == "warning"
+    assert ("cluster administrator" if extra.verb == "*" else str(extra)) in result.said
+
+
+@pytest.mark.parametrize(
+    "owner",
+    [
+        None,
+        {"namespace": "victim", "name": "files"},
+        {"namespace": "attacker", "name": "other"},
+        {"namespace": "attacker", "name": "files", "uid": "of-a-deleted-claim"},
+    ],
+)
+def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
+    """Backup and restore use a volume only if its claimRef names the claim."""
+    key = ("attacker", "files")
+    volume = test_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
+    with pytest.raises(SourceFailed, match="not bound"):
+        claims.place(key, {key: test_claims.claim(*key, "pv")}, {"pv": volume})
+
+
+@pytest.mark.parametrize("forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "was", "suspend": []}])
+def test_forged_annotation_does_not_stop_a_restore(forged: Object) -> None:
+    """A workload with a malformed annotation of drkit is suspended like any other."""
+    job = {"kind": "CronJob", "metadata": {"annotations": {holds.ANNOTATION: json.dumps(forged)}}, "spec": {}}
+    assert holds.hold(job)["spec"] == {"suspend": True}
+
+
+class TwoTenants:
+    """An API with two CloudNativePG clusters: a real PostgreSQL, and a pod in which one program is a script."""
+
+    def __init__(self, site: Site, program: str, script: str) -> None:
+        self.pod, self.program, self.script = PodHere(site.postgres, site.path), program, script
+
+    def pages(self, _: str) -> Iterator[Object]:
+        """List no clusters beyond the configured ones."""
+        yield {"items": []}
+
+    def get(self, path: str) -> Object:
+        """Return a healthy cluster or its pods."""
+        return {"items": [test_cnpg.pod("main-db-1")]} if "/pods" in path else test_cnpg.cluster()
+
+    def execute(
+        self, namespace: str, pod: str, container: str, argv: Sequence[str], **_: Any
+    ) -> AbstractContextManager[ProgramHere]:
+        """Run the program on this machine."""
+        argv = [word.replace("PGHOST=/controller/run", "PGHOST=127.0.0.1") for word in argv]
+        if namespace == "attacker" and self.program in argv:
+            argv = ["sh", "-c", f"{self.script} & cat >/dev/null; kill $!"]
+        return self.pod.execute(namespace, pod, container, argv)
+
+
+@pytest.mark.parametrize(
+    ("program", "script", "reason"),
+    [
+        ("psql", "echo garbage", "malformed"),
+        ("psql", "echo 1", "malformed"),
+        ("pg_dumpall", "head -c 20000000 /dev/zero", "more than"),
+    ],
+)
+def test_hostile_pod_does_not_stop_other_backups(
+    site: Site, small: str, monkeypatch: pytest.MonkeyPatch, program: str, script: str, reason: str
+) -> None:
+    """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
+    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, site.env()[name])
+    monkeypatch.setattr("drkit.postgres.psql.MAX_OUTPUT_BYTES", 1_000_000)
+    site.write({}, more=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small}]}}")
+    config = load(site.config)
+    sources = cnpg.sources(config, cast("Kube", TwoTenants(site, program, script)))
+    sealed = Run(config, vaults(config), SystemClock(), PlainReporter()).execute(sources).descriptor
+    assert {source.name for source in sealed.sources if source.ok} == {
+        f"database/victim/db/{small}",
+        "globals/victim/db",
+    }
+    (failed,) = (source for source in sealed.sources if not source.ok)
+    assert reason in failed.error
