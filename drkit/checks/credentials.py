@@ -85,7 +85,8 @@ def _files(config: Config) -> tuple[set[Path], set[Path]]:
 
 
 def _kubeconfig_secrets(kubeconfig: Path) -> Iterator[Path]:
-    from ruamel.yaml import YAML, YAMLError  # noqa: PLC0415 - slow to import, and only needed with a cluster
+    from ruamel.yaml import YAML  # noqa: PLC0415 - slow to import, and only needed with a cluster
+    from ruamel.yaml.error import YAMLError  # noqa: PLC0415 - see above
 
     with suppress(OSError, ValueError, YAMLError, LookupError, TypeError):  # the API check reports a broken file
         for entry in YAML(typ="safe", pure=True).load(kubeconfig)["users"]:

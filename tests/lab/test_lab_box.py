@@ -89,7 +89,7 @@ def test_no_shell(lab: Lab, key: str) -> None:
         line = [*argv, alias, "-P", str(port), destination]
         sftp = subprocess.run(line, input="ls\n", capture_output=True, text=True, timeout=60, check=False)
         assert sftp.returncode != 0
-    assert "Permission denied" in sftp.stderr
+        assert ("Permission denied" in sftp.stderr) == (port == 22)
 
 
 def test_an_account_cannot_reach_another(lab: Lab, site: Site) -> None:

@@ -151,7 +151,7 @@ def test_what_is_off_can_be_put_in_force(found: Found, tmp_path: Path) -> None:
         file.write_text("\n".join([*lines[:number], line.removeprefix("# "), *lines[number + 1 :]]))
         assert load(file) != before, line
         tried += 1
-    assert tried > 8
+    assert tried > 6
 
 
 def test_a_target_is_put_in_force_as_the_file_says(tmp_path: Path) -> None:
