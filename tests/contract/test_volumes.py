@@ -325,7 +325,10 @@ def test_what_is_no_directory_of_a_node_is_said(cluster: Cluster, here: Node, sp
     cluster.bind()
     there = cluster.api.objects[VOLUMES.path][0]["spec"]
     cluster.api.objects[VOLUMES.path] = [
-        {"metadata": {"name": "pv-1"}, "spec": {**spec, "nodeAffinity": there["nodeAffinity"]}}
+        {
+            "metadata": {"name": "pv-1"},
+            "spec": {**spec, "nodeAffinity": there["nodeAffinity"], "claimRef": there["claimRef"]},
+        }
     ]
     with pytest.raises(SourceFailed, match=says):
         stored(MemoryVault("cluster"), cluster.source(here))
