@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+if TYPE_CHECKING:
+    from drkit.points.descriptor import SourceEntry
 
 EXIT_CODES: dict[int, str] = {
     0: "done",
@@ -37,6 +40,8 @@ class DrkitError(Exception):
     exit_code: ClassVar[int] = 1
     passes: bool = False
     """Whether it is of a kind that passes by itself, as a network that is down does: then trying again can help."""
+    unreadable: SourceEntry | None = None
+    """The copy of a source that could not be read, if that is the cause: another copy can help."""
 
     def __init__(self, message: str, hint: str = "", *, passes: bool = False) -> None:
         super().__init__(message)
@@ -182,6 +187,10 @@ class VerificationFailed(DrkitError):
     """Something is not what its descriptor, signature or checksum says."""
 
     exit_code = 13
+
+
+class VaultRolledBack(VerificationFailed):
+    """A repository is older than this machine has seen it: it was restored from a snapshot, or is replayed."""
 
 
 class TargetNotEmpty(DrkitError):

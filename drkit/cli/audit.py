@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, set_up, show_json, table
+from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, table
 
 if TYPE_CHECKING:
     from drkit.posture.audit import Audit
@@ -91,7 +91,9 @@ def _audited(config_file: Path | None, point: str, wished: str) -> Audit:
     if point:
         catalogue = read(config.cluster.name, setup.vaults, setup.verifier)
         sealed = chosen(catalogue, point)
-        return judged(from_point(sealed, setup.vaults, setup.verifier), config.cluster.name, sealed.id, wished)
+        with reporter() as progress:
+            archived = from_point(sealed, setup.vaults, setup.verifier, progress.warn)
+        return judged(archived, config.cluster.name, sealed.id, wished)
     snapshot = live(config, SystemClock().now())
     snapshot = with_backups(snapshot, config, setup.vaults, setup.verifier)
     return judged(snapshot, config.cluster.name, "live", wished, checks(config))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import json
 import signal
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
 
-from drkit.errors import EXIT_CODES, DrkitError
+from drkit.errors import EXIT_CODES, DrkitError, PreflightFailed, UsageError
 from drkit.masking import mask
 from drkit.observe.text import columns, printable
 
@@ -54,17 +55,30 @@ class Setup:
     verifier: Verifier
     file: Path
 
-    def catalogue(self) -> Catalogue:
+    def vault(self, name: str) -> BorgVault:
+        """Return the vault that the user named.
+
+        Raises:
+            UsageError: it is not configured.
+        """
+        if name not in self.vaults:
+            raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
+        return self.vaults[name]
+
+    def catalogue(self, *, from_vault: str = "") -> Catalogue:
         """What the vaults hold; what retention removed is told from what is damaged.
 
-        Raises what ``drkit.points.catalogue.read`` does.
+        Raises what ``drkit.points.catalogue.read`` does. For ``from_vault`` see ``Catalogue.from_vault``.
         """
         from drkit.points import pins
         from drkit.points.catalogue import read
         from drkit.points.vanished import judged
 
+        if from_vault:
+            self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
         found = read(self.config.cluster.name, self.vaults, self.verifier)
-        return judged(found, self.config.retention, pins.read_all(self.vaults, self.config.cluster.name))
+        found = judged(found, self.config.retention, pins.read_all(self.vaults, self.config.cluster.name))
+        return found.from_vault(from_vault) if from_vault else found
 
 
 def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> Setup:
@@ -140,7 +154,10 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
         except BrokenPipeError:
             sys.stderr.close()  # whoever read our output has gone; nobody is left to be told
             raise typer.Exit(1) from None
-        except Exception:  # noqa: BLE001 - the last resort: an honest report and the documented exit code
+        except Exception as error:  # noqa: BLE001 - the last resort: an honest report and the documented exit code
+            if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                message = f"this machine's disk is full: {error}"
+                _fail(PreflightFailed.exit_code, message, "make room here: df -h", as_json=as_json)
             _say(traceback.format_exc().rstrip())
             _fail(1, "unexpected error", "please report it with the lines above", as_json=as_json)
 

@@ -25,6 +25,7 @@ from drkit.cli import (
     runbook,
     schedule,
     status,
+    vault,
     verify,
 )
 from drkit.cli.common import exits
@@ -46,6 +47,7 @@ points.add_to(app)
 verify.add_to(app)
 restore.add_to(app)
 prune.add_to(app)
+vault.add_to(app)
 status.add_to(app)
 metrics.add_to(app)
 notify.add_to(app)

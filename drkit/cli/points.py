@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -190,8 +191,11 @@ def diff(
         if not before:
             raise NoSuchPoint(f"there is no recovery point before {later.id}", "make another: drkit backup")
         earlier = before[0]
-    pair = [point.drawn_on(open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
-    changes = (*between(pair[0], pair[1]), *inside(pair[0], pair[1], setup.vaults))
+    opened = [(point, open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
+    best = [point.drawn_on(descriptor) for point, descriptor in opened]
+    copies = [replace(descriptor, sources=tuple(point.usable(descriptor.sources))) for point, descriptor in opened]
+    with reporter() as progress:
+        changes = (*between(best[0], best[1]), *inside(copies[0], copies[1], setup.vaults, progress.warn))
     if as_json:
         show_json({"old": earlier.id, "new": later.id, "changes": [change.as_json() for change in changes]})
         return

@@ -37,6 +37,14 @@ def restore(
         list[str] | None,
         typer.Option("--namespace", help="Give a namespace another name: OLD=NEW; may be repeated."),
     ] = None,
+    from_vault: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="Use only this vault's copy of the sources that are backed up to it."),
+    ] = "",
+    expect_point: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
+    ] = None,
     plan: Annotated[bool, typer.Option("--plan", help="Show the steps, and do nothing.")] = False,
     resume: Annotated[bool, typer.Option("--resume", help="Go on with the last restore to this target.")] = False,
     replace: Annotated[
@@ -83,6 +91,7 @@ def restore(
     chosen = bool(at or only or point != "latest" or mode or namespace or replace or rehearsal)
     of_clusters = bool(mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal)
     more = bool(plan or resume or old_is_dead or switch_off or accept_data_loss or accept_incomplete)
+    more = more or bool(from_vault or expect_point)
     if reap:
         if chosen or into or more or destroy:
             raise UsageError("--reap removes what has outlived its time; give at most --to with it")
@@ -113,6 +122,8 @@ def restore(
         old_is_dead,
         switch_off,
         lifetime(rehearsal),
+        from_vault=from_vault,
+        expect_points=tuple(expect_point or ()),
     )
     work = Restoring(set_up(config_file), to, as_json=as_json)
     if into is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from drkit.cli.common import Setup, reporter, show_json
@@ -9,6 +10,7 @@ from drkit.cli.restore_reap import named
 from drkit.clock import SystemClock
 from drkit.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.masking import mask
+from drkit.points import freshness, pins
 from drkit.points.gone import known_by
 from drkit.points.names import slug
 from drkit.points.select import see_vaults
@@ -17,20 +19,23 @@ from drkit.restore.bounds import GROUPS
 from drkit.restore.engine import estimate, journal, text
 from drkit.restore.engine.plan import from_json
 from drkit.restore.engine.run import at_work, execute
+from drkit.restore.fallback import WithFallback
 from drkit.restore.files import write_out
 from drkit.restore.ground import wanted_by
 from drkit.restore.machines import Machines, made_by
-from drkit.restore.planning import Planning
+from drkit.restore.planning import LATEST, Planning
 from drkit.restore.rebuild import Means, Rebuild
 from drkit.restore.reports import keep, place
 from drkit.restore.run import DatabaseRestore
 from drkit.sources.find import dsn_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from drkit.config.model import Target
     from drkit.observe.progress import Reporter
+    from drkit.points.copies import Copies
     from drkit.points.select import Chosen
     from drkit.restore.engine.action import Work
     from drkit.restore.engine.journal import History, Journal
@@ -50,12 +55,19 @@ class Restoring:
         planning = self._planning(asked)
         chosen = asked.chosen(planning.catalogue, asked.only, known_by(self._setup.config))
         see_vaults(chosen.chosen, self._setup.vaults)
+        sources = planning.usable(chosen.chosen)
+        warnings: list[str] = []
         with reporter() as telling:
-            for warning in chosen.warnings:
+
+            def warn(warning: str) -> None:
+                warnings.append(warning)
                 telling.warn(warning)
-            paths = write_out(into, list(planning.full(chosen.chosen).values()), self._setup.vaults, telling)
+
+            for warning in (*chosen.warnings, *planning.fallbacks, *_from_other_vaults(asked, chosen.chosen)):
+                warn(warning)
+            paths = write_out(into, sources, self._setup.vaults, telling, warn)
         if self._as_json:
-            show_json({"files": [str(path) for path in paths], "warnings": list(chosen.warnings)})
+            show_json({"files": [str(path) for path in paths], "warnings": warnings})
         else:
             print("\n".join(map(str, paths)))
 
@@ -123,7 +135,8 @@ class Restoring:
         with reporter() as telling:
             for warning in made.warnings:
                 telling.warn(warning)
-            work = self._work(made, planning, chosen, asked, telling)
+            copies = planning.full(chosen)
+            work = WithFallback(self._work(made, copies, asked, telling), copies, planning.sealed(chosen), telling)
             report = execute(made, work, begun, SystemClock(), telling, keep)
         self._show(report)
 
@@ -147,13 +160,29 @@ class Restoring:
 
     def _planning(self, asked: Asked) -> Planning:
         setup = self._setup
-        catalogue = setup.catalogue()
+        # Before the vaults are listed: a backup that ends in between would look missing.
+        recorded = pins.read_all(setup.vaults, setup.config.cluster.name)
+        catalogue = setup.catalogue(from_vault=asked.from_vault)
+        missing = freshness.missing_points(setup.config.cluster.name, catalogue, recorded, setup.verifier)
+        catalogue = replace(catalogue, missing=missing)
+        for expected in asked.expect_points:
+            freshness.require_point(catalogue, expected)
+        can_tell = asked.expect_points or any(known.archives for known in recorded.values())
+        if catalogue.points and asked.point == LATEST and not can_tell:
+            with reporter() as telling:
+                telling.note(
+                    f"the newest recovery point is {catalogue.points[0].id}; this machine has no records that would"
+                    " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
+                )
         if asked.accept_incomplete:
             catalogue = catalogue.within(setup.vaults)
         return Planning(setup.config, setup.vaults, setup.verifier, catalogue, SystemClock().now())
 
     def _planned(self, asked: Asked, planning: Planning) -> tuple[Plan, list[Chosen]]:
-        return (planning.cluster if self._is_cluster() else planning.databases)(asked, self._to)
+        made, chosen = (planning.cluster if self._is_cluster() else planning.databases)(asked, self._to)
+        planning.full(chosen)  # opens the descriptors, so that the plan reports a damaged one
+        warnings = (*made.warnings, *planning.fallbacks, *_from_other_vaults(asked, chosen))
+        return replace(made, warnings=warnings), chosen
 
     def _begun(self) -> list[tuple[Journal, History]]:
         """The restores to this target that were begun here, the newest first."""
@@ -189,8 +218,8 @@ class Restoring:
             "go on with it: --resume; or remove what it made, and begin anew: --destroy",
         )
 
-    def _work(self, made: Plan, planning: Planning, chosen: list[Chosen], asked: Asked, telling: Reporter) -> Work:
-        config, vaults, sources = self._setup.config, self._setup.vaults, planning.full(chosen)
+    def _work(self, made: Plan, sources: Copies, asked: Asked, telling: Reporter) -> Work:
+        config, vaults = self._setup.config, self._setup.vaults
         target = self._target()
         dsns = {each.name: dsn_of(each, f"clusters.{self._to}.databases") for each in target.databases}
         if not self._is_cluster():
@@ -204,6 +233,13 @@ class Restoring:
             return
         for line in text.of_report(report):
             print(mask(line))
+
+
+def _from_other_vaults(asked: Asked, chosen: Iterable[Chosen]) -> list[str]:
+    others = sorted({choice.source.name for choice in chosen if choice.source.vault != asked.from_vault})
+    if not (asked.from_vault and others):
+        return []
+    return [f"not backed up to vault {asked.from_vault}, so read from other vaults: {', '.join(others)}"]
 
 
 def _see_volumes(made: Plan) -> None:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exits, handled, indented, reporter, set_up, show_json
-from drkit.observe.text import printable
+from drkit.observe.text import age, printable
 
 if TYPE_CHECKING:
     from drkit.cluster.kube import Api
+    from drkit.config.model import Config
+    from drkit.points.catalogue import Catalogue
+    from drkit.points.select import RecoverySet
+    from drkit.verify.coverage import Coverage
     from drkit.verify.run import Findings
 
 
@@ -34,14 +39,17 @@ def verify(
             "--api", metavar="KUBECONFIG", help="With --deep: try every object on this cluster too, as a dry run."
         ),
     ] = None,
+    from_vault: Annotated[str, typer.Option(metavar="NAME", help="Verify only the copies in this vault.")] = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove that what the vaults hold is what was sealed; with --deep, that it can be restored."""
+    """Prove that what the vaults hold is what was sealed; with --deep, that it can be restored.
+
+    Without a point, it reads the newest archives and some older ones, so that each is read once in
+    vaults.NAME.read_every (30 days). With a point, it reads all archives of that point.
+    """
     from drkit.clock import SystemClock, to_text
-    from drkit.errors import UsageError
-    from drkit.points.gone import known_by
-    from drkit.points.select import exactly, recovery_set
+    from drkit.errors import NoSuchPoint, UsageError
     from drkit.verify import remembered
     from drkit.verify.run import Verify
 
@@ -49,45 +57,65 @@ def verify(
         raise UsageError("--api belongs to --deep")
     setup = set_up(config_file)
     with reporter() as telling:
-        work = Verify(setup.config, setup.vaults, setup.verifier, SystemClock(), telling)
-        catalogue = setup.catalogue()
-        chosen = None
-        if point:
-            only = catalogue.find(point)
-            point = only.id
-            if deep:
-                chosen = exactly(only, accept_incomplete=True)
-            else:
-                work.checksums(only)
-        else:
+        work = Verify(setup.config, setup.vaults, setup.verifier, SystemClock(), telling, from_vault=from_vault)
+        catalogue = setup.catalogue(from_vault=from_vault)
+        point = catalogue.find(point).id if point else ""
+        if point and from_vault and not catalogue.find(point).part(from_vault):
+            raise NoSuchPoint(f"no archive of {point} found in vault {from_vault}", f"drkit points show {point}")
+        if not point:
             work.everything(catalogue)
-            if deep:
-                chosen = recovery_set(catalogue.points, known=known_by(setup.config))
-        if chosen is not None:
+        elif not deep:
+            work.checksums(catalogue.find(point))
+        if deep:
+            chosen = _to_restore(catalogue, point, setup.config)
             for warning in chosen.warnings:
                 telling.warn(warning)
             work.restored(chosen, _connect(api))
+        covered = {} if point else work.read_due(catalogue)
     now = to_text(SystemClock().now())
-    remembered.note(setup.config.cluster.name, work.findings.items, now, deep=deep, point=point)
-    _show(work.findings, [each.message for each in work.unreached], deep=deep, as_json=as_json)
+    scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
+    remembered.note(setup.config.cluster.name, work.findings.items, now, deep=deep, point=scope)
+    _show(work.findings, [each.message for each in work.unreached], covered, deep=deep, as_json=as_json)
     if work.findings.wrong:
         raise typer.Exit(13)
     for error in work.unreached:
         raise error
 
 
-def _show(findings: Findings, unreached: list[str], *, deep: bool, as_json: bool) -> None:
+def _to_restore(catalogue: Catalogue, point: str, config: Config) -> RecoverySet:
+    from drkit.points.gone import known_by
+    from drkit.points.select import exactly, recovery_set
+
+    if point:
+        return exactly(catalogue.find(point), accept_incomplete=True)
+    return recovery_set(catalogue.points, known=known_by(config))
+
+
+def _show(findings: Findings, unreached: list[str], covered: dict[str, Coverage], *, deep: bool, as_json: bool) -> None:
     wrong = findings.wrong
     if as_json:
         looked_at = [{"what": item.what, "wrong": list(item.wrong)} for item in findings.items]
         verified = not wrong and not unreached
-        show_json({"verified": verified, "deep": deep, "looked_at": looked_at, "unreached": unreached})
+        show_json(
+            {
+                "verified": verified,
+                "deep": deep,
+                "looked_at": looked_at,
+                "unreached": unreached,
+                "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
+            }
+        )
         return
     for item in findings.items:
         print(f"{'WRONG' if item.wrong else 'ok':<6}{printable(item.what)}")
         for text in item.wrong:
             print(indented(text, 6))
+    for vault, coverage in covered.items():
+        print(f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {age(coverage.period)}")
+    unread = sum(coverage.archives - coverage.read for coverage in covered.values())
     whole = "all that could be looked at is as it was sealed" if unreached else "everything is as it was sealed"
+    if unread:
+        whole = f"no damage found; {unread} archives were not read yet, later runs read them"
     print(whole if not wrong else f"NOT as it was sealed: {len(wrong)}")
 
 

@@ -125,6 +125,8 @@ class VaultConfig(Model):
     remote_path: str | None = None
     schedule: Cron | None = None
     keep: Keep = Keep()
+    read_every: Seconds = Field(default=30 * 86400.0, gt=0)
+    """``drkit verify`` reads the contents of every archive at least once in this time."""
     compression: str = Field(default="zstd,1", pattern=r"^(none|lz4|zlib(,\d+)?|lzma(,\d+)?|(auto,)?zstd(,\d+)?)$")
     lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
 

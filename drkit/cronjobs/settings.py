@@ -194,7 +194,7 @@ def _vault(config: Config, job: Job, name: str, behind: str, needed: Needed) -> 
     }
     if vault.key_file is not None and f"{name}{behind}" == of:  # repositories of pods' own hold their keys
         found["key_file"] = needed.file(f"{of}-borg-key", f"vaults.{of}.key_file: Borg's key")
-    return found | _given(vault, "remote_path")
+    return found | vault.model_dump(include={"read_every"}, exclude_defaults=True) | _given(vault, "remote_path")
 
 
 def _of_box(of: str, ssh: VaultSsh, needed: Needed, *, prunes: bool) -> dict[str, Any]:

@@ -70,6 +70,8 @@ class VaultFacts:
     url: str
     repository_id: str = ""
     encryption: str = ""
+    newest_point: str = ""
+    """At the time of the export. A vault with only older points was rolled back."""
 
 
 @dataclass(frozen=True)
@@ -154,6 +156,13 @@ class Bundle:
     def public_keys(self) -> frozenset[str]:
         """Those that stand beside its signing key."""
         return frozenset(self.files.get(f"{KEYS}/signing_key.pub", b"").decode(errors="replace").split())
+
+    @property
+    def newest_points(self) -> dict[str, str]:
+        """The id of each vault's newest recovery point at the time of the export."""
+        vaults = self.manifest.get("vaults")
+        listed = [vault for vault in vaults if isinstance(vault, dict)] if isinstance(vaults, list) else []
+        return {str(vault.get("name")): str(vault.get("newest_point", "")) for vault in listed}
 
     @property
     def borg_keys(self) -> dict[str, str]:

@@ -83,6 +83,8 @@ def vault_lines(vault: VaultFacts) -> Iterator[str]:
         f" ({vault.encryption}, repository {vault.repository_id})" if vault.repository_id else " (no repository yet)"
     )
     yield f"  {vault.name}: {vault.url}{known}"
+    if vault.newest_point:
+        yield f"    Newest recovery point at export: {vault.newest_point}"
     if vault.encryption.startswith("repokey"):
         yield "    Its key is in the repository. Where that is damaged, put back the one that is here:"
         yield f"       {_ssh(vault)}borg key import {shlex.quote(vault.url)} {KEYS}/vaults.{vault.name}.borg-key"

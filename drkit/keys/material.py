@@ -16,10 +16,12 @@ from drkit.keys.bundle import CONFIG, KEYS, LARGEST_FILE_BYTES, Item, Material, 
 from drkit.keys.places import file_names, places, rewritten
 from drkit.masking import register
 from drkit.points import catalogue, signing
+from drkit.points.copies import Copies
+from drkit.points.names import sealed, slug
 from drkit.points.signing import verifier
 from drkit.process import DeadlineExceeded
 from drkit.restore.etcd.values import read_files
-from drkit.restore.stream import Whole
+from drkit.restore.stream import open_checked
 from drkit.sources import cluster as clusters
 from drkit.vault import hostkeys
 from drkit.vault.configured import vaults as configured
@@ -150,7 +152,8 @@ class _Gathering:
         self._add(
             f"vaults.{name}.borg-key", f"Borg's key of the vault {name}, under its passphrase", key.encode(), where
         )
-        return VaultFacts(name, config.url, seen.repository_id, seen.encryption)
+        points = sealed(slug(self._config.cluster.name), (archive.name for archive in vault.archives()))
+        return VaultFacts(name, config.url, seen.repository_id, seen.encryption, max(points, default=""))
 
     def way(self, name: str, config: VaultConfig) -> None:
         """The host keys of a box alone: what else this machine knows changes every day, and is of no use there."""
@@ -275,15 +278,22 @@ def sealed_token(config: Config, vaults: Mapping[str, Vault]) -> str:
     except NoRepository:
         return ""
     for point in known.points:
-        for source in point.whole_sources:
-            if source.kind != _SERVER_FILES:
-                continue
-            with vaults[source.vault].open(source.archive) as reader:
-                files = {path: file.content for path, file in read_files(Whole(reader, source)).items()}
-            told = k3s.settings(files)
-            token = files.get(f"{told.server_directory}/token", b"").decode(errors="replace").strip() or told.token
-            if token:
-                return token
+        copies = Copies(point.usable(point.summary.whole_sources))
+        if token := copies.with_fallback(partial(_token_in, copies, vaults), lambda _: None):
+            return token
+    return ""
+
+
+def _token_in(copies: Copies, vaults: Mapping[str, Vault]) -> str:
+    for source in copies.values():
+        if source.kind != _SERVER_FILES:
+            continue
+        with open_checked(vaults[source.vault], source) as reader:
+            files = {path: file.content for path, file in read_files(reader).items()}
+        told = k3s.settings(files)
+        token = files.get(f"{told.server_directory}/token", b"").decode(errors="replace").strip() or told.token
+        if token:
+            return token
     return ""
 
 

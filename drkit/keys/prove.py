@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.errors import NoRepository, WrongKey
+from drkit.errors import NoRepository, VerificationFailed, WrongKey
 from drkit.keys.opened import in_memory
 from drkit.points import catalogue, descriptor, names
 from drkit.points.signing import Verifier
@@ -37,15 +37,24 @@ def prove(opened: Bundle) -> list[Proof]:
 
     Raises:
         WrongKey: a passphrase, a key or the public keys are not those of the vault any more.
-        VerificationFailed: a descriptor is not what was signed.
+        VerificationFailed: a descriptor is not what was signed, or a vault is older than the bundle.
         DrkitError: a vault cannot be reached, with the bundle's own SSH key and host keys.
     """
     with in_memory(opened) as config:
         cluster = names.slug(config.cluster.name)
         believed = Verifier(frozenset(config.trusted_keys) | opened.public_keys)
-        return [
+        proofs = [
             _proof(vault, opened.borg_keys.get(name, ""), cluster, believed) for name, vault in vaults(config).items()
         ]
+    for proof in proofs:
+        expected = opened.newest_points.get(proof.vault, "")
+        if proof.point < expected:
+            raise VerificationFailed(
+                f"vault {proof.vault} had recovery point {expected} when the bundle was exported;"
+                f" its newest one is now {proof.point or 'none'}",
+                "if you rolled it back or dropped the point: drkit keys export; else: drkit runbook vault-rolled-back",
+            )
+    return proofs
 
 
 def _proof(vault: BorgVault, key: str, cluster: str, believed: Verifier) -> Proof:
@@ -73,7 +82,7 @@ def _descriptor(vault: BorgVault, cluster: str, believed: Verifier) -> str:
     }
     if not sealed:
         return ""
-    name = list(sealed)[-1]  # oldest first
+    name = max(sealed)
     summary = descriptor.decode_summary(vault.comments([name]).get(name, ""), believed)
     descriptor.decode(catalogue.read_small(vault, name), believed, summary.sha256)
     return sealed[name]

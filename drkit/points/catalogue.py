@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 
 from drkit import state
 from drkit.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
-from drkit.points import acceptance, names
+from drkit.points import acceptance, names, rollback
 from drkit.points import descriptor as descriptors
+from drkit.points.copies import fallback_message
 from drkit.points.point import Point
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from collections.abc import Set as AbstractSet
     from pathlib import Path
 
@@ -38,6 +39,8 @@ class Catalogue:
     """Descriptors that cannot be trusted, and vaults that did not answer."""
     unsealed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each vault, the archives of runs that never sealed a point."""
+    missing: tuple[Point, ...] = ()
+    """Points that this machine has recorded and no vault lists; filled in for a restore."""
 
     def find(self, point: str) -> Point:
         """The point with this id, or with the only id that begins so.
@@ -63,6 +66,26 @@ class Catalogue:
         """The newest point with the cluster's objects, else the newest: a pod of one namespace sees no volumes."""
         whole = (each for each in self.points if any(source.kind == "manifests" for source in each.summary.sources))
         return next(chain(whole, self.points), None)
+
+    def from_vault(self, vault: str) -> Catalogue:
+        """Rule out all other copies of the sources that are backed up to this vault.
+
+        Raises:
+            NoSuchPoint: no point has an archive there.
+        """
+        if not any(point.part(vault) for point in self.points):
+            raise NoSuchPoint(f"no recovery point found in vault {vault}", "choose another vault: drkit points")
+        sources = {source.name for point in self.points for source in point.summary.sources if source.vault == vault}
+
+        def restrict(point: Point) -> Point:
+            others = (source for source in point.summary.sources if source.name in sources and source.vault != vault)
+            return replace(
+                point,
+                excluded=frozenset((source.name, source.vault) for source in others),
+                vaults={vault: point.vaults[vault]} if vault in point.vaults else point.vaults,
+            )
+
+        return replace(self, points=tuple(map(restrict, self.points)))
 
     def within(self, vaults: Collection[str]) -> Catalogue:
         """The same, as if all that is in other vaults than these were gone."""
@@ -138,6 +161,8 @@ def assemble(cluster: str, listings: Iterable[VaultListing], verifier: Verifier)
                     before = points.get(point.id)
                     points[point.id] = replace(point, vaults={**before.vaults, **point.vaults}) if before else point
     records = _verifications(cluster, listings, verifier)
+    rollbacks = {listing.vault: rollback.accepted(cluster, listing, verifier) for listing in listings}
+    points = {point.id: _with_rollbacks(point, rollbacks) for point in points.values()}
     newest_first = _newest_first(_with_shrinkage(cluster, points.values(), listings, verifier))
     return Catalogue(
         tuple(replace(point, verifications=_in_order(records[point.id])) for point in newest_first),
@@ -184,6 +209,11 @@ def _point(
     silent = frozenset(source.vault for source in summary.sources) - present.keys()
     own = str(names.ArchiveName(cluster, point, names.DESCRIPTOR))
     return Point(summary, {vault: present[vault][own]}, gone, silent)
+
+
+def _with_rollbacks(point: Point, rollbacks: Mapping[str, Sequence[rollback.Rollback]]) -> Point:
+    lost = {vault for vault, records in rollbacks.items() if any(record.lost(point.id) for record in records)}
+    return replace(point, accepted=frozenset(copy for copy in point.gone if copy[1] in lost)) if lost else point
 
 
 def _in_order(records: Iterable[Verification]) -> tuple[Verification, ...]:
@@ -252,10 +282,14 @@ def listing(cluster: str, vault: Vault) -> VaultListing:
 
 def _has_comment(cluster: str, name: str) -> bool:
     parts = names.parse(name)
-    return names.is_acceptance(cluster, name) or (
-        parts is not None
-        and parts.cluster == cluster
-        and (parts.part == names.DESCRIPTOR or parts.part.startswith(names.VERIFIED))
+    return (
+        names.is_acceptance(cluster, name)
+        or rollback.is_record(cluster, name)
+        or (
+            parts is not None
+            and parts.cluster == cluster
+            and (parts.part == names.DESCRIPTOR or parts.part.startswith(names.VERIFIED))
+        )
     )
 
 
@@ -270,12 +304,25 @@ def _comments(vault: Vault, wanted: Mapping[str, str], present: AbstractSet[str]
     comments = {name: known[archive_id] for name, archive_id in wanted.items() if archive_id in known}
     unknown = wanted.keys() - comments.keys()
     if unknown:
-        for part in (names.DESCRIPTOR, names.VERIFIED, names.ACCEPTED):
-            comments.update(vault.comments({name for name in unknown if name.rpartition(".")[2].startswith(part)}))
+        for part in (names.DESCRIPTOR, names.VERIFIED, names.ACCEPTED, rollback.PREFIX):
+            comments.update(
+                _intact_comments(vault, {name for name in unknown if name.rpartition(".")[2].startswith(part)})
+            )
     if unknown or len(known) > len(wanted):
         for gone in known.keys() - present:
             _descriptor_file(gone).unlink(missing_ok=True)
         state.write_durably(file, json.dumps({wanted[name]: comment for name, comment in comments.items()}))
+    return comments
+
+
+def _intact_comments(vault: Vault, archives: AbstractSet[str]) -> Mapping[str, str]:
+    """Return the comments that can be read: Borg fails the whole listing if one archive is damaged."""
+    with suppress(VerificationFailed):
+        return vault.comments(archives)
+    comments: dict[str, str] = {}
+    for name in archives:
+        with suppress(VerificationFailed):
+            comments.update(vault.comments([name]))
     return comments
 
 
@@ -290,7 +337,9 @@ def _descriptor_file(archive_id: str) -> Path:
     return state.cache_dir() / "descriptors" / f"{archive_id}.json"
 
 
-def open_descriptor(point: Point, vaults: Mapping[str, Vault], verifier: Verifier) -> Descriptor:
+def open_descriptor(
+    point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
+) -> Descriptor:
     """The full descriptor of a point, from the first of its vaults that gives it whole.
 
     Raises:
@@ -299,7 +348,11 @@ def open_descriptor(point: Point, vaults: Mapping[str, Vault], verifier: Verifie
     name = str(names.ArchiveName(names.slug(point.summary.cluster), point.id, names.DESCRIPTOR))
     sha256 = point.summary.sha256
     last: DrkitError = NoSuchPoint(f"no vault that holds {point.id} is configured")
+    failed = ""
     for vault, archive_id in point.vaults.items():
+        if failed:
+            warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last))
+        failed = vault
         try:
             return descriptors.decode(_full_text(vaults[vault], name, archive_id, sha256), verifier, sha256)
         except (VerificationFailed, WrongKey, NoSuchPoint) as error:

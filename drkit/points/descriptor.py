@@ -42,6 +42,8 @@ FAILED = "failed"
 CHECKSUMS = "checksums"
 RESTORED = "restored"
 """How deeply a source was verified: read whole, or restored and compared as well."""
+READ = "read"
+"""A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
 
 
 @dataclass(frozen=True)

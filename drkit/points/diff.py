@@ -63,6 +63,8 @@ def _source(old: SourceEntry, new: SourceEntry) -> list[Change]:
 def _files(old: SourceEntry, new: SourceEntry) -> list[Change]:
     """Files that came, went and changed. What they hold may be secret: only that it is another is shown."""
     before, after = old.details.get("files", {}), new.details.get("files", {})
+    if new.kind == "volumes":  # their fingerprint counts the files and does not list them
+        return mapping(new.name, "", {"files": before}, {"files": after})
     return [
         Change(
             new.name, path, "changed" if path in before and path in after else "added" if path in after else "removed"
@@ -80,7 +82,7 @@ def _plain(source: SourceEntry) -> dict[str, Any]:
         "Kubernetes": versions.get("kubernetes"),
         "k3s": versions.get("k3s"),
         "bytes": source.size if source.kind == "database" else None,
-        "statements": source.details.get("digest"),
+        "digest" if source.kind == "volumes" else "statements": source.details.get("digest"),
     }
     return {name: value for name, value in values.items() if value is not None}
 

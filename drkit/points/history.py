@@ -6,34 +6,44 @@ ends and compared with what was sealed.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from contextlib import closing
+from typing import TYPE_CHECKING
 
 from drkit.manifests import diff as manifests
 from drkit.manifests import read as exports
 from drkit.points import document
+from drkit.points.copies import Copies
 from drkit.points.diff import Change, mapping
 from drkit.restore import sealed
-from drkit.restore.stream import Whole
+from drkit.restore.stream import open_checked
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Generator, Mapping
 
+    from drkit.manifests.order import Found
     from drkit.points.descriptor import Descriptor, SourceEntry
     from drkit.vault.port import Vault
 
 
-def inside(old: Descriptor, new: Descriptor, vaults: Mapping[str, Vault]) -> tuple[Change, ...]:
+def inside(
+    old: Descriptor, new: Descriptor, vaults: Mapping[str, Vault], warn: Callable[[str], None] = lambda _: None
+) -> tuple[Change, ...]:
     """All differences inside the archives of sources that both points have.
+
+    If a descriptor lists several copies of a source, the first readable one is used, and ``warn`` gets a message.
 
     Raises:
         VerificationFailed: an archive is not what was sealed.
     """
-    before = {source.name: source for source in old.sources if source.archive}
+    before, after = (Copies(source for source in point.sources if source.archive) for point in (old, new))
+    return before.with_fallback(lambda: after.with_fallback(lambda: _compare(before, after, vaults), warn), warn)
+
+
+def _compare(before: Copies, after: Copies, vaults: Mapping[str, Vault]) -> tuple[Change, ...]:
     changes: list[Change] = []
-    for source in sorted(new.sources, key=lambda source: source.name):
+    for source in sorted(after.values(), key=lambda source: source.name):
         earlier = before.get(source.name)
-        if earlier is None or not source.archive or earlier.sha256 == source.sha256:
+        if earlier is None or earlier.sha256 == source.sha256:
             continue
         if source.kind == "manifests":
             changes += _objects(earlier, source, vaults)
@@ -43,14 +53,12 @@ def inside(old: Descriptor, new: Descriptor, vaults: Mapping[str, Vault]) -> tup
 
 
 def _objects(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[Change]:
-    with ExitStack() as opened:
+    def wished(source: SourceEntry) -> Generator[Found, None, None]:
+        with open_checked(vaults[source.vault], source) as reader:
+            yield from exports.wished(exports.objects(reader.read, source.details))
 
-        def wished(source: SourceEntry) -> Any:
-            reader = opened.enter_context(vaults[source.vault].open(source.archive))
-            whole = Whole(reader, source)
-            return exports.wished(exports.objects(whole.read, source.details))
-
-        found = manifests.compare(wished(old), wished(new))
+    with closing(wished(old)) as before, closing(wished(new)) as after:
+        found = manifests.compare(before, after)
     return [change for each in found for change in _of_object(new.name, each)]
 
 

@@ -94,3 +94,8 @@ def acceptance(cluster: str, at: datetime) -> str:
 def is_acceptance(cluster: str, name: str) -> bool:
     """Return whether an archive is a record of accepted shrinkage."""
     return re.fullmatch(rf"{re.escape(cluster)}\.{ACCEPTED}{_POINT}", name) is not None
+
+
+def routine_read(at: datetime) -> str:
+    """Return a unique part for the record of a routine read, which may follow a verification within a second."""
+    return f"{VERIFIED}{new_point(at)}"

@@ -34,6 +34,8 @@ class Point:
     """Oldest first. They add up: one that took a few sources says nothing of the others."""
     shrinkage: tuple[Shrinkage, ...] = ()
     """The losses that its summary reports and the user has not accepted."""
+    excluded: frozenset[tuple[str, str]] = frozenset()
+    """Source and vault of the copies that ``--from-vault`` rules out."""
 
     @property
     def id(self) -> str:
@@ -130,7 +132,7 @@ class Point:
         What is gone by now counts as well: retention must not come to other points because something vanished.
         """
         own = {source.name for source in self.summary.whole_sources if source.vault == vault}
-        return bool(own) and own <= replace(self, gone=frozenset()).proofs().keys()
+        return bool(own) and own <= replace(self, gone=frozenset(), excluded=frozenset()).proofs().keys()
 
     def may_note(self, record: Verification) -> bool:
         """Whether a proof of it may be noted: retention keeps what was verified last, whole, where it has any of it.
@@ -157,8 +159,25 @@ class Point:
         """The record that these of its sources were verified."""
         archives = {(source.name, source.vault) for source in taken}
         places = [place for place, each in enumerate(self.summary.sources) if (each.name, each.vault) in archives]
-        every = all((each.name, each.vault) in archives for each in self.summary.whole_sources)
+        every = archives == {(source.name, source.vault) for source in self.summary.whole_sources}
         return Verification(at, level, None if every else tuple(places))
+
+    def read_times(self, source: SourceEntry) -> list[str]:
+        """Return when verifications of any level read this copy, an entry of the summary."""
+        place = self.summary.sources.index(source)
+        return [
+            record.at
+            for record in self.verifications
+            if (source.ok if record.sources is None else place in record.sources)
+        ]
+
+    def usable(self, entries: Iterable[SourceEntry]) -> list[SourceEntry]:
+        """Return those of its entries that are as good as the best copy of their source.
+
+        A partial copy never replaces a complete one. Nor does a copy whose archive id could not be checked.
+        """
+        best = {source.name: self._worth(source) for source in self.stored_sources}
+        return [entry for entry in entries if self._worth(entry) == best.get(entry.name)]
 
     def drawn_on(self, descriptor: Descriptor) -> Descriptor:
         """Its descriptor with each source once, as ``sources`` has them."""
@@ -168,7 +187,8 @@ class Point:
         )
 
     def _is_there(self, source: SourceEntry) -> bool:
-        return (source.name, source.vault) not in self.gone
+        copy = (source.name, source.vault)
+        return copy not in self.gone and copy not in self.excluded
 
     def _whole(self, source: SourceEntry) -> bool:
         return source.ok and self._is_there(source)

@@ -178,7 +178,7 @@ def elsewhere(chosen: Iterable[Chosen]) -> list[str]:
     found: dict[tuple[str, str, str], list[str]] = {}
     for each in chosen:
         first = next(other.vault for other in each.point.summary.sources if other.name == each.source.name)
-        if first != each.source.vault:
+        if first != each.source.vault and (each.source.name, first) not in each.point.excluded:
             found.setdefault((each.point.id, first, each.source.vault), []).append(each.source.name)
     return [
         f"recovery point {point} is incomplete in vault {first}: {', '.join(names)} from vault {instead}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from drkit.points import names, retention
+from drkit.points import names, retention, rollback
 from drkit.points.catalogue import Catalogue, VaultListing, assemble
 from drkit.vault.port import Archive
 
@@ -74,7 +74,7 @@ def look(
     """
     known = assemble(cluster, [_with(listing, pins[listing.vault]) for listing in listings], verifier)
     return {
-        listing.vault: _look(cluster, listing, pins[listing.vault], known.points, rules[listing.vault])
+        listing.vault: _look(cluster, listing, pins[listing.vault], known.points, rules[listing.vault], verifier)
         for listing in listings
     }
 
@@ -112,7 +112,7 @@ def judged(catalogue: Catalogue, rules: Mapping[str, Keep], known: Mapping[str, 
         replace(
             point,
             thinned=frozenset(name for name, ids in by_vault.items() if point.id in ids),
-            accepted=_accepted(point, known),
+            accepted=point.accepted | _accepted(point, known),
         )
         for point in catalogue.points
     )
@@ -137,8 +137,12 @@ def _with(listing: VaultListing, pins: Pins) -> VaultListing:
     return VaultListing(listing.vault, [Archive(*pair) for pair in both.items()], comments)
 
 
-def _look(cluster: str, listing: VaultListing, pins: Pins, points: Sequence[Point], rules: Keep) -> Looked:
+def _look(
+    cluster: str, listing: VaultListing, pins: Pins, points: Sequence[Point], rules: Keep, verifier: Verifier
+) -> Looked:
     vault = listing.vault
+    rollbacks = rollback.accepted(cluster, listing, verifier)
+    points = [point for point in points if not any(record.lost(point.id) for record in rollbacks)]
     concerned = [_whole(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)]
     due = retention.keep(concerned, rules, vault)
     # What was seen here and nobody can judge, as under a key that is not believed any more, is missed as well.
@@ -154,6 +158,8 @@ def _look(cluster: str, listing: VaultListing, pins: Pins, points: Sequence[Poin
         for name, archive_id in sorted(lacking.items()):
             parts = names.parse(name)
             if parts is None or pins.accepted.get(name) == archive_id:
+                continue
+            if name not in present and rollback.explained(rollbacks, name):
                 continue
             if name in present or parts.point in here or parts.point not in removable:
                 yield Vanished(vault, parts.point, name, CHANGED if name in present else GONE, archive_id)

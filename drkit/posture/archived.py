@@ -9,6 +9,7 @@ from drkit.cluster import fields as at
 from drkit.errors import NoSuchPoint
 from drkit.manifests import read as exports
 from drkit.points import catalogue as catalogues
+from drkit.points.copies import Copies
 from drkit.posture import archived_servers, facts
 from drkit.posture.reading import dependencies
 from drkit.posture.snapshot import (
@@ -29,10 +30,10 @@ from drkit.posture.snapshot import (
     kind_of,
 )
 from drkit.restore import sealed
-from drkit.restore.stream import Whole
+from drkit.restore.stream import open_checked
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from drkit.cluster.kube import Object
     from drkit.points.catalogue import Catalogue
@@ -58,15 +59,20 @@ def chosen(catalogue: Catalogue, point: str) -> Point:
     return newest or catalogue.find(point)
 
 
-def from_point(point: Point, vaults: Mapping[str, Vault], verifier: Verifier) -> Snapshot:
+def from_point(
+    point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
+) -> Snapshot:
     """A cluster as a recovery point has it.
 
     Raises:
         NoSuchPoint: it has no manifests.
         VerificationFailed: an archive is not what was sealed.
     """
-    descriptor = point.drawn_on(catalogues.open_descriptor(point, vaults, verifier))
-    sources = [source for source in descriptor.sources if source.stored]
+    copies = Copies(point.usable(catalogues.open_descriptor(point, vaults, verifier, warn).sources))
+    return copies.with_fallback(lambda: _from_sources(point, list(copies.values()), vaults), warn)
+
+
+def _from_sources(point: Point, sources: list[SourceEntry], vaults: Mapping[str, Vault]) -> Snapshot:
     stored = {source.kind: source for source in sources}
     if _OBJECTS not in stored:
         raise NoSuchPoint(
@@ -101,8 +107,8 @@ def _read_objects(
     """The objects, and the Secrets by namespace and name, of which a snapshot keeps next to nothing."""
     found: dict[str, list[Object]] = {}
     secrets: dict[tuple[str, str], Object] = {}
-    with vaults[source.vault].open(source.archive) as reader:
-        for resource, obj in exports.objects(Whole(reader, source).read, source.details):
+    with open_checked(vaults[source.vault], source) as reader:
+        for resource, obj in exports.objects(reader.read, source.details):
             if kind_of(resource) in KINDS:
                 found.setdefault(kind_of(resource), []).append(obj)
             elif kind_of(resource) == "secrets":

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from drkit.archive import Kind, entries
 from drkit.cluster.node import LARGEST_FILE_BYTES
 from drkit.posture import facts
-from drkit.restore.stream import Whole
+from drkit.restore.stream import open_checked
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -59,9 +59,9 @@ def _node(source: SourceEntry) -> str:
 
 def _files(vault: Vault, source: SourceEntry) -> dict[str, bytes]:
     """The certificates in an archive, by their paths below k3s's ``server`` directory; of the rest nothing is kept."""
-    with vault.open(source.archive) as reader:
+    with open_checked(vault, source) as reader:
         return {
             match[1]: content.whole(LARGEST_FILE_BYTES)
-            for entry, content in entries(Whole(reader, source))
+            for entry, content in entries(reader)
             if entry.kind is Kind.FILE and (match := _WANTED.search(entry.name))
         }

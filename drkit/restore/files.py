@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
 from pathlib import Path
@@ -11,7 +12,8 @@ from drkit import state
 from drkit.errors import TargetNotEmpty
 from drkit.manifests import write as manifests
 from drkit.points import names
-from drkit.restore.stream import Whole, feed
+from drkit.points.copies import Copies
+from drkit.restore.stream import feed, open_checked
 from drkit.restore.unpack import unpack
 
 if TYPE_CHECKING:
@@ -23,16 +25,30 @@ if TYPE_CHECKING:
 
 
 def write_out(
-    directory: Path, sources: Sequence[SourceEntry], vaults: Mapping[str, Vault], reporter: Reporter
+    directory: Path,
+    sources: Sequence[SourceEntry],
+    vaults: Mapping[str, Vault],
+    reporter: Reporter,
+    warn: Callable[[str], None] | None = None,
 ) -> list[Path]:
     """Write each source's archive to a file or directory of its own, readable by its owner alone, whole or not at all.
+
+    ``sources`` may list several copies of a source; the first one that can be read is written, and each fallback
+    is reported to ``warn`` (default: the reporter).
 
     Raises:
         TargetNotEmpty: a file of that name is there, and none is overwritten; or another one writes there.
         VerificationFailed: an archive is not what was sealed.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    places = {source.name: directory / _called(source) for source in sources}
+    copies = Copies(sources)
+    places = {name: directory / _called(source) for name, source in copies.items()}
+
+    def write(name: str) -> None:
+        source = copies[name]
+        with reporter.task(name) as task:
+            _TREES.get(source.kind, _as_file)(vaults[source.vault], source, places[name], task)
+
     # What one finds there half written it takes for a dead run's.
     with state.exclusive(
         f"into-{names.slug(str(directory.resolve()))}",
@@ -46,10 +62,8 @@ def write_out(
             raise TargetNotEmpty(
                 f"{', '.join(there)} is there already; nothing was written", "choose an empty directory"
             )
-        for source in sources:
-            write = _TREES.get(source.kind, _as_file)
-            with reporter.task(source.name) as task:
-                write(vaults[source.vault], source, places[source.name], task)
+        for name in copies:
+            copies.with_fallback(functools.partial(write, name), warn or reporter.warn)
         state.sync_directory(directory)
     return list(places.values())
 
@@ -73,16 +87,16 @@ def _as_file(vault: Vault, source: SourceEntry, place: Path, task: Task) -> None
 
 
 def _manifests(vault: Vault, source: SourceEntry, place: Path, _: Task) -> None:
-    with vault.open(source.archive) as reader:
-        manifests.write_out(Whole(reader, source).read, source.details, place)
+    with open_checked(vault, source) as reader:
+        manifests.write_out(reader.read, source.details, place)
 
 
 def _server_files(vault: Vault, source: SourceEntry, place: Path, _: Task) -> None:
     partial = place.with_name(f".{place.name}.partial")
     _remove(partial)  # what a run left that was killed
     try:
-        with vault.open(source.archive) as reader:
-            unpack(Whole(reader, source), partial)
+        with open_checked(vault, source) as reader:
+            unpack(reader, partial)
         partial.rename(place)
     finally:
         _remove(partial)

@@ -17,7 +17,7 @@ from drkit.restore import rebuild_plan
 from drkit.restore.bounds import GROUPS
 from drkit.restore.engine.action import Action
 from drkit.restore.operations import patch
-from drkit.restore.stream import Whole
+from drkit.restore.stream import Whole, open_checked
 from drkit.sources.passing import Incoming
 
 if TYPE_CHECKING:
@@ -65,8 +65,7 @@ class Filling:
         archive = f"{place.path}.{call.restore}.tar"
         _see_directory(node, place.path)
         if not (call.begun_before and _is_filled(node, place.path, archive, source)):
-            with self._means.vaults[source.vault].open(source.archive) as reader:
-                whole = Whole(reader, source)
+            with open_checked(self._means.vaults[source.vault], source) as whole:
                 blocks = _told(iter(lambda: whole.read(_BLOCK), b""), call, source.size)
                 node.send(archive, blocks, size=source.size, sha256=source.sha256, mode=0o600)
             run(node, volume_files.fill(place.path, archive))
@@ -85,6 +84,7 @@ class Filling:
         found = read(node, place.path)
         if found.digest == source.details["digest"]:
             return {"files": found.files, "bytes": found.size}
+        # Not open_checked: the volume holds this copy, so no other one may take its place.
         with self._means.vaults[source.vault].open(source.archive) as reader:
             sealed = volume_files.listing(Whole(reader, source))
         said = volume_files.differences(sealed, found) or ["its archive is not what its descriptor says"]

@@ -12,7 +12,7 @@ from drkit.restore.etcd import kept, machine
 from drkit.restore.etcd.rewrite import rewrite
 from drkit.restore.etcd.values import Old, Rebuild, old_node, read_files
 from drkit.restore.sealed import TOPOLOGY, topology
-from drkit.restore.stream import Whole
+from drkit.restore.stream import open_checked
 from drkit.restore.wanted import MANIFESTS, SERVER
 
 if TYPE_CHECKING:
@@ -117,8 +117,8 @@ class NodeSetups:
 
     def _files(self, name: str) -> dict[str, File]:
         source = self._sources[name]
-        with self._vaults[source.vault].open(source.archive) as reader:
-            return read_files(Whole(reader, source))
+        with open_checked(self._vaults[source.vault], source) as reader:
+            return read_files(reader)
 
 
 def set_up_by(plan: Plan) -> dict[str, Step]:

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 from drkit.clock import to_text
 from drkit.config.model import DATABASES
 from drkit.errors import NoSuchPoint, PreflightFailed
-from drkit.points import changes
+from drkit.points import changes, freshness
 from drkit.points.catalogue import open_descriptor
+from drkit.points.copies import Copies
 from drkit.points.gone import known_by
 from drkit.points.select import Chosen, RecoverySet, aligned, exactly, group, recovery_set, see_vaults
 from drkit.restore import plan as databases
@@ -54,6 +55,8 @@ class Asked:
         namespaces: old and new names.
         switch_off: whether what is left of the old cluster may be switched off.
         lifetime: of a rehearsal, in seconds; 0 where the cluster is to live.
+        from_vault: the only vault to read from, for the sources that are backed up to it.
+        expect_points: points that the vaults must list.
     """
 
     point: str = LATEST
@@ -66,6 +69,8 @@ class Asked:
     old_is_dead: bool = False
     switch_off: bool = False
     lifetime: float = 0.0
+    from_vault: str = field(default="", kw_only=True)
+    expect_points: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -93,7 +98,8 @@ class Asked:
             found = recovery_set(catalogue.points, at=self.at, only=only, known=known)
             hiding = (problem.message.partition("\n")[0] for problem in catalogue.problems)
             warnings = (f"there may be newer backups: {each}" for each in hiding)
-            return RecoverySet(found.chosen, (*warnings, *found.warnings))
+            missing = freshness.warnings(catalogue.missing, found.chosen, self.at, only)
+            return RecoverySet(found.chosen, (*warnings, *missing, *found.warnings))
         return exactly(catalogue.find(self.point), only=only, accept_incomplete=self.accept_incomplete)
 
     def beside(self, catalogue: Catalogue) -> RecoverySet:
@@ -133,19 +139,26 @@ class Planning:
     verifier: Verifier
     catalogue: Catalogue
     now: datetime
+    fallbacks: list[str] = field(default_factory=list)
+    """A warning for each descriptor or topology that had to be read from another vault."""
     _opened: dict[str, Descriptor] = field(default_factory=dict)
     _topologies: dict[str, dict[str, Any]] = field(default_factory=dict)
 
-    def full(self, chosen: Iterable[Chosen]) -> dict[str, SourceEntry]:
-        """The sources with what only the full descriptors say, by name."""
-        return {
-            source.name: source
-            for each in chosen
-            for source in self._descriptor(each).sources
-            if (source.name, source.vault) == (each.source.name, each.source.vault)
-        }
+    def full(self, chosen: Iterable[Chosen]) -> Copies:
+        """Return the sources with the details that only the full descriptors have, by name."""
+        return Copies(self.usable(chosen))
 
-    def topology(self, full: Mapping[str, SourceEntry]) -> dict[str, Any]:
+    def usable(self, chosen: Iterable[Chosen]) -> list[SourceEntry]:
+        """Return the copies of these sources that a restore may read, in the order in which they are tried."""
+        return [entry for choice in chosen for entry in choice.point.usable(self.sealed([choice]))]
+
+    def sealed(self, chosen: Iterable[Chosen]) -> list[SourceEntry]:
+        """Return all copies of these sources, available or not."""
+        return [
+            entry for choice in chosen for entry in self._descriptor(choice).sources if entry.name == choice.source.name
+        ]
+
+    def topology(self, full: Copies) -> dict[str, Any]:
         """What is known of the machines, read out of the vault once; empty where nothing is.
 
         Args:
@@ -157,13 +170,15 @@ class Planning:
         sealed = full.get(TOPOLOGY)
         archive = sealed.archive if sealed else ""
         if archive not in self._topologies:
-            self._topologies[archive] = topology(self.vaults, sealed)
+            self._topologies[archive] = full.with_fallback(
+                lambda: topology(self.vaults, full.get(TOPOLOGY)), self.fallbacks.append
+            )
         return self._topologies[archive]
 
     def _descriptor(self, each: Chosen) -> Descriptor:
         point = each.point
         if point.id not in self._opened:
-            self._opened[point.id] = open_descriptor(point, self.vaults, self.verifier)
+            self._opened[point.id] = open_descriptor(point, self.vaults, self.verifier, self.fallbacks.append)
         return self._opened[point.id]
 
     def databases(self, asked: Asked, target: str) -> tuple[Plan, list[Chosen]]:
@@ -187,7 +202,7 @@ class Planning:
             if each.source.kind == "globals" and each.point.id in points
         ]
         # Where there is one, it is theirs; of several the descriptors tell.
-        full = self.full(servers) if len(servers) > 1 else {}
+        full = self.full(servers if len(servers) > 1 else ())
         roles = [
             each
             for each in servers

@@ -12,7 +12,7 @@ from drkit.restore.etcd import scrub
 from drkit.restore.objects import parts, rename
 from drkit.restore.objects.gather import gather
 from drkit.restore.quarantine import Quarantine, backup_secrets
-from drkit.restore.stream import Whole
+from drkit.restore.stream import Whole, open_checked
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -74,11 +74,11 @@ class SealedObjects:
         with self._lock:
             if self._gathered is None:
                 source = self.source
-                with self._vaults[source.vault].open(source.archive) as reader:
-                    whole = Whole(reader, source)
-                    self._gathered = self._stack.enter_context(gather(self._wished(whole)))
+                with open_checked(self._vaults[source.vault], source) as whole:
+                    gathered = self._stack.enter_context(gather(self._wished(whole)))
                     while whole.read(_BLOCK):
                         pass
+                self._gathered = gathered
             return self._gathered
 
     def _wished(self, whole: Whole) -> Iterator[Found]:
@@ -131,16 +131,16 @@ class SealedObjects:
         with self._lock:
             if self._quarantine is None:
                 source = self.source
-                with self._vaults[source.vault].open(source.archive) as reader:
-                    whole = Whole(reader, source)
+                with open_checked(self._vaults[source.vault], source) as whole:
                     found = read.wished(read.objects(whole.read, source.details))
                     jobs = (each for each in found if each[1].get("kind") in {"CronJob", "Job"})
                     renamed = rename.renamed(jobs, self.namespaces) if self.namespaces else jobs
-                    self._quarantine = Quarantine(
+                    quarantine = Quarantine(
                         backup_secrets(obj for _, obj in renamed), bool(self.namespaces), tuple(marks.items())
                     )
                     while whole.read(_BLOCK):
                         pass
+                self._quarantine = quarantine
             return self._quarantine
 
     def mentions(self) -> list[str]:

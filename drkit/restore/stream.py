@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from drkit.errors import VerificationFailed
+from drkit.errors import NoSuchPoint, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
     from drkit.observe.progress import Task
@@ -43,7 +44,7 @@ def feed(
     """
     digest = hashlib.sha256()
     size = 0
-    with opened or vault.open(source.archive) as reader:
+    with _attributed_to(source), opened or vault.open(source.archive) as reader:
         held = b""
         while block := reader.read(_BLOCK):
             if held:
@@ -53,8 +54,24 @@ def feed(
             size += len(block)
             if task is not None:
                 task.update(size, source.size)
-    compare(source, size, digest.hexdigest())
+        compare(source, size, digest.hexdigest())
     write(held)
+
+
+@contextmanager
+def open_checked(vault: Vault, source: SourceEntry) -> Iterator[Whole]:
+    """Open a source's archive for reading piece by piece. Its checksum is compared at its end."""
+    with _attributed_to(source), vault.open(source.archive) as reader:
+        yield Whole(reader, source)
+
+
+@contextmanager
+def _attributed_to(source: SourceEntry) -> Iterator[None]:
+    try:
+        yield
+    except (VerificationFailed, NoSuchPoint, VaultUnreachable, VaultLocked, WrongKey) as error:
+        error.unreadable = error.unreadable or source
+        raise
 
 
 class Whole:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import select
@@ -10,6 +11,7 @@ import socket
 import subprocess
 import sys
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
@@ -37,6 +39,8 @@ _PERHAPS_GONE = (errors.NoSuchPoint, errors.DrkitError)
 _FREE_SPACE_PART = 50
 """One part in so many of a local disk is kept free, up to the bound below, so that a full vault can be pruned."""
 _FREE_SPACE_MOST = 2 * 1024**3
+_NEARLY_FULL_BYTES = 64 * 1024**2
+"""Not zero: Borg removes its temporary files when a write fails."""
 
 
 def find_borg() -> str:
@@ -75,13 +79,19 @@ class BorgVault:
         self.identity = command.identity_of(repository.url)
         self._passphrase = passphrase
         self._borg = find_borg()
-        self._base, self._cache = state.state_dir() / "borg", cache_of(self.identity)
+        self.places = command.Places(state.state_dir() / "borg", cache_of(self.identity), repository.key_file)
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._prepared: dict[str, Creation] = {}
 
     @property
     def _called(self) -> str:
         return f"vault {self.name} ({self.repository.url})"
+
+    def with_state_in(self, directory: Path) -> BorgVault:
+        """Return the vault as a machine without records sees it. Read ``borg_state`` before writing through it."""
+        view = copy.copy(self)
+        view.places = replace(self.places, cache=directory / "cache", temporary_security=directory / "security")
+        return view
 
     def connect_ahead(self) -> None:
         """Let the connection be made while the caller prepares its work."""
@@ -269,9 +279,7 @@ class BorgVault:
         """Borg's environment, and the descriptor in it that gives the passphrase once."""
         secret = _through_pipe(self._passphrase)
         try:
-            inherited, key_file = process.clean_environment(), self.repository.key_file
-            places = command.Places(self._base, self._cache, key_file)
-            yield command.environment(inherited, shell or self._shell(), places, secret), secret
+            yield command.environment(process.clean_environment(), shell or self._shell(), self.places, secret), secret
         finally:
             os.close(secret)
 
@@ -311,7 +319,9 @@ class BorgVault:
         return listed
 
     def _explain(self, status: int, stderr: str) -> errors.DrkitError:
-        error = outcome.interpret(self.name, self.repository.url, status, stderr)
+        error = outcome.interpret(
+            self.name, self.repository.url, status, stderr, own_disk_full=_is_full(state.state_dir())
+        )
         if type(error) is errors.ConnectionCut and self._ssh is not None and not process.ending():
             complaint = self._ssh.complaint()
             error = outcome.interpret(self.name, self.repository.url, status, complaint) if complaint else error
@@ -340,8 +350,17 @@ class _Extraction:
         if not block:
             self._borg.wait(_SHORT_SECONDS)
             if not outcome.succeeded(self._borg.returncode):
-                raise self._vault._explain(self._borg.returncode, self._last_words.text())  # noqa: SLF001 - the two are one piece
+                error = self._vault._explain(self._borg.returncode, self._last_words.text())  # noqa: SLF001 - the two are one piece
+                if type(error) is errors.DrkitError and self._borg.returncode == outcome.UNSPECIFIC:
+                    # A missing segment file or an I/O error has no status of its own.
+                    raise errors.VerificationFailed(error.message, outcome.DAMAGE_HINT) from error
+                raise error
         return block
+
+
+def _is_full(directory: Path) -> bool:
+    disk = os.statvfs(directory)
+    return disk.f_bavail * disk.f_frsize < _NEARLY_FULL_BYTES or (disk.f_files > 0 and disk.f_favail == 0)
 
 
 def narrowest_glob(names: set[str]) -> str:

@@ -160,6 +160,12 @@ class Places:
     base: Path
     cache: Path
     key_file: Path | None = None
+    temporary_security: Path | None = None
+
+    @property
+    def security(self) -> Path:
+        """The directory with each repository's newest known state and next free nonce."""
+        return self.temporary_security or self.base / ".config" / "borg" / "security"
 
 
 def environment(inherited: Mapping[str, str], shell: str, places: Places, passphrase_fd: int) -> dict[str, str]:
@@ -172,6 +178,7 @@ def environment(inherited: Mapping[str, str], shell: str, places: Places, passph
         **({} if places.key_file is None else {"BORG_KEY_FILE": str(places.key_file)}),
         "BORG_BASE_DIR": str(places.base),
         "BORG_CACHE_DIR": str(places.cache),
+        "BORG_SECURITY_DIR": str(places.security),
         "BORG_EXIT_CODES": "modern",
         "BORG_PASSPHRASE_FD": str(passphrase_fd),
         "BORG_RSH": shell,

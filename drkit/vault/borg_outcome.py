@@ -14,6 +14,8 @@ from drkit import errors
 from drkit.process import tail
 
 WARNINGS = range(100, 128)
+UNSPECIFIC = 2
+DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook not-as-sealed"
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,13 @@ class _Rule:
 
 _OWN_DISK = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
 """Borg's own cache, on this machine: the box may have all the room there is."""
+_NO_ROOM = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
+_CRASH_REPORT = re.compile(
+    r"^(Traceback \(|During handling |The above exception |  |"
+    r"(Borg server: )?(Platform|Linux|Borg|PID|sys\.argv|SSH_\w+):).*",
+    re.MULTILINE,
+)
+"""The stack and system information that Borg prints around the reason for an error."""
 _RULES = (
     # Room first: the far side reports it as a broken call, with whatever status.
     _Rule(
@@ -105,10 +114,23 @@ _RULES = (
         frozenset({10}),
     ),
     _Rule(
+        errors.VaultRolledBack,
+        "was rolled back to an older state; if you restored it from a snapshot: drkit vault accept-rollback",
+        "otherwise an attacker may be hiding newer backups: drkit runbook vault-rolled-back",
+        frozenset({64}),
+    ),
+    _Rule(
+        errors.VerificationFailed,
+        "is not encrypted as expected: the repository was replaced, or was created without encryption",
+        "nothing was sent to it; check the vault's url, and who has access to the storage",
+        frozenset({60, 61}),
+    ),
+    _Rule(
         errors.VerificationFailed,
         "is damaged",
-        "keep a copy of it, then look with: borg check --verify-data",
-        frozenset({12, 17, 64, *range(90, 100)}),
+        DAMAGE_HINT,
+        frozenset({12, 17, 26, 27, 48, *range(90, 100)}),
+        ("MAC Authentication failed", "IntegrityError"),
     ),
 )
 """What Borg's endings mean; the first that applies counts."""
@@ -133,7 +155,7 @@ def succeeded(status: int) -> bool:
     return status == 0 or status in WARNINGS
 
 
-def interpret(vault: str, url: str, status: int, stderr: str) -> errors.DrkitError:
+def interpret(vault: str, url: str, status: int, stderr: str, *, own_disk_full: bool = False) -> errors.DrkitError:
     """The error that fits a failed call.
 
     Args:
@@ -141,10 +163,13 @@ def interpret(vault: str, url: str, status: int, stderr: str) -> errors.DrkitErr
         url: its address.
         status: Borg's exit status.
         stderr: what it printed there.
+        own_disk_full: whether the state directory has next to no free space.
     """
     words = read_log(stderr)
-    last = tail(words)
-    if _OWN_DISK.search(words):
+    last = tail(_CRASH_REPORT.sub("", words))
+    # A failed write() names no file. Borg calls an error local if it did not come from the server.
+    is_local = own_disk_full or (url.startswith("ssh://") and "Local Exception" in words)
+    if _OWN_DISK.search(words) or (is_local and _NO_ROOM.search(words)):
         return errors.PreflightFailed(
             f"this machine's disk is full, where Borg has its cache\n{last}", "make room here: df -h"
         )

@@ -15,7 +15,7 @@ from drkit.errors import VerificationFailed
 from drkit.manifests import read as exports
 from drkit.manifests.rehearse import rehearse
 from drkit.observe.text import first_lines
-from drkit.restore.stream import Whole, feed
+from drkit.restore.stream import feed, open_checked
 from drkit.sources import topology as topologies
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ def look(vault: Vault, source: SourceEntry, api: Api | None) -> Seen | None:
 
 
 def _manifests(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:
-    with vault.open(source.archive) as reader:
-        found = exports.objects(Whole(reader, source).read, source.details)
+    with open_checked(vault, source) as reader:
+        found = exports.objects(reader.read, source.details)
         if api is None:
             for _ in found:
                 pass
@@ -80,8 +80,7 @@ def _topology(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # no
 
 
 def _datastore(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
-    with vault.open(source.archive) as reader:
-        whole = Whole(reader, source)
+    with open_checked(vault, source) as whole:
         if source.details.get("datastore") == Kind.SQLITE:
             found = asdict(sqlite.facts(whole, Path(gettempdir())))
         else:
@@ -93,14 +92,14 @@ def _datastore(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # n
 
 
 def _server_files(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
-    with vault.open(source.archive) as reader:
-        found = files.listing(Whole(reader, source))
+    with open_checked(vault, source) as reader:
+        found = files.listing(reader)
     return Seen(tuple(files.differences(source.details.get("files", {}), found)))
 
 
 def _volume(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
-    with vault.open(source.archive) as reader:
-        found = volume_files.listing(Whole(reader, source)).details()
+    with open_checked(vault, source) as reader:
+        found = volume_files.listing(reader).details()
     return Seen(tuple(status.differences({name: source.details.get(name) for name in found}, found)))
 
 

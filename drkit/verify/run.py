@@ -5,31 +5,33 @@ from __future__ import annotations
 import json
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING
 
 from drkit.clock import to_text
 from drkit.errors import DrkitError, NoSuchPoint, RestoreFailed, VerificationFailed, WrongKey
 from drkit.points import catalogue as catalogues
 from drkit.points import names, pins, signing, vanished
-from drkit.points.descriptor import CHECKSUMS, RESTORED, decode, encode_verification
+from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode, encode_verification
 from drkit.postgres.scratch import choose
 from drkit.restore.stream import discard, feed
 from drkit.sources.port import MemoryStream
 from drkit.vault.named import not_configured
-from drkit.verify import deep, inside
+from drkit.verify import coverage, deep, inside
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from drkit.clock import Clock
     from drkit.cluster.kube import Api
     from drkit.config.model import Config
-    from drkit.observe.progress import Reporter
+    from drkit.observe.progress import Reporter, Task
     from drkit.points.catalogue import Catalogue
     from drkit.points.descriptor import Descriptor, SourceEntry
     from drkit.points.point import Point
-    from drkit.points.select import RecoverySet
+    from drkit.points.select import Chosen, RecoverySet
     from drkit.points.signing import Verifier
+    from drkit.postgres.scratch.server import Scratch
     from drkit.vault.port import Vault
 
 
@@ -68,10 +70,17 @@ class Findings:
 
 
 class Verify:
-    """One verification over the configured vaults."""
+    """One verification over the configured vaults, or over ``from_vault`` alone."""
 
     def __init__(
-        self, config: Config, vaults: Mapping[str, Vault], verifier: Verifier, clock: Clock, reporter: Reporter
+        self,
+        config: Config,
+        vaults: Mapping[str, Vault],
+        verifier: Verifier,
+        clock: Clock,
+        reporter: Reporter,
+        *,
+        from_vault: str = "",
     ) -> None:
         self._config = config
         self._vaults = vaults
@@ -84,6 +93,12 @@ class Verify:
         self._excused = 0
         """How much of what is wrong keeps no point from being restored whole."""
         self._descriptors: dict[str, Descriptor | None] = {}
+        self._from_vault = from_vault
+        self._checked = [from_vault] if from_vault else list(vaults)
+        self._intact: dict[tuple[str, str], bool] = {}
+        """The outcome for each vault and archive that this run has read."""
+        self._suspect: set[str] = set()
+        """Vaults that get no routine records: a write can destroy what is needed to repair them."""
 
     def everything(self, catalogue: Catalogue) -> None:
         """Signatures of all points, the ids of all archives that they pin, and ``borg check`` of all vaults.
@@ -94,15 +109,23 @@ class Verify:
         Raises:
             NoSuchPoint: nothing is wrong, for there is no point.
         """
-        for problem in catalogue.problems:
+        problems = catalogue.problems
+        if self._from_vault:
+            alone = {self._from_vault: self._vaults[self._from_vault]}
+            problems = catalogues.read(self._config.cluster.name, alone, self._verifier).problems
+        for problem in problems:
             with self._past("list of points"):
                 raise problem
         for point in catalogue.points:
             self._descriptor(point)
         self._see_vanished(catalogue.points)
-        for name, vault in self._vaults.items():
+        for name in self._checked:
             with self._reporter.task(f"borg check of vault {name}"), self._past(f"vault {name}"):
-                vault.check()
+                try:
+                    self._vaults[name].check()
+                except DrkitError:
+                    self._suspect.add(name)
+                    raise
         if not (catalogue.points or self.findings.wrong or self.unreached):
             raise NoSuchPoint("there is no recovery point that could be verified", "make one: drkit backup")
 
@@ -121,18 +144,20 @@ class Verify:
         for vault, found in looked.items():
             whole = sorted({each.point for each in found.vanished if each.point not in known_of})
             parts = [each for each in found.vanished if each.point in known_of and (each.point, vault) not in told]
-            if whole or parts:
+            if found.vanished:
+                self._suspect.add(vault)
+            if (whole or parts) and vault in self._checked:
                 with self.findings.looking_at(f"what this machine remembers of vault {vault}") as wrong:
                     wrong.extend(f"recovery point {point} is gone, and no retention removed it" for point in whole)
                     wrong.extend(f"{each.archive} of recovery point {each.point} {each.what}" for each in parts)
                 self._excused += len(whole) + len(parts)
 
     @contextmanager
-    def _past(self, what: str) -> Iterator[None]:
+    def _past(self, what: str) -> Iterator[list[str]]:
         """Something of one vault that is looked at; what keeps it from being so is kept where there are more vaults."""
         try:
-            with self.findings.looking_at(what):
-                yield
+            with self.findings.looking_at(what) as wrong:
+                yield wrong
         except DrkitError as error:
             if len(self._vaults) == 1:
                 raise
@@ -152,13 +177,13 @@ class Verify:
         """
         if point.id in self._descriptors:
             return self._descriptors[point.id]
-        lost = sorted(point.lost)
+        lost = sorted(copy for copy in point.lost if copy[1] in self._checked)
         with self.findings.looking_at(f"point {point.id}") as wrong:
             wrong.extend(
                 f"the archive of {source} in vault {vault} is gone or is not the one that was sealed"
                 for source, vault in lost
             )
-            wrong.extend(self._unreadable(point) if out_of_the_vault else ())
+            wrong.extend(self._unreadable(point, self._checked) if out_of_the_vault else ())
             self._descriptors[point.id] = catalogues.open_descriptor(point, self._vaults, self._verifier)
         if {source for source, _ in lost}.intersection(point.missing):
             self._descriptors[point.id] = None
@@ -166,38 +191,97 @@ class Verify:
             self._excused += len(lost)
         return self._descriptors.setdefault(point.id)
 
-    def _unreadable(self, point: Point) -> Iterator[str]:
+    def _unreadable(self, point: Point, vaults: Iterable[str]) -> Iterator[str]:
         """Why other machines would not have the descriptor: this one may know it by heart."""
         name = str(names.ArchiveName(names.slug(point.summary.cluster), point.id, names.DESCRIPTOR))
-        for vault in point.vaults:
+        for vault in sorted(point.vaults.keys() & vaults):
             try:
                 decode(catalogues.read_small(self._vaults[vault], name), self._verifier, point.summary.sha256)
             except (VerificationFailed, NoSuchPoint, WrongKey) as error:
+                coverage.update_log(self._config.cluster.name, point, vault, coverage.DAMAGED)
                 yield f"its descriptor in vault {vault}: {error.message}"
 
     def checksums(self, point: Point) -> None:
         """Signature and archive ids of one point, and every byte of its archives against its SHA-256."""
         descriptor = self._descriptor(point, out_of_the_vault=True)
+        there = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._checked}
         if descriptor is not None:
-            there = {(each.name, each.vault) for each in point.copies if each.vault in self._vaults}
             for source in descriptor.sources:
                 if (source.name, source.vault) in there:
-                    self._read(source, descriptor.called(source))
-        if not self._out_of_reach(point.sources) and len(self.findings.wrong) == self._excused:
-            self._record(point, CHECKSUMS, point.copies)
+                    self._read(point, source, descriptor.called(source))
+        intact = [copy for copy in point.copies if self._intact.get((copy.vault, copy.archive))]
+        if not self._out_of_reach(point.sources) and len(self.findings.wrong) == self._excused and intact:
+            self._record(point, CHECKSUMS, intact, point.vaults)
+            for vault in self._checked:
+                self._log_if_intact(point, vault)
+
+    def read_due(self, catalogue: Catalogue) -> dict[str, coverage.Coverage]:
+        """Read the archives whose turn it is, and return the coverage of each vault that answers."""
+        cluster, now = self._config.cluster.name, self._clock.now()
+        silent = {vault for point in catalogue.points for vault in point.silent}
+        if not catalogue.problems:
+            coverage.prune_log(cluster, catalogue.points)
+        covered = {}
+        for vault in (name for name in self._checked if name not in silent):
+            period = self._config.vaults[vault].read_every
+            reads = coverage.last_reads(catalogue.points, vault, coverage.load_log(cluster), now)
+            unreached = len(self.unreached)
+            for point in coverage.choose(reads, now, period - coverage.lead_time(self._config.schedule)):
+                self._read_part(point, vault)
+                if len(self.unreached) > unreached:
+                    break
+            reads = coverage.last_reads(catalogue.points, vault, coverage.load_log(cluster), self._clock.now())
+            covered[vault] = coverage.measure(reads, now, period)
+        return covered
+
+    def _read_part(self, point: Point, vault: str) -> None:
+        """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
+        unread = {copy.archive for copy in point.part(vault) if (vault, copy.archive) not in self._intact}
+        sources: Sequence[SourceEntry] = ()
+        with self._past(f"descriptor of {point.id} in vault {vault}") as wrong:
+            wrong.extend(self._unreadable(point, [vault]))
+            sources = catalogues.open_descriptor(point, self._vaults, self._verifier).sources
+        for source in sources:
+            if source.vault == vault and source.archive in unread:
+                self._read(point, source, f"{source.name} of {point.id} in vault {vault}")
+        if not wrong and self._log_if_intact(point, vault) and unread and vault not in self._suspect:
+            self._record(point, READ, point.part(vault), point.vaults.keys() & {vault})
+
+    def _log_if_intact(self, point: Point, vault: str) -> bool:
+        intact = all(self._intact.get((vault, copy.archive)) for copy in point.part(vault))
+        if intact:
+            coverage.update_log(self._config.cluster.name, point, vault, to_text(self._clock.now()))
+        return intact
 
     def _out_of_reach(self, sources: Iterable[SourceEntry]) -> bool:
         """Whether some are in vaults alone that the configuration does not name; which is kept for the end."""
         absent: dict[str, list[str]] = {}
         for source in sources:
-            if source.stored and source.vault not in self._vaults:
+            if source.stored and source.vault not in self._vaults and not self._from_vault:
                 absent.setdefault(source.vault, []).append(source.name)
         self.unreached += [not_configured(vault, ", ".join(names)) for vault, names in absent.items()]
         return bool(absent)
 
-    def _read(self, source: SourceEntry, called: str) -> None:
-        with self.findings.looking_at(called), self._reporter.task(called) as task:
+    def _read(self, point: Point, source: SourceEntry, called: str) -> None:
+        with self._reading(point, source, called), self._reporter.task(called) as task:
             feed(self._vaults[source.vault], source, discard, task)
+
+    @contextmanager
+    def _reading(self, point: Point, source: SourceEntry, called: str) -> Iterator[list[str]]:
+        """Collect the findings of one archive, and track whether it could be read."""
+        wrong: list[str] = []
+        try:
+            yield wrong
+        except DrkitError as error:
+            if error.unreadable:
+                self._intact[source.vault, source.archive] = False
+                if isinstance(error, VerificationFailed | NoSuchPoint):
+                    coverage.update_log(self._config.cluster.name, point, source.vault, coverage.DAMAGED)
+            with self._past(called) if error.unreadable else self.findings.looking_at(called):
+                raise
+        else:
+            self._intact[source.vault, source.archive] = True
+            self.findings.items.append(Finding(called, tuple(wrong)))
 
     def restored(self, recovery_set: RecoverySet, api: Api | None = None) -> None:
         """Restore every source of a recovery set into scratch and compare the contents with the archives.
@@ -206,62 +290,63 @@ class Verify:
             recovery_set: what to restore.
             api: a cluster on which manifests are tried as a dry run.
         """
-        points = {each.point.id: each.point for each in recovery_set.chosen}
-        opened = {point.id: self._descriptor(point, out_of_the_vault=True) for point in points.values()}
-        descriptors = {point: found for point, found in opened.items() if found is not None}
-        self._restore(
-            [
-                source
-                for each in recovery_set.chosen
-                if each.point.id in descriptors
-                for source in descriptors[each.point.id].sources
-                if (source.name, source.vault) == (each.source.name, each.source.vault) and source.vault in self._vaults
-            ],
-            api,
-        )
-        for point in tuple(points.values()):
-            own = [each.source for each in recovery_set.chosen if each.point.id == point.id]
-            if self._out_of_reach(own):
-                del points[point.id]
-        if len(self.findings.wrong) == self._excused:
-            for point in points.values():
-                self._record(
-                    point, RESTORED, [each.source for each in recovery_set.chosen if each.point.id == point.id]
-                )
-
-    def _restore(self, sources: Sequence[SourceEntry], api: Api | None) -> None:
-        # k3s's own datastore may be a database too.
-        databases = [source for source in sources if "dump_format" in source.details]
-        for source in sources:
-            if source not in databases:
-                self._look_inside(source, api)
+        chosen = [choice for choice in recovery_set.chosen if self._from_vault in {"", choice.source.vault}]
+        points = {choice.point.id: choice.point for choice in chosen}
+        descriptors = {point.id: self._descriptor(point, out_of_the_vault=True) for point in points.values()}
+        used: dict[str, list[SourceEntry]] = {}
         with ExitStack() as stack:
-            servers = {
-                major: stack.enter_context(
+
+            @cache
+            def server(major: int) -> Scratch:
+                return stack.enter_context(
                     choose.server(major, self._config.postgresql, self._config.staging, self._reporter)
                 )
-                for major in sorted({_major(source) for source in databases})
-            }
-            for source in databases:
-                with (
-                    self.findings.looking_at(source.name) as wrong,
-                    self._reporter.task(f"restoring {source.name}") as task,
-                ):
-                    vault = self._vaults[source.vault]
-                    wrong.extend(deep.database(vault, source, servers[_major(source)], task))
 
-    def _look_inside(self, source: SourceEntry, api: Api | None) -> None:
-        with self.findings.looking_at(source.name) as wrong, self._reporter.task(f"opening {source.name}") as task:
-            vault = self._vaults[source.vault]
-            seen = inside.look(vault, source, api)
-            if seen is None:
-                feed(vault, source, discard, task)
-            else:
-                wrong.extend(seen.wrong)
-                for note in seen.notes:
-                    self._reporter.note(note)
+            for choice in sorted(chosen, key=lambda choice: choice.source.kind == "database"):
+                descriptor = descriptors[choice.point.id]
+                if descriptor is not None and (copy := self._restore(choice, descriptor, server, api)):
+                    used.setdefault(choice.point.id, []).append(copy)
+        for point in points.values():
+            out_of_reach = self._out_of_reach(choice.source for choice in chosen if choice.point.id == point.id)
+            if not out_of_reach and len(self.findings.wrong) == self._excused and point.id in used:
+                self._record(point, RESTORED, used[point.id], point.vaults)
 
-    def _record(self, point: Point, level: str, taken: Iterable[SourceEntry]) -> None:
+    def _restore(
+        self, choice: Chosen, descriptor: Descriptor, server: Callable[[int], Scratch], api: Api | None
+    ) -> SourceEntry | None:
+        """Restore the first copy of a source that can be read, as ``drkit restore`` would, and return that copy."""
+        copies = (
+            copy for copy in descriptor.sources if copy.name == choice.source.name and copy.vault in self._checked
+        )
+        before = len(self.findings.wrong)
+        for copy in choice.point.usable(copies):
+            damaged_copies, called = len(self.findings.wrong) - before, descriptor.called(copy)
+            # k3s's own datastore may be a database too.
+            scratch = server(_major(copy)) if "dump_format" in copy.details else None
+            with (
+                self._reading(choice.point, copy, called) as wrong,
+                self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {called}") as task,
+            ):
+                if scratch is None:
+                    wrong.extend(self._look_inside(copy, api, task))
+                else:
+                    wrong.extend(deep.database(self._vaults[copy.vault], copy, scratch, task))
+            if self._intact.get((copy.vault, copy.archive)) is not False:
+                self._excused += damaged_copies
+                return copy
+        return None
+
+    def _look_inside(self, source: SourceEntry, api: Api | None, task: Task) -> Sequence[str]:
+        vault = self._vaults[source.vault]
+        seen = inside.look(vault, source, api)
+        if seen is None:
+            feed(vault, source, discard, task)
+            return ()
+        for note in seen.notes:
+            self._reporter.note(note)
+        return seen.wrong
+
+    def _record(self, point: Point, level: str, taken: Iterable[SourceEntry], vaults: Iterable[str]) -> None:
         """Seal into the vault, signed, that these sources of the point were verified, where whoever looks finds it."""
         signer = signing.existing_signer(self._config)
         if signer is None:
@@ -274,10 +359,11 @@ class Verify:
                 f"not noted in the vault: retention has removed a part of {point.id}, and would want it"
             )
             return
-        name = names.ArchiveName(names.slug(self._config.cluster.name), point.id, names.verification(at))
+        part = names.routine_read(at) if level == READ else names.verification(at)
+        name = names.ArchiveName(names.slug(self._config.cluster.name), point.id, part)
         comment = encode_verification(point.id, record, signer)
         report = json.dumps({**asdict(record), "looked_at": [item.what for item in self.findings.items]})
-        for vault in point.vaults:
+        for vault in vaults:
             try:
                 with MemoryStream(report.encode()) as stream:
                     self._vaults[vault].store(str(name), stream, file_name="verification.json", comment=comment)

@@ -120,6 +120,20 @@ def test_a_bundle_is_proven_by_its_own_keys(owner: Owner, small: str) -> None:
     owner.site.run("keys", "check", "--bundle", str(bundle), "--identity", str(stranger), expect=12)
 
 
+def test_a_bundle_detects_a_vault_that_is_older(owner: Owner, small: str) -> None:
+    """On a blank machine, the bundle's newest point reveals a rollback."""
+    site = owner.site
+    site.write({"shop": small}, more=owner.recipients)
+    site.run("backup")
+    shutil.copytree(site.vault, site.path / "snapshot")
+    newest = site.run("backup", "--json").json()["id"]
+    bundle = owner.export()
+    shutil.rmtree(site.vault)
+    shutil.rmtree(site.path / "state")
+    (site.path / "snapshot").rename(site.vault)
+    assert newest in owner.check(bundle, expect=13)
+
+
 def test_a_bundle_that_is_older_than_the_passphrase_proves_nothing(owner: Owner, small: str) -> None:
     """After a rotation the old bundle is refused with 12, and the new one opens the vault."""
     owner.site.write({"shop": small}, more=owner.recipients)

@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests import segments
+from tests.lab.test_vault_trouble import BULKY
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -91,3 +94,21 @@ def test_each_vault_is_thinned_out_by_itself(two: tuple[Site, str], small: str) 
     pruned = site.run("prune", "--json").json()["vaults"]
     assert (list(pruned["databases"]["kept"]), pruned["databases"]["removed"]) == ([newest], [first])
     assert (list(pruned["offsite"]["kept"]), pruned["offsite"]["removed"]) == ([first], [])
+
+
+@pytest.mark.parametrize("directory_format", [False, True])
+def test_damage_late_in_a_dump_falls_back(
+    site: Site, database: Callable[..., str], absent: Callable[..., str], directory_format: bool
+) -> None:
+    """Rows of the first copy that were loaded already are discarded, in a staging database and in an existing one."""
+    sources, more = {"shop": database(BULKY)}, "staging: staging" if directory_format else ""
+    site.write(sources, copies={"offsite": "offsite"}, more=more)
+    site.run("backup")
+    large = [chunk for chunk in segments.chunks(site.vault) if len(chunk.entry) > 100_000]
+    assert len(large) > 1
+    large[-1].flip_bit()
+    for target in (absent(), database()):
+        site.write(sources, targets={"shop": target}, copies={"offsite": "offsite"}, more=more)
+        assert "using the copy in vault offsite" in site.run("restore", "--to", "spare").err
+        with site.connect(target) as connection:
+            assert connection.execute("select count(*) from bulky").fetchone() == (3000,)

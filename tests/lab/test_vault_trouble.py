@@ -111,6 +111,18 @@ def test_full_vault(site: Site, database: Callable[..., str], small: str, lab_di
         site.run("verify", "--deep")
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system needs root")
+@pytest.mark.parametrize("full", ["state", "state/drkit/borg/.cache"])
+def test_full_local_disk_is_not_a_full_vault(site: Site, small: str, box: LabBox, full: str) -> None:
+    """The user is told to make room on this machine, not to prune good backups."""
+    site.write({"shop": small}, url=box.url("db"), vault=ssh_of(box))
+    (site.path / full).mkdir(parents=True)
+    site.wrapper = ("unshare", "--mount", "sh", "-ec", f'mount -t tmpfs -o size=4k none {full}; exec "$@"', "sh")
+    ran = site.run("backup", expect=16)
+    assert "this machine's disk is full" in ran.err
+    assert "prune" not in ran.err
+
+
 def test_connection_cut_in_mid_transfer(site: Site, database: Callable[..., str], box: LabBox) -> None:
     """A cut connection is exit 3 with nothing sealed; the next run works, cleans up, and verifies."""
     bulky = database(BULKY)

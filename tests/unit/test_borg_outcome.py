@@ -24,6 +24,7 @@ from drkit.vault.borg_outcome import interpret, read_log, succeeded
         (31, errors.NoSuchPoint),
         (40, errors.WrongKey),
         (52, errors.WrongKey),
+        (64, errors.VaultRolledBack),
         (70, errors.VaultLocked),
         (73, errors.VaultLocked),
         (80, errors.ConnectionCut),
@@ -110,3 +111,13 @@ def test_a_full_disk_of_this_machine_is_not_a_full_vault() -> None:
     )
     remote = "Remote: OSError: [Errno 28] No space left on device: '/home/db/data/0/17'"
     assert type(interpret("databases", "ssh://box/./db", 2, remote)) is errors.VaultFull
+
+
+def test_a_full_local_disk_is_recognised_without_a_file_name() -> None:
+    """A failed write() names no file, and the advice to prune would cost good backups."""
+    words = "Local Exception\nOSError: [Errno 28] No space left on device"
+    assert type(interpret("databases", "ssh://box/./db", 2, words)) is errors.PreflightFailed
+    assert type(interpret("databases", "/mnt/db", 2, words, own_disk_full=True)) is errors.PreflightFailed
+    assert type(interpret("databases", "/mnt/db", 2, words)) is errors.VaultFull
+    remote = "Remote: OSError: [Errno 28] No space left on device"
+    assert type(interpret("databases", "ssh://box/./db", 2, remote, own_disk_full=True)) is errors.VaultFull

@@ -40,6 +40,8 @@ COMMANDS = [
     ("restore",),
     ("runbook",),
     ("status",),
+    ("vault",),
+    ("vault", "accept-rollback"),
     ("verify",),
 ]
 

@@ -189,3 +189,13 @@ def test_a_job_has_all_vaults_that_its_sources_go_to_and_no_other() -> None:
     assert found["everything-drkit"].cluster.vaults == ["cluster", "far"]
     assert [each.vaults for each in found["everything-drkit"].databases] == [["databases", "offsite"], ["offsite"]]
     assert found["databases-a"].volumes == []
+
+
+def test_pods_read_archives_as_often_as_configured() -> None:
+    """``read_every`` reaches the pods that verify."""
+    document = written(cronjobs={})
+    document["vaults"] = {name: {**vault, "read_every": "7d"} for name, vault in document["vaults"].items()}
+    files = render(Config.model_validate(document), "x", {}, {}).files
+    for job in ("verify", "verify-deep"):
+        pod = Config.model_validate(yaml.safe_load(files[f"overlays/x/{job}-drkit/drkit.yaml"]))
+        assert {vault.read_every for vault in pod.vaults.values()} == {7 * 86400}

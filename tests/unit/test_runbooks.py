@@ -63,4 +63,5 @@ def test_every_page_is_tried_in_the_lab(page: Page) -> None:
     """A test names it that gives its commands: one of those of the runbooks, of the scheduler, or of another's box."""
     names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only")
     tests = [DIRECTORY.parent / f"tests/lab/test_{name}.py" for name in names]
+    tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
     assert any(f'"{page.name}"' in each.read_text(encoding="utf-8") for each in tests)

@@ -17,6 +17,7 @@ from drkit.observe.standing.known import Known, PointSeen, RestoreSeen, VaultSee
 from drkit.points import catalogue as catalogues
 from drkit.points import names, shrinkage, vanished
 from drkit.points.status import stand
+from drkit.verify import coverage
 from drkit.verify import remembered as verified
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def gather(
     return Known(
         now=now,
         status=stand(config, catalogue, now, newest),
-        vaults=tuple(_vault(name, config, asked, catalogue) for name in vaults),
+        vaults=tuple(_vault(name, config, asked, catalogue, now) for name in vaults),
         points=tuple(
             PointSeen(
                 point.id,
@@ -108,11 +109,12 @@ def _newest(
     return catalogue, newest
 
 
-def _vault(name: str, config: Config, asked: Asked, catalogue: Catalogue) -> VaultSeen:
+def _vault(name: str, config: Config, asked: Asked, catalogue: Catalogue, now: datetime) -> VaultSeen:
     configured = config.vaults.get(name)
     schedule = configured.schedule or "" if configured else ""
     failed = asked.failed.get(name)
     missing = isinstance(failed, NoRepository)
+    reads = coverage.last_reads(catalogue.points, name, coverage.load_log(config.cluster.name), now)
     return VaultSeen(
         name,
         failed is None or missing,
@@ -123,6 +125,7 @@ def _vault(name: str, config: Config, asked: Asked, catalogue: Catalogue) -> Vau
         len(catalogue.unsealed.get(name, ())),
         isinstance(failed, VaultLocked),
         name in config.shares.values(),
+        coverage.measure(reads, now, configured.read_every) if configured and failed is None else None,
     )
 
 

@@ -125,6 +125,7 @@ def judge(known: Known) -> Standing:
     unknown = _unknown(known, bounds)
     found = [*_vaults(known), *_sources(known, bounds, unknown), *_points(known), *_wrong(known)]
     found += [*_proof(known, deep, unknown), *_rest(known)]
+    found += _unread(known)
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
     found.sort(key=lambda each: order.index(each.weight))
     verdict = found[0].weight if found and found[0].weight != NOTE else SAFE
@@ -161,6 +162,16 @@ def _vaults(known: Known) -> Iterator[Finding]:
             well = any(job.name == f"backup/{each.name}" and job.succeeded and not job.failing for job in known.jobs)
             weight = NOTE if well else AT_RISK
             yield Finding(f"vault/{each.name}/empty", weight, text, "drkit backup; or take it out of drkit.yaml")
+
+
+def _unread(known: Known) -> Iterator[Finding]:
+    for vault in known.vaults:
+        if vault.coverage is not None and vault.coverage.overdue:
+            text = (
+                f"{vault.coverage.overdue} of {vault.coverage.archives} archives in vault {vault.name}"
+                f" were not read for more than {age(vault.coverage.period)}"
+            )
+            yield Finding(f"vault/{vault.name}/unread", AT_RISK, text, "drkit verify", overdue=True)
 
 
 def _unknown(known: Known, bounds: Mapping[str, float]) -> frozenset[str]:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Verdict
     from drkit.points.descriptor import Shrinkage
     from drkit.points.status import Status
+    from drkit.verify.coverage import Coverage
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class VaultSeen:
         unsealed: archives of runs that never sealed.
         busy: whether it did not answer because somebody uses it, as a backup does as long as it writes.
         in_parts: whether pods back up into repositories beside it, and nothing into this one.
+        coverage: how much of it was read when; None if it did not answer.
     """
 
     name: str
@@ -36,6 +38,7 @@ class VaultSeen:
     unsealed: int = 0
     busy: bool = False
     in_parts: bool = False
+    coverage: Coverage | None = None
 
 
 @dataclass(frozen=True)

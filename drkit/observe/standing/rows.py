@@ -30,7 +30,8 @@ class Part(NamedTuple):
 
 def parts(standing: Standing) -> Iterator[Part]:
     """All tables that have rows."""
-    for part in (_sources(standing), _vaults(standing), _drills(standing), _restores(standing), _jobs(standing)):
+    for table in (_sources, _vaults, _coverage, _drills, _restores, _jobs):
+        part = table(standing)
         if part.rows:
             left = len(part.rows) - MOST_ROWS
             rest = [(f"and {left} more: drkit status --json", *[""] * (len(part.columns) - 1))] if left > 0 else []
@@ -126,6 +127,23 @@ def _vaults(standing: Standing) -> Part:
         for each in standing.known.vaults
     ]
     return Part("Vaults", columns, rows)
+
+
+def _coverage(standing: Standing) -> Part:
+    columns = (("vault", 0), ("read and intact", 0), ("size", 1), ("within", 1), ("last read", 0), ("oldest read", 0))
+    rows = [
+        (
+            vault.name,
+            f"{coverage.read} of {coverage.archives} archives",
+            f"{size(coverage.read_size)} of {size(coverage.size)}",
+            age(coverage.period),
+            ago(standing, coverage.last_read),
+            ago(standing, coverage.oldest_read),
+        )
+        for vault in standing.known.vaults
+        if (coverage := vault.coverage) and coverage.archives
+    ]
+    return Part("Archives read", columns, rows)
 
 
 def _drills(standing: Standing) -> Part:

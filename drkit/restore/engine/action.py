@@ -70,6 +70,10 @@ class Call:
         """A DNS record about to be changed, for going back; of a name and kind, the first that is told counts."""
         self._tell(OLD_RECORD, {"name": name, "type": kind, "values": values})
 
+    def record_copies(self, vaults: Mapping[str, str]) -> None:
+        """Record the vault whose copy is in use, for each source."""
+        self._attempt.write(copies=vaults)
+
     def _tell(self, kind: str, value: Any) -> None:
         self._attempt.write(step=self.step.id, told=kind, value=value)
 

@@ -35,7 +35,7 @@ REMOVED = "removed"
 """It is."""
 
 _LOOKED_AT = 50
-_PLAIN = frozenset({"plan", "step", "status"})
+_PLAIN = frozenset({"plan", "step", "status", "copies"})
 """What holds no secret, and what a resumed restore goes by: a database may be called as its user's password is."""
 _NAMES = frozenset({"provider_name", "stands_for"})
 """Of a result, likewise: by these a machine is found again."""
@@ -57,6 +57,11 @@ class History:
     def results(self) -> dict[str, dict[str, Any]]:
         """What the steps that are done left for others."""
         return {record["step"]: record.get("result") or {} for record in self.records if record.get("status") == DONE}
+
+    @property
+    def copies(self) -> dict[str, str]:
+        """The vault whose copy was last in use, for each source."""
+        return next((record["copies"] for record in reversed(self.records) if "copies" in record), {})
 
     @property
     def finished(self) -> bool:

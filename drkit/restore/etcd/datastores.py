@@ -21,7 +21,7 @@ from drkit.postgres.access import ByDsn
 from drkit.postgres.quoting import identifier
 from drkit.restore import aside, target
 from drkit.restore.etcd import machine
-from drkit.restore.stream import Whole, feed
+from drkit.restore.stream import feed, open_checked
 from drkit.restore.target import connected, maintenance
 from drkit.sink import Sink
 
@@ -147,8 +147,7 @@ def restore_sqlite(node: Node, settings: Settings, archive: Archive, restore: st
 
 def _send(node: Node, path: str, archive: Archive) -> None:
     source = archive.source
-    with archive.vault.open(source.archive) as reader:
-        whole = Whole(reader, source)
+    with open_checked(archive.vault, source) as whole:
         node.send(path, iter(lambda: whole.read(_BLOCK), b""), size=source.size, sha256=source.sha256, mode=0o600)
 
 

@@ -1,0 +1,125 @@
+"""Accept a vault that was restored from an older copy, such as a snapshot of the Storage Box.
+
+One write does it for all machines: it stores the signed record, moves the repository's nonce past the lost backups, and
+makes the repository newer than any state that Borg has recorded.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from drkit import state
+from drkit.clock import to_text
+from drkit.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed, WrongKey
+from drkit.points import catalogue, names, pins, rollback, signing
+from drkit.sources.port import MemoryStream
+from drkit.vault import borg_state
+from drkit.vault.lock import hold
+from drkit.workspace import workspace
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from datetime import datetime
+
+    from drkit.clock import Clock
+    from drkit.config.model import Config
+    from drkit.observe.progress import Reporter
+    from drkit.points.rollback import Rollback
+    from drkit.vault.borg import BorgVault
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The newest recovery point that is left in a vault, and the lost ones that this machine had recorded."""
+
+    vault: str
+    newest: str | None
+    lost: list[str]
+
+
+def is_rolled_back(vault: BorgVault) -> bool:
+    """Return whether the repository is older than this machine has seen it."""
+    try:
+        vault.archives()
+    except VaultRolledBack:
+        return True
+    except NoRepository:
+        return False
+    return False
+
+
+def accept(config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *, plan: bool) -> Outcome:
+    """Accept the vault as it is now; with ``plan``, only report what that means. Safe to repeat.
+
+    Raises:
+        VerificationFailed: the address holds another repository; nothing was changed.
+        DrkitError: the record could not be stored. This machine can read the vault all the same.
+    """
+    cluster = names.slug(config.cluster.name)
+    with (
+        hold(vault, "drkit vault accept-rollback", config.vaults[vault.name].lock_wait, reporter),
+        workspace(state.state_dir()) as directory,
+    ):
+        view = vault.with_state_in(directory)
+        repository_id = _require_same_repository(view)
+        kept = names.sealed(cluster, (archive.name for archive in view.archives()))
+        recorded = pins.read(vault, cluster)
+        lost = sorted(names.sealed(cluster, recorded.archives) - kept)
+        if not plan:
+            now = clock.now()
+            record = rollback.Rollback(cluster=cluster, vault=vault.name, at=_cutoff(now, lost), kept=sorted(kept))
+            borg_state.skip_used_nonces(vault.places, view.places, repository_id, now)
+            try:
+                _store(config, view, record)
+            except DrkitError as error:
+                borg_state.adopt(vault.places, view.places, repository_id)
+                error.hint += (
+                    "\nthis machine can restore from the vault now; before any backup, fix the error and run:"
+                    f" drkit vault accept-rollback {vault.name}"
+                )
+                raise
+            borg_state.adopt(vault.places, view.places, repository_id)
+            _update_pins(vault, record)
+    return Outcome(vault=vault.name, newest=max(kept, default=None), lost=lost)
+
+
+def _require_same_repository(vault: BorgVault) -> str:
+    found, known = vault.opened().repository_id, borg_state.known_repositories(vault.identity)
+    if known and found not in known:
+        raise VerificationFailed(
+            f"vault {vault.name} holds another repository ({found}), not an older state of its own",
+            f"restore the right directory to {vault.repository.url}",
+        )
+    return found
+
+
+def _cutoff(now: datetime, lost: Collection[str]) -> str:
+    """Return a time after all lost points: the clock that dated them may have been ahead."""
+    times = (time + timedelta(seconds=1) for point in lost if (time := names.time_of(point)))
+    return to_text(min(max([now, *times]), now + timedelta(minutes=5)))
+
+
+def _store(config: Config, vault: BorgVault, record: Rollback) -> None:
+    signer = signing.existing_signer(config)
+    if signer is None:
+        raise WrongKey("cannot sign the acceptance: signing key not found", "get it from the escrow: drkit keys open")
+    comment = rollback.encode(record, signer)
+    with MemoryStream(comment.encode()) as stream:
+        vault.store(record.archive, stream, file_name="rollback", comment=comment)
+
+
+def _update_pins(vault: BorgVault, record: Rollback) -> None:
+    """Record the points that came back and forget the lost ones. Other damage stays on record."""
+    before = pins.read(vault, record.cluster)
+    present = pins.of(record.cluster, catalogue.listing(record.cluster, vault))
+    archives = {name: pinned for name, pinned in before.archives.items() if not record.explains(name)}
+    comments = {name: comment for name, comment in before.comments.items() if name in archives}
+    after = replace(
+        before,
+        archives={**present.archives, **archives},
+        comments={**present.comments, **comments},
+        removed=[point for point in before.removed if point not in record.kept],
+    )
+    pins.write(vault, record.cluster, after)

@@ -1,0 +1,53 @@
+"""``drkit vault``."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    epilog = exits(3, 10, 11, 12, 13)
+    group = typer.Typer(help="Maintain the vaults.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True)
+    group.command("accept-rollback", epilog=epilog)(accept_rollback)
+    app.add_typer(group, name="vault")
+
+
+@handled
+def accept_rollback(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[VAULT]...", help="Default: every vault that is older than this machine has seen it."),
+    ] = None,
+    plan: Annotated[bool, typer.Option("--plan", help="Show the lost recovery points, and change nothing.")] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Use a vault again that you restored from a snapshot, and give up the recovery points made since.
+
+    Run it once, on any machine with the signing key, before the next backup. If you did not restore the vault
+    yourself, read this first: drkit runbook vault-rolled-back
+    """
+    from drkit.backup.accept_rollback import accept, is_rolled_back
+    from drkit.clock import SystemClock
+
+    setup = set_up(config_file)
+    vaults = [setup.vault(name) for name in names] if names else list(filter(is_rolled_back, setup.vaults.values()))
+    with reporter() as progress:
+        outcomes = [accept(setup.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
+    if as_json:
+        show_json({"carried_out": not plan, "vaults": [asdict(outcome) for outcome in outcomes]})
+        return
+    for outcome in outcomes:
+        print(f"vault {outcome.vault}: rollback {'would be accepted' if plan else 'accepted'}")
+        print(f"  newest recovery point: {outcome.newest or 'none'}")
+        print(f"  lost, as far as this machine knows: {', '.join(outcome.lost) or 'none'}")
+    if not outcomes:
+        print("this machine sees no rollback; if you restored a vault, name it: drkit vault accept-rollback VAULT")
+    elif not plan:
+        print("next: drkit verify, then drkit backup")

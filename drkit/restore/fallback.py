@@ -1,0 +1,87 @@
+"""Let the preflight and every step of a restore fall back to another vault's copy, also across ``--resume``."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from drkit.restore import plan, rebuild_plan
+from drkit.restore.engine import journal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from drkit.observe.progress import Reporter
+    from drkit.points.copies import Copies
+    from drkit.points.descriptor import SourceEntry
+    from drkit.restore.engine.action import Action, Call, Work
+    from drkit.restore.engine.journal import History
+
+_LOADING = frozenset({plan.LOAD, f"{rebuild_plan.IN_POD}{plan.LOAD}", rebuild_plan.FILL, rebuild_plan.DATASTORE})
+"""Actions after which the target holds one particular copy, and the archive is not needed again."""
+
+
+class WithFallback:
+    """Wraps the work of a restore; see ``drkit.restore.engine.action.Work``.
+
+    Args:
+        work: looks its sources up in ``copies`` each time it needs one.
+        copies: the copies that may be read.
+        sealed: every copy in the descriptors. One that an earlier attempt loaded may be unavailable by now.
+        reporter: receives a warning for each fallback.
+    """
+
+    def __init__(self, work: Work, copies: Copies, sealed: Sequence[SourceEntry], reporter: Reporter) -> None:
+        self._work, self._copies, self._sealed, self._reporter = work, copies, sealed, reporter
+        self._lock = threading.Lock()
+        self._recorded: dict[str, str] = {}
+        self._unrecorded_warnings: list[str] = []
+
+    @contextmanager
+    def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:
+        """Run the preflight and yield the wrapped actions."""
+        self._resume(history)
+        with ExitStack() as stack:
+            actions = self._copies.with_fallback(
+                lambda: stack.enter_context(self._work.prepared(restore, history)), self._warn
+            )
+            yield {name: replace(action, run=partial(self._run, action)) for name, action in actions.items()}
+
+    def _resume(self, history: History) -> None:
+        """Select the earlier attempt's copies: loaded data only matches the fingerprint of its own copy."""
+        statuses, used = history.steps, history.copies
+        loaded = {
+            step["details"]["source"]
+            for step in history.plan["steps"]
+            if step["action"] in _LOADING and statuses.get(step["id"]) == journal.DONE
+        }
+        for entry in self._sealed:
+            if used.get(entry.name) == entry.vault and (entry.name in loaded or self._copies.is_usable(entry)):
+                self._copies.use(entry)
+
+    def _run(self, action: Action, call: Call) -> Mapping[str, Any] | None:
+        def attempt() -> Mapping[str, Any] | None:
+            self._record(call)
+            try:
+                return action.run(call)
+            finally:
+                call.begun_before = True  # the next attempt has to clean up after this one
+
+        return self._copies.with_fallback(attempt, self._warn)
+
+    def _warn(self, message: str) -> None:
+        self._reporter.warn(message)
+        with self._lock:
+            self._unrecorded_warnings.append(message)  # there is no journal yet during the preflight
+
+    def _record(self, call: Call) -> None:
+        with self._lock:
+            while self._unrecorded_warnings:
+                call.warn(self._unrecorded_warnings.pop(0))
+            in_use = {name: entry.vault for name, entry in self._copies.items()}
+            if in_use != self._recorded:
+                call.record_copies(in_use)
+                self._recorded = in_use

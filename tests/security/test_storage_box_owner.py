@@ -1,0 +1,288 @@
+"""The owner of the Storage Box controls every file of a repository, but has no passphrase and no signing key."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.lab import box as boxes
+from tests import segments
+from tests.lab.site import PASSPHRASE, Site
+from tests.runbooks import pages
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.postgres import LabPostgres
+
+DATABASE, TARGET = "box_owner_source", "box_owner_target"
+SHOP = "database/shop"
+CARD = "card-4111111111111111"
+
+
+@dataclass(frozen=True)
+class Scene:
+    """Two recovery points in two vaults: ``databases`` on the Storage Box and ``offsite`` out of its owner's reach."""
+
+    site: Site
+    repository: Path
+    snapshot: Path
+    """The repository between the two backups."""
+    older: dict[str, Any]
+    newest: dict[str, Any]
+
+    def content(self, point: dict[str, Any], vault: str = "databases") -> segments.Chunk:
+        """Return a chunk of the point's dump."""
+        repository = self.repository if vault == "databases" else self.site.path / vault
+        return segments.content_of(repository, dump(point, vault)["archive_id"])
+
+    def replace_repository(self, other: Path) -> None:
+        """Put another repository at the vault's address."""
+        copy_over(other, self.repository)
+
+    def drop_offsite(self) -> None:
+        """Leave the Storage Box as the only vault."""
+        lines = self.site.config.read_text().replace(", offsite]", "]").splitlines(keepends=True)
+        self.site.config.write_text("".join(line for line in lines if not line.startswith("  offsite:")))
+
+    def machine(self, name: str) -> Site:
+        """Return a machine with the same configuration and keys, and state of its own."""
+        home = self.site.path / name
+        return replace(self.site, environment={"XDG_STATE_HOME": str(home), "XDG_CACHE_HOME": str(home / "cache")})
+
+    def restored_rows(self) -> int:
+        """Count the rows in the target."""
+        with self.site.connect(TARGET) as connection:
+            return len(connection.execute("select from payment").fetchall())
+
+
+def dump(point: dict[str, Any], vault: str) -> dict[str, Any]:
+    """Return the descriptor's entry for one copy of the database."""
+    return next(source for source in point["sources"] if (source["name"], source["vault"]) == (SHOP, vault))
+
+
+def rows(point: dict[str, Any], vault: str) -> int:
+    """Return the number of rows in one copy."""
+    return sum(table["rows"] for table in dump(point, vault)["details"]["proof"]["tables"].values())
+
+
+def copy_over(source: Path, target: Path) -> None:
+    """Replace a directory."""
+    shutil.rmtree(target, ignore_errors=True)
+    shutil.copytree(source, target)
+
+
+def back_up_while_writing(site: Site) -> dict[str, Any]:
+    """Back up a database that is in use, so that its two copies differ."""
+    done = threading.Event()
+
+    def write() -> None:
+        with site.connect(DATABASE) as connection:
+            while not done.wait(0.01):
+                connection.execute("insert into payment values (%s)", [CARD])
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            point: dict[str, Any] = site.run("backup", "--json").json()["point"]
+        finally:
+            done.set()
+        writing.result()
+    return point
+
+
+@pytest.fixture(scope="module")
+def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[Scene]:
+    """Make the backups once."""
+    directory = Path(tempfile.mkdtemp(prefix="owner-", dir=lab_directory))
+    site = Site(directory / "site", postgres)
+    site.path.mkdir()
+    with site.connect("postgres") as server, boxes.box(directory) as box:
+        server.execute(f"create database {DATABASE}")
+        with site.connect(DATABASE) as connection:
+            connection.execute("create table payment (card text)")
+        options = f", compression: none, ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
+        copies = {"offsite": "offsite"}
+        site.write({"shop": DATABASE}, targets={"shop": TARGET}, url=box.url("db"), vault=options, copies=copies)
+        older = back_up_while_writing(site)
+        copy_over(box.storage / "db", directory / "snapshot")
+        newest = back_up_while_writing(site)
+        assert rows(newest, "databases") != rows(newest, "offsite")
+        copy_over(box.storage / "db", directory / "saved-repository")
+        copy_over(site.path, directory / "saved-site")
+        yield Scene(site, box.storage / "db", directory / "snapshot", older, newest)
+        server.execute(f"drop database {DATABASE} with (force)")
+
+
+@pytest.fixture
+def scene(original: Scene, absent: Callable[..., str]) -> Scene:
+    """Revert what the previous test did."""
+    absent(TARGET)
+    original.replace_repository(original.snapshot.with_name("saved-repository"))
+    copy_over(original.snapshot.with_name("saved-site"), original.site.path)
+    return original
+
+
+def verdicts(site: Site, *arguments: str, expect: int) -> dict[str, bool]:
+    """Run ``drkit verify``; return for each thing that it checked whether it is intact."""
+    ran = site.run("verify", "--json", *arguments, expect=expect)
+    assert "Traceback" not in ran.out + ran.err
+    return {item["what"]: not item["wrong"] for item in ran.json()["looked_at"]}
+
+
+def test_files_reveal_no_content_and_no_names(scene: Scene) -> None:
+    """Even without compression, the repository shows no row, name or passphrase."""
+    stored = b"".join(path.read_bytes() for path in scene.repository.rglob("*") if path.is_file())
+    assert len(stored) > dump(scene.newest, "databases")["size"]
+    for text in (CARD, "PGDMP", "payment", SHOP, scene.newest["id"], PASSPHRASE):
+        assert text.encode() not in stored
+
+
+@pytest.mark.parametrize("attack", ["forged chunk", "bit rot", "deleted segment"])
+def test_restore_continues_with_the_second_copy(scene: Scene, attack: str) -> None:
+    """The second copy is loaded and verified against its own fingerprint, and the report names both vaults."""
+    chunk = scene.content(scene.newest)
+    if attack == "deleted segment":
+        chunk.file.unlink()
+    else:
+        chunk.flip_bit(fix_crc=attack == "forged chunk")
+    report = scene.site.run("restore", "--to", "spare", "--json").json()
+    assert report["proofs_equal"] is True
+    assert scene.restored_rows() == rows(scene.newest, "offsite")
+    assert any("vault databases" in warning and "vault offsite" in warning for warning in report["warnings"])
+
+
+def test_from_vault_uses_no_other_copy(scene: Scene) -> None:
+    """A restore from the damaged vault fails, and can be resumed from the other one."""
+    scene.content(scene.newest).flip_bit()
+    scene.site.run("restore", "--to", "spare", "--from-vault", "databases", expect=13)
+    report = scene.site.run("restore", "--to", "spare", "--resume", "--from-vault", "offsite", "--json").json()
+    assert report["warnings"] == []
+    assert scene.restored_rows() == rows(scene.newest, "offsite")
+
+
+def test_forged_chunk_fails_verification_and_the_rest_is_checked(scene: Scene) -> None:
+    """Borg's MAC error counts as damage of one archive."""
+    scene.content(scene.newest).flip_bit()
+    found = verdicts(scene.site, "latest", expect=13)
+    assert [what for what, intact in found.items() if not intact] == [f"{SHOP} in vault databases"]
+    assert found[f"{SHOP} in vault offsite"]
+    assert found["globals/shop in vault databases"]
+
+
+def test_deep_verification_continues_with_the_second_copy(scene: Scene) -> None:
+    """The damage is reported, and the point counts as restorable."""
+    scene.content(scene.newest).flip_bit()
+    found = verdicts(scene.site, "latest", "--deep", expect=13)
+    assert (found[f"{SHOP} in vault databases"], found[f"{SHOP} in vault offsite"]) == (False, True)
+    assert scene.site.points()[0]["verified"]["level"] == "restored"
+
+
+def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(scene: Scene) -> None:
+    """The nightly job reads older archives, and another machine sees how many were intact."""
+    scene.drop_offsite()
+    scene.content(scene.older).flip_bit()
+    scene.site.run("schedule", "once", "verify", expect=13)
+    assert any(scene.older["id"] in why for why in scene.site.run("status", "--json").json()["why"])
+    assert "2 of 4 archives" in scene.machine("laptop").run("status").out
+
+
+def test_one_damaged_descriptor_hides_no_other_point(scene: Scene) -> None:
+    """A blank machine lists the intact point and reports the other one."""
+    scene.drop_offsite()
+    listed = json.loads(scene.site.borg("list", "--json", str(scene.repository)).out)["archives"]
+    descriptor = next(archive for archive in listed if archive["name"].endswith(f"{scene.older['id']}.point"))
+    segments.header_of(scene.repository, descriptor["id"]).flip_bit()
+    found = scene.machine("blank").run("points", "--json").json()
+    assert [point["id"] for point in found["points"]] == [scene.newest["id"]]
+    assert scene.older["id"] in str(found["problems"])
+
+
+def test_deleted_repository_is_not_recreated(scene: Scene) -> None:
+    """A backup does not cover up the loss by starting a new repository."""
+    scene.drop_offsite()
+    shutil.rmtree(scene.repository)
+    scene.site.run("backup", expect=10)
+    assert not scene.repository.exists()
+
+
+def test_unencrypted_substitute_receives_no_data(scene: Scene) -> None:
+    """A repository that the attacker can read is refused, also by a blank machine and as a rollback."""
+    scene.drop_offsite()
+    shutil.rmtree(scene.repository)
+    scene.site.borg("init", "--encryption", "none", str(scene.repository))
+    before = list(segments.chunks(scene.repository))
+    assert "was replaced" in scene.site.run("backup", expect=13).err
+    scene.machine("blank").run("backup", expect=13)
+    scene.site.run("vault", "accept-rollback", "databases", expect=13)
+    assert list(segments.chunks(scene.repository)) == before
+
+
+def test_swapped_repository_is_detected(scene: Scene) -> None:
+    """Another repository with the same passphrase and archive names is not taken for this vault."""
+    scene.drop_offsite()
+    scene.replace_repository(scene.site.path / "offsite")
+    assert not verdicts(scene.site, "latest", expect=13)[f"point {scene.newest['id']}"]
+    assert "another repository" in scene.site.run("vault", "accept-rollback", "databases", expect=13).err
+
+
+def test_restore_warns_of_a_hidden_newest_point(scene: Scene) -> None:
+    """A later write hides a rollback from Borg, but this machine has recorded the missing point."""
+    scene.drop_offsite()
+    scene.replace_repository(scene.snapshot)
+    scene.site.borg("create", f"{scene.repository}::unrelated", "drkit.yaml")
+    plan = scene.site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
+    assert {source["point"] for source in plan["draws_on"]} == {scene.older["id"]}
+    assert any(scene.newest["id"] in warning for warning in plan["warnings"])
+
+
+def test_blank_machine_detects_a_replay_by_the_expected_point(scene: Scene) -> None:
+    """Without records, restore asks for the id in the last backup message, and checks it."""
+    scene.drop_offsite()
+    scene.replace_repository(scene.snapshot)
+    blank, plan = scene.machine("blank"), ("restore", "--to", "spare", "--plan")
+    assert "--expect-point" in blank.run(*plan).err
+    assert scene.older["id"] in blank.run(*plan, "--expect-point", scene.newest["id"], expect=15).err
+    assert "--expect-point" not in blank.run(*plan, "--expect-point", scene.older["id"]).err
+
+
+def test_replay_is_refused_until_it_is_accepted(scene: Scene) -> None:
+    """The runbook's one command makes a restored snapshot usable, also for a pod that knew the lost point."""
+    copy_over(scene.site.path / "state", scene.site.path / "pod")
+    scene.replace_repository(scene.snapshot)
+    refused, planned, accepted, _ = scene.site.follow(pages()["vault-rolled-back"])
+    assert "drkit vault accept-rollback" in refused.err
+    assert scene.newest["id"] in planned.out
+    assert scene.newest["id"] in accepted.out
+    scene.machine("pod").run("prune", "--plan")
+    assert scene.site.run("vault", "accept-rollback", "--json").json()["vaults"] == []
+    scene.replace_repository(scene.snapshot)
+    assert "was rolled back" in scene.site.run("prune", "--plan", expect=13).err
+
+
+def test_rolled_back_vault_is_readable_if_the_acceptance_cannot_be_stored(scene: Scene) -> None:
+    """A missing signing key does not stand in the way of a restore."""
+    scene.drop_offsite()
+    scene.replace_repository(scene.snapshot)
+    (scene.site.path / "signing.key").unlink()
+    assert "can restore" in scene.site.run("vault", "accept-rollback", expect=12).err
+    assert [point["id"] for point in scene.site.points()] == [scene.older["id"]]
+
+
+def test_no_nonce_is_used_twice_after_a_rollback(scene: Scene) -> None:
+    """Machines that never saw the lost backups encrypt with counters beyond theirs."""
+    scene.drop_offsite()
+    reserved = int((scene.repository / "nonce").read_text(), 16)
+    scene.replace_repository(scene.snapshot)
+    before = set(segments.chunks(scene.repository))
+    scene.machine("laptop").run("vault", "accept-rollback", "databases")
+    scene.machine("pod").run("backup")
+    assert min(chunk.nonce for chunk in set(segments.chunks(scene.repository)) - before) >= reserved
