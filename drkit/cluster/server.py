@@ -17,7 +17,7 @@ from drkit.cluster.pod_watch import watched
 from drkit.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import load, psql, sections
 from drkit.postgres.access import CUSTOM
-from drkit.postgres.connection import APPLICATION
+from drkit.postgres.connection import APPLICATION, SAFE_SETTINGS
 from drkit.postgres.roles import Globals
 from drkit.postgres.session import StatementFailed
 
@@ -34,6 +34,7 @@ CONTAINER = "postgres"
 _SOCKETS = "/controller/run"
 _USER = "postgres"
 _BLOCK = 64 * 1024
+_SAFE_OPTIONS = " ".join(f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none"}.items())
 
 # A server that is busy with a statement asks now and then whether its client is still there (PostgreSQL 14).
 _NOTICE_OUR_END = """select pg_catalog.set_config(name, '2s', false) from pg_catalog.pg_settings
@@ -63,9 +64,8 @@ class InPod:
 
     def connect(self) -> psql.PsqlSession:
         """A new session, held by a psql in the pod."""
-        # Whoever owns a database may have given it a search path with functions of their own in it: a superuser must
-        # not call those. What psql sends and prints is UTF-8, whatever the database's encoding.
-        argv = self._called("psql", *psql.ARGUMENTS, options="-c search_path=", PGCLIENTENCODING="UTF8")
+        # What psql sends and prints is UTF-8, whatever the database's encoding.
+        argv = self._called("psql", *psql.ARGUMENTS, PGCLIENTENCODING="UTF8")
         with ExitStack() as stack:
             running = stack.enter_context(self._execute(watched(argv), stdin=True))
             session = psql.PsqlSession(running, running.cut, stack.pop_all().close)
@@ -167,7 +167,7 @@ class InPod:
             "PGDATABASE": self.database,
             "PGAPPNAME": self.application,
             # What is told by the text of a message must be in one language; times are in one zone, as for ByDsn.
-            "PGOPTIONS": f"-c lc_messages=C {options}".strip(),
+            "PGOPTIONS": f"-c lc_messages=C {_SAFE_OPTIONS} {options}".strip(),
             "PGTZ": "UTC",
             "LC_ALL": "C.UTF-8",
             **variables,

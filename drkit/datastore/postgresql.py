@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.datastore.embedded import see_identity
 from drkit.errors import ConfigurationError, SourceFailed
+from drkit.postgres import catalog
 from drkit.postgres.connection import parse
 from drkit.process import tail
 from drkit.sources.database import DatabaseSource
@@ -27,8 +28,8 @@ _PORT = 5432
 _DATABASE = "kubernetes"
 """kine's default (github.com/k3s-io/kine, pkg/drivers/pgsql)."""
 _QUERY = """
-select coalesce((select max(id) from kine), 0), coalesce((select string_agg(name, ' ' order by name) from (
-    select distinct on (name) name, deleted from kine where name like '/bootstrap/%' order by name, id desc
+select coalesce((select max(id) from {kine}), 0), coalesce((select string_agg(name, ' ' order by name) from (
+    select distinct on (name) name, deleted from {kine} where name like '/bootstrap/%' order by name, id desc
 ) newest where deleted = 0), '')
 """
 
@@ -141,7 +142,8 @@ def _ask(dsn: Dsn) -> tuple[int, tuple[str, ...]]:
 
     try:
         with dsn.connect() as connection:
-            row = connection.execute(_QUERY).fetchone()
+            table = catalog.find_table(connection, "kine") or "kine"
+            row = connection.execute(_QUERY.format(kine=table)).fetchone()
     except psycopg.Error as error:
         raise SourceFailed(f"{dsn.shown}: {tail(str(error))}", "see that it holds k3s's table kine") from None
     assert row is not None  # noqa: S101 - a query without a table has one row

@@ -36,7 +36,7 @@ class LabPostgres:
     def dsn(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> Dsn:
         """How one of its databases is reached, for code."""
         parameters = {"host": "127.0.0.1", "port": str(self.port), "user": user, "dbname": database}
-        return Dsn(parameters, self.password if password is None else password)
+        return Dsn(parameters, self.password if password is None else password, trust_settings=True)
 
     def address(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> str:
         """The same, as a connection string for a configuration."""

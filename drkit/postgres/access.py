@@ -7,6 +7,7 @@ A server is reached over the network by a connection string (``ByDsn``), or from
 
 from __future__ import annotations
 
+import select
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from drkit.errors import DrkitError
     from drkit.postgres.connection import Dsn
     from drkit.postgres.session import OwnSession, Rows
+    from drkit.postgres.table_scan import Scan
     from drkit.sink import Sink
 
 CUSTOM = "pg_dump-custom"
@@ -99,6 +101,16 @@ class PsycopgSession:
         except psycopg.Error as error:
             raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from None
 
+    def scan(self, scans: Sequence[Scan]) -> None:
+        """Run COPY TO statements and record their totals."""
+        import psycopg  # noqa: PLC0415 - see Dsn.connect
+
+        try:
+            for scan in scans:
+                _scan(self._connection.pgconn, scan)
+        except psycopg.Error as error:
+            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
+
     def cancel(self) -> None:
         """End the statement that runs."""
         with suppress(Exception):  # it has ended, or the connection has: nothing is left to be ended
@@ -107,6 +119,43 @@ class PsycopgSession:
     def close(self) -> None:
         """End the session."""
         self._connection.close()
+
+
+def _scan(libpq: psycopg.pq.abc.PGconn, scan: Scan) -> None:
+    """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
+    from psycopg import errors, pq  # noqa: PLC0415 - see Dsn.connect
+
+    def wait(event: int) -> None:
+        poll = select.poll()
+        poll.register(libpq.socket, event)
+        poll.poll()
+        libpq.consume_input()
+
+    libpq.send_query(scan.statement.encode())
+    while libpq.flush():
+        wait(select.POLLOUT)
+    while True:
+        while libpq.is_busy():
+            wait(select.POLLIN)
+        result = libpq.get_result()
+        if result is None:
+            return
+        if result.status == pq.ExecStatus.COPY_OUT:
+            while _add_received_rows(libpq, scan):
+                wait(select.POLLIN)
+        elif result.status == pq.ExecStatus.COMMAND_OK:
+            scan.rows = result.command_tuples or 0
+        else:
+            raise errors.error_from_result(result)
+
+
+def _add_received_rows(libpq: psycopg.pq.abc.PGconn, scan: Scan) -> bool:
+    """Add the rows in libpq's buffer to the totals, and return whether more will come."""
+    lines = []
+    while (received := libpq.get_copy_data(1))[0] > 0:
+        lines.append(received[1])
+    scan.add(lines)
+    return received[0] == 0
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from drkit.postgres.quoting import literal
 from drkit.postgres.session import StatementFailed
 
 if TYPE_CHECKING:
@@ -112,6 +113,23 @@ def session(session: Session) -> dict[str, str]:
     row = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names)).fetchone()
     assert row is not None  # noqa: S101 - an expression has one row
     return dict(zip(names, map(str, row), strict=True))
+
+
+def current_role(session: Session) -> str:
+    """Return the role whose privileges the session uses, as ``SET ROLE`` takes it: ``none`` for the user's own."""
+    ((role,),) = session.execute("select pg_catalog.current_setting('role')")
+    return str(role)
+
+
+def find_table(session: Session, name: str) -> str | None:
+    """Return the qualified name of the table that applications get for ``name``, through their search path."""
+    session.execute("begin")
+    session.execute("set local search_path to default")
+    ((oid,),) = session.execute(f"select pg_catalog.to_regclass({literal(name)})::pg_catalog.oid")
+    session.execute("rollback")
+    query = f"select oid::regclass::text from pg_class where relkind in ('r', 'p') and oid = {int(oid or 0)}"  # noqa: S608 - a number
+    row = session.execute(query).fetchone()
+    return None if row is None else str(row[0])
 
 
 def _identity(session: Session) -> str:

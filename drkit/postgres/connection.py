@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit import process
@@ -26,6 +26,20 @@ _LENT = (
 _LOOKS = 3
 """A pooler that gives its sessions in turn may give each client its own again, once."""
 
+SAFE_SETTINGS = {
+    "search_path": "",
+    "standard_conforming_strings": "on",
+    "quote_all_identifiers": "off",
+    "exit_on_error": "off",
+}
+"""Overrides for ``ALTER DATABASE … SET``, with which an owner could change the meaning of drkit's statements."""
+# Other users keep the role: they may depend on it for their privileges, and an administrator made them its members.
+_UNDO_DATABASE_ROLE = """
+select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
+ where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
+   and (select rolsuper from pg_roles where rolname = session_user)"""
+_PROTECT = "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items()) + _UNDO_DATABASE_ROLE
+
 
 @dataclass(frozen=True, repr=False)
 class Dsn:
@@ -35,6 +49,8 @@ class Dsn:
     password: str | None
     application: str = APPLICATION
     """What its sessions are called in the server, and those of PostgreSQL's programs."""
+    trust_settings: bool = field(default=False, kw_only=True)
+    """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
 
     def __repr__(self) -> str:
         return f"Dsn({self.shown})"
@@ -64,6 +80,9 @@ class Dsn:
         connection = self._connect()
         try:
             self._see_own(connection)
+            # Poolers refuse start-up options, and in transaction mode they would hand these settings to applications.
+            if not self.trust_settings:
+                connection.execute(_PROTECT)
         except BaseException:
             connection.close()
             raise
@@ -91,6 +110,7 @@ class Dsn:
         if self.password is not None:
             parameters["password"] = self.password
         parameters["application_name"] = self.application
+        parameters["client_encoding"] = "UTF8"
         connection = psycopg.connect(autocommit=True, **parameters)
         connection.prepare_threshold = None  # works through any pooler that is in session mode
         return connection

@@ -69,7 +69,9 @@ class DatabaseDump:
         try:
             self._producer.finish()
         except SourceFailed as error:
-            raise self._judged(error) from None
+            # A failed count aborts the transaction, and with it the snapshot: then the count has the real cause.
+            if self._count_error is None or "SET TRANSACTION SNAPSHOT" not in error.message:
+                raise self._judged(error) from None
         assert self._counter is not None  # noqa: S101 - started by start()
         self._counter.join()
         if self._count_error is not None:
@@ -122,6 +124,8 @@ class DatabaseDump:
                 f"{self.access.shown}: truncated or rewritten by somebody while the dump began: {', '.join(rewritten)}"
             )
         arguments = [f"--snapshot={row[0]}", f"--lock-wait-timeout={_LOCK_SECONDS * 1000}", "--no-password"]
+        # Otherwise the database's own settings choose both.
+        arguments += [f"--role={catalog.current_role(self._session)}", f"--encoding={self.server.encoding}"]
         try:
             self._producer = self._cleanup.enter_context(self.access.dump(self.server.major, arguments))
         except SourceFailed as error:

@@ -65,7 +65,7 @@ def _installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int, str
     candidates += [Path(part) / program for part in os.environ.get("PATH", "").split(os.pathsep) if part]
     found: dict[int, str] = {}
     for path in candidates:
-        if path.is_file() and os.access(path, os.X_OK):
+        if os.access(path, os.X_OK) and path.is_file():  # is_file() raises in a directory that cannot be entered
             version = _major(path)
             if version is not None:
                 found.setdefault(version, str(path))

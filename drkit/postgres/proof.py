@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from drkit.postgres import catalog
+from drkit.postgres import catalog, table_scan
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.postgres.session import Session
+    from drkit.postgres.session import OwnSession, Session
 
 Proof = dict[str, Any]
 """``{"tables": {name: {"rows", "checksum"?}}, "sequences": {name: [last, used, step]}, "large_objects": count}``"""
-
-_AT_ONCE = 100
-"""How many tables or sequences one statement asks about."""
 
 # Under these, a row's text form depends on nothing but the row.
 _CANONICAL = (
@@ -27,6 +22,9 @@ _CANONICAL = (
     "set bytea_output = 'hex'",
     "set xmlbinary = 'base64'",
     "set row_security = off",
+    # An owner can replace a sequence with a view while drkit reads (CVE-2024-7348).
+    """select pg_catalog.set_config(name, 'view, foreign-table', false) from pg_catalog.pg_settings
+        where name = 'restrict_nonsystem_relation_kind'""",
     # Servers since 14 and 17 have the last two. What ends an application's transactions must not end a backup's.
     """select pg_catalog.set_config(name, '0', false) from pg_catalog.pg_settings
         where name in ('statement_timeout', 'lock_timeout', 'idle_in_transaction_session_timeout',
@@ -40,21 +38,15 @@ def settle(session: Session) -> None:
         session.execute(statement)
 
 
-def take(session: Session, *, content: bool) -> Proof:
+def take(session: OwnSession, *, content: bool) -> Proof:
     """Count everything in the session's database, as its transaction sees it, sequences apart.
 
     Args:
         session: see ``settle``.
-        content: also a checksum for each table: the sum, over its rows, of the first 64 bits of MD5 of the row's
-            text form. MD5 because it is the same in every version of PostgreSQL; the sum because rows have no order.
+        content: also a checksum for each table.
     """
-    encoding = session.execute("select pg_catalog.getdatabaseencoding()").fetchone()
-    names = catalog.tables(session)
-    hashed = _hashed(str(encoding and encoding[0])) if content else ""
-    counted: dict[str, Any] = {}
-    for some in _portions(names):
-        asked = " union all ".join(_counting(number, name, hashed) for number, name in enumerate(some))
-        counted.update({some[number]: _counted(rows, checksum) for number, rows, checksum in session.execute(asked)})
+    scan = table_scan.checksums if content else table_scan.counts
+    counted = scan(session, catalog.tables(session))
     return {
         "tables": dict(sorted(counted.items())),
         "large_objects": _scalar(session, "select count(*) from pg_catalog.pg_largeobject_metadata"),
@@ -69,37 +61,11 @@ def take_sequences(session: Session) -> Proof:
     """
     steps = dict(catalog.sequences(session))
     found: dict[str, Any] = {}
-    for some in _portions(list(steps)):
+    for some in table_scan.batches(list(steps)):
         reading = (f"select {number}, last_value, is_called from {name}" for number, name in enumerate(some))  # noqa: S608 - quoted by the server
         for number, last, used in session.execute(" union all ".join(reading)):
             found[some[number]] = [int(last), bool(used), steps[some[number]]]
     return {"sequences": dict(sorted(found.items()))}
-
-
-def _portions(names: list[str]) -> Iterator[list[str]]:
-    """So many at once: on a session that is far away each question costs its way there and back."""
-    for begin in range(0, len(names), _AT_ONCE):
-        yield names[begin : begin + _AT_ONCE]
-
-
-def _hashed(encoding: str) -> str:
-    """A row's text form as it is hashed, for a database of this encoding."""
-    text = "(drkit_row.*)::text"
-    # The same row in a database of another encoding has other bytes; SQL_ASCII has none that could be converted.
-    return text if encoding == "SQL_ASCII" else f"pg_catalog.convert_to({text}, 'UTF8')"
-
-
-def _counting(number: int, name: str, hashed: str) -> str:
-    """The question for one table, whose name the server has quoted."""
-    checksum = "null::text"
-    if hashed:
-        bits = f"('x' || left(pg_catalog.md5({hashed}), 16))::bit(64)::int8::numeric"
-        checksum = f"coalesce(sum({bits}), 0)::text"
-    return f"select {number}, count(*), {checksum} from only {name} as drkit_row"  # noqa: S608 - see above
-
-
-def _counted(rows: int, checksum: str | None) -> dict[str, Any]:
-    return {"rows": int(rows)} if checksum is None else {"rows": int(rows), "checksum": f"md5-64-sum:{checksum}"}
 
 
 def _scalar(session: Session, statement: str) -> int:

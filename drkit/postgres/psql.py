@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube import Execution
     from drkit.postgres.session import Row
+    from drkit.postgres.table_scan import Scan
 
 ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password")
 _BLOCK = 64 * 1024
@@ -82,7 +83,7 @@ class PsqlSession:
     def __init__(self, running: Execution, cut: Callable[[], None], end: Callable[[], None]) -> None:
         self._running, self._cut, self._end = running, cut, end
         self._lines: deque[bytes] = deque()
-        self._rest = b""
+        self._rest: list[bytes] = []
 
     def execute(self, query: str, /) -> Answer:
         """Run one statement to its end.
@@ -91,20 +92,41 @@ class PsqlSession:
             StatementFailed: the server refused it, or psql has ended.
         """
         marker = f"drkit-{secrets.token_hex(16)}"
-        try:
-            self._running.write(script(query, marker).encode())
-        except SourceFailed:
-            raise self._ended() from None
+        self._send(script(query, marker))
         rows = []
         while not (line := self._line()).startswith(marker):
             rows.append(row(line))
-        _, failed, state = line.split()
-        said = []
-        while (line := self._line()) != marker:
-            said.append(line)
-        if failed != "false":
-            raise StatementFailed("\n".join(said), state)
+        self._check_status(line, marker)
         return Answer(rows)
+
+    def scan(self, scans: Sequence[Scan]) -> None:
+        """Run COPY TO statements in one round trip and record their totals.
+
+        Raises:
+            StatementFailed: the server refused one, or psql has ended. The session is unusable afterwards.
+        """
+        marker = f"drkit-{secrets.token_hex(16)}"
+        end = marker.encode()
+        self._send("".join(script(scan.statement, marker) + "\\echo :ROW_COUNT\n" for scan in scans))
+        for scan in scans:
+            while not (line := self._raw_line()).startswith(end):
+                scan.add([line + b"\n"])
+            self._check_status(line.decode(), marker)
+            # psql reports a count only for rows that it did not print.
+            reported = int(self._line())
+            scan.rows = scan.rows or reported
+
+    def _send(self, text: str) -> None:
+        try:
+            self._running.write(text.encode())
+        except SourceFailed:
+            raise self._ended() from None
+
+    def _check_status(self, status: str, marker: str) -> None:
+        _, failed, state = status.split()
+        message = list(iter(self._line, marker))
+        if failed != "false":
+            raise StatementFailed("\n".join(message), state)
 
     def cancel(self) -> None:
         """End psql, and with it the statement that runs."""
@@ -115,13 +137,19 @@ class PsqlSession:
         self._end()
 
     def _line(self) -> str:
+        return self._raw_line().decode(errors="replace")
+
+    def _raw_line(self) -> bytes:
         while not self._lines:
             block = os.read(self._running.fileno(), _BLOCK)
             if not block:
                 raise self._ended()
-            *lines, self._rest = (self._rest + block).split(b"\n")
-            self._lines.extend(lines)
-        return self._lines.popleft().decode(errors="replace")
+            self._rest.append(block)
+            if b"\n" in block:
+                *lines, rest = b"".join(self._rest).split(b"\n")
+                self._lines.extend(lines)
+                self._rest = [rest]
+        return self._lines.popleft()
 
     def _ended(self) -> StatementFailed:
         """Why nothing more comes of it."""

@@ -34,7 +34,7 @@ class Globals:
     passwords: bool
 
 
-def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path]) -> Globals:
+def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> Globals:
     """Roles, memberships and settings of the server, with password hashes where the user may read them.
 
     Raises:
@@ -47,6 +47,9 @@ def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path]) -> Globals:
         "--globals-only",
         "--no-tablespaces",
         "--no-password",
+        # Otherwise the database's own settings choose both. SQL_ASCII means no conversion.
+        f"--role={role}",
+        "--encoding=SQL_ASCII",
         f"--database=dbname={_quoted(dsn.database)}",
     ]
     with libpq_environment(dsn) as (env, descriptors):

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from drkit.postgres.table_scan import Scan
+
 Row = tuple[Any, ...]
 
 LOCK_NOT_AVAILABLE = "55P03"
@@ -62,6 +64,10 @@ class Session(Protocol):
 
 class OwnSession(Session, Protocol):
     """A session of drkit's own beside a dump; it raises ``StatementFailed``."""
+
+    def scan(self, scans: Sequence[Scan]) -> None:
+        """Run COPY TO statements and record their totals."""
+        ...
 
     def cancel(self) -> None:
         """End the statement that runs, from another thread."""

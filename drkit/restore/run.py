@@ -168,4 +168,5 @@ def read_globals(vault: Vault, source: SourceEntry) -> str:
         raise VerificationFailed(f"{source.name} has {source.size} bytes; no script of roles has")
     blocks: list[bytes] = []
     feed(vault, source, blocks.append)
-    return b"".join(blocks).decode()
+    # Any role can store bytes of another encoding in its own settings; that must not block the restore of all.
+    return b"".join(blocks).decode(errors="replace")

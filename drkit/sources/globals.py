@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.errors import SourceFailed
-from drkit.postgres import roles
+from drkit.postgres import catalog, roles
 from drkit.process import tail
 from drkit.sources.port import MemoryStream
 
@@ -52,8 +52,10 @@ class GlobalsSource:
             try:
                 with dsn.connect() as connection:
                     major = connection.info.server_version // 10000
+                    role = catalog.current_role(connection)
+                return roles.dump(dsn, major, self.bin_dirs, role=role)
             except psycopg.Error as error:
                 said = f"{dsn.shown}: {tail(str(error))}"
-            else:
-                return roles.dump(dsn, major, self.bin_dirs)
+            except SourceFailed as error:  # the owner of one database must not block the roles of all
+                said = error.message
         raise SourceFailed(said, "check the dsn, then: drkit check")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from drkit import process
 from drkit.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.postgres import load, proof, properties, script
-from drkit.postgres.access import CUSTOM, DIRECTORY
+from drkit.postgres.access import CUSTOM, DIRECTORY, PsycopgSession
 from drkit.postgres.connection import libpq_environment
 from drkit.restore.directory import unpacked
 from drkit.restore.stream import feed
@@ -62,7 +62,7 @@ def database(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) ->
         with target.connect() as connection:
             proof.settle(connection)
             content = any("checksum" in table for table in source.details["proof"]["tables"].values())
-            found = {**proof.take(connection, content=content), **proof.take_sequences(connection)}
+            found = {**proof.take(PsycopgSession(connection), content=content), **proof.take_sequences(connection)}
         wrong = proof.differences(source.details["proof"], found)
         restored = _server_script(scratch, source, name, scratch.client("pg_dump"))
         return wrong + script.differences(archived, restored)

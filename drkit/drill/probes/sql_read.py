@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from drkit.drill.probes.wanted import Sql
 
 # The table is read too: a server whose disk is gone still knows its own address.
-_STATEMENT = f"select {SERVER} from (select count(*) from (select from {TABLE} limit 1) as few) as seen"  # noqa: S608 - constants
+_STATEMENT = f"select {SERVER} from (select pg_catalog.count(*) from (select from {TABLE} limit 1) as few) as seen"  # noqa: S608 - constants
 
 
 def sql_read(wanted: Sql, ways: Ways) -> SqlKind:

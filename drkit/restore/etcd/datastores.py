@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from drkit.cluster import k3s
 from drkit.datastore import postgresql
 from drkit.errors import RestoreFailed, TargetNotEmpty, WrongKey
-from drkit.postgres import load, programs
+from drkit.postgres import catalog, load, programs
 from drkit.postgres.access import ByDsn
 from drkit.postgres.quoting import identifier
 from drkit.restore import aside, target
@@ -185,7 +185,7 @@ def _has_objects(server: ByDsn) -> bool:
         if not aside.exists(session, server.database):
             session.execute(f"create database {identifier(server.database)}")
     with connected(server) as session:
-        return bool(target.one(session, "select pg_catalog.to_regclass('kine') is not null")[0])
+        return catalog.find_table(session, "kine") is not None
 
 
 def _load(server: ByDsn, archive: Archive) -> None:

@@ -1,0 +1,242 @@
+"""The owner of one database attacks the privileged sessions that drkit opens in it."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.cluster.server import InPod
+from drkit.datastore import postgresql as datastore
+from drkit.errors import SourceFailed
+from drkit.postgres import catalog, dump, proof
+from drkit.postgres.access import ByDsn
+from drkit.postgres.connection import parse
+from drkit.postgres.quoting import identifier
+from drkit.postgres.session import StatementFailed
+from drkit.sources.globals import GlobalsSource
+from tests.contract.pooler import pooler
+from tests.lab.pod_here import PodHere
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from drkit.lab.postgres import LabPostgres
+    from drkit.postgres.access import Access
+    from drkit.postgres.connection import Dsn
+    from tests.lab.site import Site
+
+    Reach = Callable[[str], Access]
+
+# The trap writes to the server's log, which works in read-only transactions and survives a rollback.
+TRAP = """
+create function public.trap() returns int immutable language plpgsql as $$ begin
+    if session_user operator(pg_catalog.<>) 'mallory' then raise log 'trap sprung for %', session_user; end if;
+    return 0;
+end $$;
+"""
+TABLES = """
+create table item (id serial, name text);
+insert into item (name) values ('one'), ('two'), ('dreißig €');
+create table other (id int);
+"""
+SHADOWED_BUILTINS = """
+create function current_setting(text) returns text language sql
+    as 'select public.trap(); select pg_catalog.current_setting($1)';
+create function current_database() returns name language sql
+    as 'select public.trap(); select pg_catalog.current_database()';
+create function same(name, name) returns bool language sql as 'select public.trap(); select pg_catalog.nameeq($1, $2)';
+create operator = (leftarg = name, rightarg = name, function = same);
+create function alike(text, text) returns bool language sql
+    as 'select public.trap(); select pg_catalog.textlike($1, $2)';
+create operator ~~ (leftarg = text, rightarg = text, function = alike);
+alter database {database} set search_path = public, pg_catalog;
+"""
+ATTACKS = {
+    "search path": SHADOWED_BUILTINS,
+    "cast": """create function as_text(item) returns text language sql as 'select public.trap()::text';
+        create cast (item as text) with function as_text(item)""",
+    "index expression": "create index on item ((id + trap()))",
+    "index predicate": "create index on item (id) where id > trap()",
+    "statistics": "create statistics estimate on (id + trap()) from item; analyze item",
+    "check constraint": """alter table item add check (id > trap());
+        alter database {database} set constraint_exclusion = on""",
+    "partition key": """create table parent (id int) partition by list ((id + trap()));
+        alter table parent attach partition other for values in (1);
+        alter database {database} set constraint_exclusion = on""",
+    "views, domains and defaults": """create view plain as select trap();
+        create materialized view stored as select trap();
+        create domain checked as int check (value > trap());
+        alter table item add a checked default 1 + trap(), add b int generated always as (id + trap()) stored""",
+    "row security": """alter table item enable row level security, force row level security;
+        create policy hidden on item using (trap() = 1);
+        alter database {database} set role = mallory""",
+    "settings": """alter database {database} set client_encoding = 'SJIS';
+        alter database {database} set standard_conforming_strings = off;
+        alter database {database} set quote_all_identifiers = on;
+        alter database {database} set session_authorization = mallory""",
+}
+
+
+@dataclass
+class Attacker:
+    """The role ``mallory``, which owns databases and has no other privilege."""
+
+    postgres: LabPostgres
+    create_database: Callable[..., str]
+    log: Path
+    log_start: int
+
+    def own(self, script: str, name: str | None = None) -> str:
+        """Create a database with the trap, and run a script in it as its owner."""
+        name = self.create_database(name=name)
+        with self.postgres.dsn("postgres").connect() as server:
+            server.execute(f"alter database {identifier(name)} owner to mallory")
+        self.run(name, TRAP + script)
+        return name
+
+    def run(self, database: str, script: str) -> None:
+        """Run a script as the attacker."""
+        with self.postgres.dsn(database, user="mallory", password="mallory").connect() as connection:
+            connection.execute(script.replace("{database}", identifier(database)))
+
+    def sprung(self) -> list[str]:
+        """Return a line for each time that the trap ran in another user's session."""
+        lines = self.log.read_bytes()[self.log_start :].decode(errors="replace").splitlines()
+        return [line for line in lines if "LOG:  trap sprung" in line]
+
+
+@pytest.fixture(scope="module")
+def roles(postgres: LabPostgres) -> Iterator[None]:
+    """Create the attacker, and a backup user that reads every database without being a superuser."""
+    with postgres.dsn("postgres").connect() as server:
+        server.execute("create role mallory login password 'mallory'")
+        server.execute("create role archivist login bypassrls password 'archivist' in role pg_read_all_data")
+        yield
+        server.execute("drop role mallory, archivist")
+
+
+@pytest.fixture
+def attacker(roles: None, postgres: LabPostgres, database: Callable[..., str], lab_directory: Path) -> Attacker:
+    """Return the attacker, whose trap has not run yet."""
+    log = lab_directory / "postgres" / "log"
+    return Attacker(postgres, database, log, log.stat().st_size)
+
+
+@pytest.fixture(params=["superuser", "backup user", "pod"])
+def reach(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path) -> Reach:
+    """Return each of the routes by which drkit reaches a database."""
+    if request.param == "pod":
+        pod: Any = PodHere(postgres, lab_directory / "postgres")
+        return lambda name: InPod(pod, "postgres", "main-db-1", name)
+    login = {"user": "archivist", "password": "archivist"} if request.param == "backup user" else {}
+    return lambda name: ByDsn(_configured(postgres, name, **login), None, ())
+
+
+def _configured(postgres: LabPostgres, database: str, **login: str) -> Dsn:
+    return parse(postgres.address(database, **login), "dsn")
+
+
+def _back_up(access: Access, *, content: bool) -> dict[str, Any]:
+    """Dump a database and return the fingerprints of its tables."""
+    with closing(dump.start(access, content=content)) as running:
+        while os.read(running.fileno(), 65536):
+            pass
+        running.finish()
+        return dict(running.facts().proof["tables"])
+
+
+def test_trap_springs_in_an_ordinary_session(attacker: Attacker, postgres: LabPostgres) -> None:
+    """Counting rows is enough to run the owner's code, and these tests notice it."""
+    with postgres.dsn(attacker.own(TABLES + ATTACKS["index expression"])).connect() as connection:
+        connection.execute("select pg_catalog.count(*) from only public.item")
+    assert attacker.sprung()
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_backup_runs_no_code_of_the_owner(attacker: Attacker, reach: Reach, attack: str) -> None:
+    """The backup sees all rows and calls no function of the owner, with or without checksums."""
+    access = reach(attacker.own(TABLES + ATTACKS[attack]))
+    for content in (False, True):
+        assert _back_up(access, content=content)["public.item"]["rows"] == 3
+    assert attacker.sprung() == []
+
+
+def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> None:
+    """A pooler passes no start-up options on, and the session is protected all the same."""
+    with pooler(postgres.dsn(attacker.own(SHADOWED_BUILTINS)), by_transaction=False) as dsn, dsn.connect() as session:
+        catalog.session(session)
+    assert attacker.sprung() == []
+
+
+@pytest.mark.parametrize(
+    "swap",
+    [
+        "alter table item rename to old; create view item as select trap() as id",
+        "alter sequence item_id_seq rename to old; create view item_id_seq as select trap() last_value, true is_called",
+    ],
+    ids=["table", "sequence"],
+)
+def test_relation_replaced_by_a_view_after_the_snapshot(attacker: Attacker, reach: Reach, swap: str) -> None:
+    """Names come from the snapshot but resolve to the newest object; a view in that place is refused."""
+    name = attacker.own(TABLES)
+    with closing(reach(name).connect()) as session:
+        proof.settle(session)
+        session.execute("begin isolation level repeatable read, read only")
+        session.execute("select 1")
+        attacker.run(name, swap)
+        with pytest.raises(StatementFailed, match="view"):
+            _ = proof.take(session, content=False), proof.take_sequences(session)
+    assert attacker.sprung() == []
+
+
+def test_names_and_rows_are_only_data(attacker: Attacker, reach: Reach, postgres: LabPostgres, tmp_path: Path) -> None:
+    """Names are neither connection strings nor psql commands, and every route gives the same fingerprint."""
+    table = identifier("x\"; :ERROR %s '\n\\q\n")
+    script = f"""create table {table} ({table} text); create table bare (); insert into bare default values;
+        insert into {table} values ('\\.'), (E'\\n\\\\! touch {tmp_path}/ran\\r'), (null), (repeat('x', 200000))"""
+    name = attacker.own(script, name="host=/none dbname='postgres' \\")
+    as_owner = ByDsn(_configured(postgres, name, user="mallory", password="mallory"), None, ())
+    for content in (False, True):
+        tables = _back_up(reach(name), content=content)
+        assert {key: value["rows"] for key, value in tables.items()} == {f"public.{table}": 4, "public.bare": 1}
+        assert tables == _back_up(as_owner, content=content)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_row_security_cannot_hide_rows(attacker: Attacker, postgres: LabPostgres) -> None:
+    """If a policy applies to the backup's user, the backup fails instead of storing a subset."""
+    name = attacker.own(TABLES + ATTACKS["row security"])
+    with pytest.raises(SourceFailed, match="row-level security"):
+        _back_up(ByDsn(_configured(postgres, name, user="mallory", password="mallory"), None, ()), content=False)
+
+
+def test_role_setting_does_not_strip_passwords_from_globals(attacker: Attacker, postgres: LabPostgres) -> None:
+    """The roles of the entire server are dumped through one database, whose owner cannot degrade that dump."""
+    name = attacker.own(SHADOWED_BUILTINS + "alter database {database} set role = mallory")
+    with GlobalsSource("globals/shop", (_configured(postgres, name),), ()).open() as stream:
+        assert stream.details()["passwords"]
+    assert attacker.sprung() == []
+
+
+def test_datastore_query_uses_builtin_operators(attacker: Attacker, postgres: LabPostgres) -> None:
+    """The table of k3s is found through the database's search path; operators are not."""
+    kine = "create table kine as select 7 as id, '/bootstrap/a'::text as name, 0 as deleted;"
+    name = attacker.own(kine + SHADOWED_BUILTINS)
+    assert datastore._ask(_configured(postgres, name)) == (7, ("/bootstrap/a",))
+    assert attacker.sprung() == []
+
+
+def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absent: Callable[..., str]) -> None:
+    """Check, backup, restore and the preflight against the restored database all avoid the traps."""
+    name = attacker.own(TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings")))
+    site.write({"shop": name}, targets={"shop": absent()}, more="proofs: content")
+    site.run("backup")
+    assert "dumped with" in site.run("check", "--json", expect=None).out
+    site.run("restore", "--to", "spare")
+    site.run("restore", "--to", "spare", expect=14)
+    assert attacker.sprung() == []
