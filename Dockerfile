@@ -27,11 +27,12 @@ LABEL org.opencontainers.image.title="drkit" \
       org.opencontainers.image.licenses="Apache-2.0"
 # PostgreSQL's server is what a deep verification restores into, one of the database's own major version. Debian has 17;
 # "17 18 18-pgvector", with other versions and extensions, comes from apt.postgresql.org, whose key Debian's package has.
+# Its sandbox is Landlock with libseccomp: bubblewrap needs user namespaces, which restricted pods do not have.
 ARG POSTGRESQL=17
 RUN mkdir -p /etc/postgresql-common && echo create_main_cluster = false > /etc/postgresql-common/createcluster.conf \
     && apt-get update \
     && apt-get install -y --no-install-recommends \
-        libacl1 liblz4-1 libssl3t64 libxxhash0 libzstd1 openssh-client postgresql-common tini \
+        libacl1 liblz4-1 libseccomp2 libssl3t64 libxxhash0 libzstd1 openssh-client postgresql-common tini \
     && { [ "$POSTGRESQL" = 17 ] || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } \
     && apt-get install -y --no-install-recommends $(printf 'postgresql-%s ' $POSTGRESQL) \
     && rm -rf /var/lib/apt/lists/* \

@@ -16,12 +16,18 @@ if TYPE_CHECKING:
 
 
 class Sink:
-    """A program that reads an archive on its stdin."""
+    """A program that reads an archive on its stdin; ``name`` is for messages, if a wrapper starts it."""
 
     def __init__(
-        self, argv: Sequence[str], env: Mapping[str, str], descriptors: Sequence[int] = (), *, output: bool = False
+        self,
+        argv: Sequence[str],
+        env: Mapping[str, str],
+        descriptors: Sequence[int] = (),
+        *,
+        output: bool = False,
+        name: str = "",
     ) -> None:
-        self._program = Path(argv[0]).name
+        self._program = name or Path(argv[0]).name
         self.child = process.spawn(
             argv,
             env=env,

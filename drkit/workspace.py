@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,7 +26,7 @@ def workspace(parent: Path) -> Iterator[Path]:
     try:
         yield directory
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        _remove(directory)
 
 
 def remove_orphans(parent: Path) -> None:
@@ -35,7 +36,16 @@ def remove_orphans(parent: Path) -> None:
         with suppress(OSError):
             is_ours = os.geteuid() == directory.lstat().st_uid
             if match and is_ours and not directory.is_symlink() and not alive(int(match[1])):
-                shutil.rmtree(directory, ignore_errors=True)
+                _remove(directory)
+
+
+def _remove(directory: Path) -> None:
+    try:
+        shutil.rmtree(directory)
+    except (OSError, RecursionError):
+        # Untrusted code can leave trees that are unreadable or too deep for Python. Neither program follows links.
+        for command in (["chmod", "-R", "u+rwX"], ["rm", "-rf"]):
+            subprocess.run([*command, "--", str(directory)], stderr=subprocess.DEVNULL, check=False)
 
 
 def alive(pid: int) -> bool:

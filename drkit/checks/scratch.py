@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING
 
 from drkit.checks.result import Look, Seen
 from drkit.errors import PreflightFailed
 from drkit.postgres import programs
 from drkit.postgres.scratch import container
+from drkit.sandbox import command
 
 if TYPE_CHECKING:
     from drkit.config.model import Config
@@ -23,19 +23,23 @@ def looks(config: Config) -> list[Look]:
 
 def _see(config: Config) -> Seen:
     majors = programs.servers(tuple(config.postgresql.bin_dirs))
-    here = f"server programs of {', '.join(map(str, majors))}" if majors else "no server programs"
-    engine = _engine()
-    if engine:
-        return Seen(f"{here}; other versions in containers ({engine})")
-    if majors:
-        return Seen(f"{here}; no container engine for other versions")
-    return Seen(f"{here}, and no container engine", warning=True, hint=_HINT)
-
-
-def _engine() -> str:
-    """The engine that answers; empty where none does."""
+    engine = container.engine_version()
+    if not majors:
+        if engine:
+            return Seen(f"no server programs; all versions in containers (Docker {engine})")
+        return Seen("no server programs, and no container engine", warning=True, hint=_HINT)
     try:
-        done = container.engine(os.environ).run("version", "--format", "{{.Server.Version}}")
-    except (FileNotFoundError, PreflightFailed):
-        return ""
-    return f"Docker {done.stdout.decode(errors='replace').strip()}" if done.status == 0 else ""
+        sandbox = command.find()
+    except PreflightFailed as error:
+        if engine:
+            return Seen(f"all versions in containers (Docker {engine}), because {error.message}")
+        return Seen(f"verify --deep will refuse to run: {error.message}", warning=True, hint=error.hint)
+    here = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
+    if not sandbox.contains_signals:
+        return Seen(
+            f"{here}; code in a dump could kill other processes of this user",
+            warning=True,
+            hint="install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
+        )
+    others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
+    return Seen(f"{here}; {others}")

@@ -23,6 +23,7 @@ from drkit.restore.fallback import WithFallback
 from drkit.restore.files import write_out
 from drkit.restore.ground import wanted_by
 from drkit.restore.machines import Machines, made_by
+from drkit.restore.plan import owner_code_warnings
 from drkit.restore.planning import LATEST, Planning
 from drkit.restore.rebuild import Means, Rebuild
 from drkit.restore.reports import keep, place
@@ -97,7 +98,11 @@ class Restoring:
         """``--plan``: the steps, how long they are likely to take, and what the target lacks."""
         self._see_flags(asked)
         planning = self._planning(asked)
-        made = self._interrupted()[1] if resume else self._planned(asked, planning)[0]
+        if resume:
+            made = self._interrupted()[1]
+        else:
+            made, chosen = self._planned(asked, planning)
+            made = replace(made, warnings=_advance_warnings(made, planning, chosen))
         likely = estimate.of(made.steps, estimate.remembered(), GROUPS)
         lacks = self._lacks(made, planning)
         if self._as_json:
@@ -133,7 +138,7 @@ class Restoring:
             if not accept_data_loss:
                 _see_volumes(made)
         with reporter() as telling:
-            for warning in made.warnings:
+            for warning in _advance_warnings(made, planning, chosen):
                 telling.warn(warning)
             copies = planning.full(chosen)
             work = WithFallback(self._work(made, copies, asked, telling), copies, planning.sealed(chosen), telling)
@@ -240,6 +245,11 @@ def _from_other_vaults(asked: Asked, chosen: Iterable[Chosen]) -> list[str]:
     if not (asked.from_vault and others):
         return []
     return [f"not backed up to vault {asked.from_vault}, so read from other vaults: {', '.join(others)}"]
+
+
+def _advance_warnings(made: Plan, planning: Planning, chosen: list[Chosen]) -> tuple[str, ...]:
+    """Return the plan's warnings, and the risks that matter only before the restore and stay out of its report."""
+    return (*made.warnings, *owner_code_warnings(made, planning.full(chosen).values()))
 
 
 def _see_volumes(made: Plan) -> None:

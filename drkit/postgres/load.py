@@ -39,7 +39,7 @@ def session(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
 def loader(program: Sequence[str], dsn: Dsn) -> Iterator[Sink]:
     """pg_restore reading a custom-format dump from its stdin into ``dsn``, all or nothing."""
     with session(dsn) as (env, descriptors):
-        sink = Sink(arguments(program, dsn.database, ["--single-transaction"]), env, descriptors)
+        sink = Sink(arguments(program, dsn.database, ["--single-transaction"]), env, descriptors, name="pg_restore")
     try:
         yield sink
     finally:
@@ -49,7 +49,7 @@ def loader(program: Sequence[str], dsn: Dsn) -> Iterator[Sink]:
 @contextmanager
 def to_script(program: Sequence[str], env: dict[str, str]) -> Iterator[Sink]:
     """pg_restore turning a custom-format dump on its stdin into a data script on its stdout."""
-    sink = Sink([*program, "--data-only", "--file=-"], env, output=True)
+    sink = Sink([*program, "--data-only", "--file=-"], env, output=True, name="pg_restore")
     try:
         yield sink
     finally:

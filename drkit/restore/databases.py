@@ -315,7 +315,7 @@ def prove(place: Place) -> None:
     steadily(place.at, step)
 
 
-def _differences(session: Session, place: Place) -> list[str]:
+def _differences(session: OwnSession, place: Place) -> list[str]:
     proof.settle(session)
     expected = place.source.details["proof"]
     content = any("checksum" in table for table in expected["tables"].values())

@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING
 
 from drkit.errors import PreflightFailed
 from drkit.restore.engine.plan import Drawn, Plan, Step
+from drkit.restore.wanted import PARTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime
 
+    from drkit.points.descriptor import SourceEntry
     from drkit.points.select import Chosen, RecoverySet
 
 ROLES = "roles"
@@ -90,6 +92,29 @@ def make(
         steps += database_steps(name, str(database), sizes[name], needs)
     warnings = [f"{name} is left out: target {target} has no database for it" for name in sorted(passed_over)]
     return Plan(target, tuple(steps), drawn((*roles_from, *wanted), now), (*chosen.warnings, *warnings))
+
+
+def owner_code_warnings(made: Plan, sources: Iterable[SourceEntry]) -> list[str]:
+    """Warn about dumps that go into an existing server and may hold code of roles other than the superuser.
+
+    PostgreSQL evaluates constraints and generated columns as the user who loads the rows. ``SET ROLE`` is no
+    protection, because that code can reset it.
+    """
+    by_dsn = {step.details["source"] for step in made.steps if step.action == LOAD}
+    names = [
+        source.name
+        for source in sources
+        if source.kind == "database"
+        and (made.mode == PARTS or source.name in by_dsn)
+        and len(source.details.get("roles", ())) > 1  # the bootstrap superuser is always one
+    ]
+    if not names:
+        return []
+    warning = (
+        f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user; "
+        "if you do not trust them, restore into a server that holds nothing else"
+    )
+    return [warning]
 
 
 def drawn(sources: Iterable[Chosen], now: datetime) -> tuple[Drawn, ...]:

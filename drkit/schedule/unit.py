@@ -109,8 +109,8 @@ RestrictRealtime=yes
 RestrictSUIDSGID=yes
 SystemCallArchitectures=native
 SystemCallFilter=@system-service
-# Deep verification confines what runs in a restored database by these; older releases of systemd do not count them in.
-SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_self
+# Deep verification builds its sandbox with these; older releases of systemd do not count them in.
+SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_self seccomp
 SystemCallErrorNumber=EPERM
 UMask=0077
 

@@ -167,7 +167,9 @@ def _load(
         process.run(["chmod", "--recursive", "a+rX", str(dump.parent)], deadline=load.DEADLINE)
         load.directory(pg_restore, target, dump)
         return _digest(
-            [*pg_restore, "--data-only", "--file=-", "--format=directory", str(dump)], process.clean_environment()
+            "pg_restore",
+            [*pg_restore, "--data-only", "--file=-", "--format=directory", str(dump)],
+            process.clean_environment(),
         )
 
 
@@ -178,11 +180,11 @@ def _server_script(
     with libpq_environment(scratch.dsn(name)) as (env, _):
         session: dict[str, str] = source.details["session"]
         env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in session.items())
-        return _digest([*pg_dump, "--data-only", "--format=plain", "--no-password"], env)
+        return _digest("pg_dump", [*pg_dump, "--data-only", "--format=plain", "--no-password"], env)
 
 
-def _digest(argv: list[str], env: dict[str, str]) -> dict[str, script.Digest]:
-    sink = Sink(argv, env, output=True)
+def _digest(name: str, argv: list[str], env: dict[str, str]) -> dict[str, script.Digest]:
+    sink = Sink(argv, env, output=True, name=name)
     try:
         assert sink.child.stdout is not None  # noqa: S101 - asked for
         digesting = _Digesting(sink.child.stdout)

@@ -14,7 +14,7 @@ from drkit import process
 from drkit.config.model import Postgresql
 from drkit.errors import RestoreFailed
 from drkit.observe.progress import PlainReporter
-from drkit.postgres import load, programs
+from drkit.postgres import load
 from drkit.postgres.connection import libpq_environment
 from drkit.postgres.scratch import choose, container
 from drkit.verify import deep
@@ -39,23 +39,13 @@ def parent(lab_directory: Path) -> Path:
     return directory
 
 
-@pytest.fixture(
-    params=[
-        "local",
-        pytest.param("container", marks=pytest.mark.lab),
-        pytest.param("container with its own clients", marks=pytest.mark.lab),
-    ]
-)
-def start(
-    request: pytest.FixtureRequest, postgres: LabPostgres, parent: Path, monkeypatch: pytest.MonkeyPatch
-) -> Start:
+@pytest.fixture(params=["local", pytest.param("container", marks=pytest.mark.lab)])
+def start(request: pytest.FixtureRequest, postgres: LabPostgres, parent: Path) -> Start:
     """Starts a server of each implementation."""
     if request.param == "local":
         return lambda: choose.server(postgres.major, Postgresql(), parent, PlainReporter())
     image: str = request.getfixturevalue("scratch_image").replace("{major}", str(postgres.major))
-    if request.param.endswith("clients"):
-        monkeypatch.setattr(programs, "_installed", lambda *_: [])
-    return lambda: container.server(postgres.major, image, (), parent, PlainReporter())
+    return lambda: container.server(postgres.major, image, parent, PlainReporter())
 
 
 def test_it_is_of_the_version_that_was_asked_for(start: Start, postgres: LabPostgres) -> None:

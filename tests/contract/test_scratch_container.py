@@ -32,7 +32,7 @@ def image(scratch_image: str, postgres: LabPostgres) -> str:
 
 
 def _server(major: int, image: str) -> AbstractContextManager[Scratch]:
-    return container.server(major, image, (), None, PlainReporter())
+    return container.server(major, image, None, PlainReporter())
 
 
 def _inspect(name: str) -> dict[str, Any]:

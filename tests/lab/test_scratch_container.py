@@ -58,7 +58,7 @@ def _left(site: Site) -> list[str]:
 @pytest.mark.parametrize("staged", [False, True], ids=["custom format", "directory format"])
 @pytest.mark.parametrize("hidden", _HIDING)
 def test_passes_in_a_container(bare: Site, small: str, scratch_image: str, hidden: str, staged: bool) -> None:
-    """Without local server programs the restore is tried in a container, with its clients where none are here."""
+    """Without local server programs the restore is tried in a container, with its own clients."""
     staging = f"staging: {bare.environment['TMPDIR']}\n" if staged else ""
     bare.write({"shop": small}, more=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
@@ -129,5 +129,8 @@ def test_what_is_missing_is_named(bare: Site, small: str, missing: str) -> None:
     bare.environment |= environment
     ran = bare.run("verify", "--deep", expect=16)
     major = bare.postgres.major
-    assert f"a scratch PostgreSQL {major} is needed: its server programs are not here, and {named}" in ran.err
+    assert (
+        f"a scratch PostgreSQL {major} is needed: its server programs are not here or have no sandbox, and {named}"
+        in ran.err
+    )
     assert f"postgresql-{major}" in ran.err

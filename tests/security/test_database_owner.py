@@ -237,6 +237,9 @@ def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absen
     site.write({"shop": name}, targets={"shop": absent()}, more="proofs: content")
     site.run("backup")
     assert "dumped with" in site.run("check", "--json", expect=None).out
-    site.run("restore", "--to", "spare")
+    # Constraints would run during the load, which drkit cannot prevent.
+    plan = site.run("restore", "--to", "spare", "--plan", "--json")
+    assert "loading database/shop runs code of the database's owners" in plan.out
+    assert "runs code of the database's owners" in site.run("restore", "--to", "spare").err
     site.run("restore", "--to", "spare", expect=14)
     assert attacker.sprung() == []

@@ -1,11 +1,13 @@
-"""Which scratch server: by this machine's own programs where they are here, else in a container."""
+"""Which scratch server: by this machine's own programs if they can be sandboxed, else in a container."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from drkit.errors import PreflightFailed
 from drkit.postgres import programs
 from drkit.postgres.scratch import container, local
+from drkit.sandbox import command
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -23,14 +25,20 @@ def server(major: int, config: Postgresql, parent: Path | None, reporter: Report
         major: the version, exactly: other versions would not prove that this one can restore.
         config: where else PostgreSQL's programs may be, and which image has them.
         parent: where there is room, if the user named a place.
-        reporter: told where it runs, if that is not here; or that nothing confines it.
+        reporter: told where it runs, if that is not here.
 
     Raises:
-        PreflightFailed: on entering: neither programs nor a container of this version can be had.
+        PreflightFailed: neither sandboxed programs nor a container of this version can be had.
     """
     bin_dirs = tuple(config.bin_dirs)
     bin_dir = programs.server(major, bin_dirs)
     if bin_dir is not None:
-        return local.server(major, bin_dir, bin_dirs, parent, reporter)
+        try:
+            return local.server(major, bin_dir, bin_dirs, parent, command.find())
+        except PreflightFailed as error:
+            if not container.engine_version():
+                raise PreflightFailed(
+                    f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
+                ) from error
     image = config.scratch_image.replace("{major}", str(major))
-    return container.server(major, image, bin_dirs, parent, reporter)
+    return container.server(major, image, parent, reporter)

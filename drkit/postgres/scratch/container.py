@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 
 from drkit import process
 from drkit.errors import DrkitError, PreflightFailed
-from drkit.postgres import programs
 from drkit.postgres.scratch.server import Scratch, initdb, postgres
 from drkit.postgres.starting import wait_until_ready
 from drkit.workspace import alive, workspace
@@ -84,15 +83,12 @@ def engine(environment: Mapping[str, str]) -> Engine:
 
 
 @contextmanager
-def server(
-    major: int, image: str, bin_dirs: tuple[Path, ...], parent: Path | None, reporter: Reporter
-) -> Iterator[Scratch]:
+def server(major: int, image: str, parent: Path | None, reporter: Reporter) -> Iterator[Scratch]:
     """A fresh server in a container of ``image``; gone, with its data, after the body.
 
     Args:
         major: the version that the image must have.
         image: has ``sh``, a user ``postgres``, and PostgreSQL's programs on its PATH; pulled where it is not here.
-        bin_dirs: where client programs may be on this machine; without any, those of the image are used.
         parent: where the socket's directory is made, and dumps are unpacked; else the temporary directory.
         reporter: told that a container is used, and of a pull.
 
@@ -121,12 +117,10 @@ def server(
                 stderr=output,
             )
         try:
-            scratch = Scratch(
-                major, directory, dumps, lambda program: _client(docker, own.name, program, major, bin_dirs)
-            )
+            scratch = Scratch(major, directory, dumps, lambda program: _client(docker, own.name, program))
             _see_server(scratch, image, running, log)
             reporter.note(f"the scratch PostgreSQL {major} runs in a container of {image}")
-            yield scratch
+            yield scratch.move_socket(dumps)
         finally:
             _end(docker, own.name, running)
 
@@ -168,12 +162,19 @@ def _namespace() -> int:
     return Path("/proc/self/ns/pid").stat().st_ino
 
 
-def _client(docker: Engine, name: str, program: str, major: int, bin_dirs: tuple[Path, ...]) -> list[str]:
+def _client(docker: Engine, name: str, program: str) -> list[str]:
+    """Return the image's own client: clients read the untrusted dump and talk to the untrusted server."""
+    passed_on = [argument for variable in _PASSED_ON for argument in ("--env", variable)]
+    return [*docker.command, "exec", "--interactive", *passed_on, name, program]
+
+
+def engine_version() -> str:
+    """Return the version of the user's Docker engine, or an empty string if none answers."""
     try:
-        return [programs.client(program, major, bin_dirs)]
-    except PreflightFailed:
-        passed_on = [argument for variable in _PASSED_ON for argument in ("--env", variable)]
-        return [*docker.command, "exec", "--interactive", *passed_on, name, program]
+        done = engine(os.environ).run("version", "--format", "{{.Server.Version}}")
+    except (FileNotFoundError, PreflightFailed):
+        return ""
+    return done.stdout.decode(errors="replace").strip() if done.status == 0 else ""
 
 
 def _see_engine(docker: Engine, major: int) -> None:
@@ -213,7 +214,7 @@ def _see_server(scratch: Scratch, image: str, running: subprocess.Popen[bytes], 
 
 def _lacking(major: int, why: str, remedy: str) -> PreflightFailed:
     return PreflightFailed(
-        f"a scratch PostgreSQL {major} is needed: its server programs are not here, and {why}",
+        f"a scratch PostgreSQL {major} is needed: its server programs are not here or have no sandbox, and {why}",
         f"install them (Debian: postgresql-{major}), name their directory in postgresql.bin_dirs, or {remedy}",
     )
 

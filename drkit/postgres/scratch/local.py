@@ -1,19 +1,19 @@
-"""A scratch server by this machine's own programs: own directory, no network, run without privileges.
+"""A scratch server that runs this machine's own programs in a sandbox.
 
-What is loaded has code, such as functions in constraints, that runs with all rights in the server, and so may start
-programs. They reach nothing of this machine but the server's directory, where the kernel has Landlock.
+A dump contains code, such as functions in constraints, that runs as the server's superuser and can start programs.
+So drkit treats the server as hostile: it uses no path that the server can change, and sandboxes the clients too.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
+import pwd
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit import confined, process
+from drkit import process
 from drkit.errors import PreflightFailed
 from drkit.postgres import programs
 from drkit.postgres.scratch.server import Scratch, initdb, postgres
@@ -23,21 +23,15 @@ from drkit.workspace import workspace
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.observe.progress import Reporter
+    from drkit.sandbox.command import Sandbox
 
-_NOBODY = "nobody"
-"""Whom the server runs as where drkit is root: ``postgres`` may own another one here."""
-_READ = (
-    *("/usr", "/bin", "/lib", "/lib64", "/var/cache/postgresql"),
-    *("/etc/group", "/etc/ld.so.cache", "/etc/localtime", "/etc/nsswitch.conf", "/etc/passwd", "/etc/timezone"),
-)
-_DEVICES = ("/dev/null", "/dev/random", "/dev/urandom", "/dev/zero")
+_DICTIONARIES = Path("/var/cache/postgresql")
 _SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace in it is private
 
 
 @contextmanager
 def server(
-    major: int, bin_dir: Path, bin_dirs: tuple[Path, ...], parent: Path | None, reporter: Reporter
+    major: int, bin_dir: Path, bin_dirs: tuple[Path, ...], parent: Path | None, sandbox: Sandbox
 ) -> Iterator[Scratch]:
     """A fresh server; gone, with its data, after the body.
 
@@ -46,49 +40,53 @@ def server(
         bin_dir: where the server's programs are.
         bin_dirs: where client programs may be, besides the usual places.
         parent: where its data goes, if its user can get there; else the system's temporary directory.
-        reporter: warned where nothing confines what it runs.
+        sandbox: confines the server and its clients.
 
     Raises:
         PreflightFailed: no directory can be entered by the server's user, or the server could not be made.
     """
-    user = _NOBODY if os.geteuid() == 0 else None
-    if not confined.is_possible():
-        reporter.warn(
-            "this kernel has no Landlock: functions in the dump could reach the files of the scratch server's user"
-        )
-    with workspace(_enterable(parent, user)) as own:
-        # The workspace stays ours, so that a later run may remove it; what the server owns is inside.
-        own.chmod(0o711)
-        directory = own / "server"
-        directory.mkdir(mode=0o700)
-        if user is not None:
-            shutil.chown(directory, user)
-        dumps = own / "dumps"
-        dumps.mkdir(mode=0o755)
-        data = directory / "data"
-        _initialise(bin_dir, data, user)
-        log = directory / "log"
+    bin_dir = bin_dir.resolve()
+    with workspace(_enterable(parent, sandbox.user).resolve()) as own:
+        directory, sockets, dumps = _make_directories(own, sandbox.user)
+        data, log = directory / "data", own / "log"
+        _initialise(bin_dir, data, sandbox.user)
+
+        def client(program: str) -> list[str]:
+            path = Path(programs.client(program, major, (bin_dir, *bin_dirs))).resolve()
+            return [*sandbox.prefix(read=[*_installation(path.parent), dumps], socket=sockets), str(path)]
+
+        argv = sandbox.prefix(read=[*_installation(bin_dir), _DICTIONARIES], write=[directory])
+        argv += postgres(str(bin_dir / "postgres"), str(data), directory)
+        log.touch(mode=0o600)
         with log.open("wb") as output:
-            running = process.spawn(
-                [
-                    *confined.arguments(
-                        read=[*_READ, str(bin_dir.resolve().parent), str(dumps)],
-                        write=[str(directory), *_DEVICES],
-                    ),
-                    *process.mortal(user),
-                    *postgres(str(bin_dir / "postgres"), str(data), directory),
-                ],
-                env=process.clean_environment(),
-                stdout=output,
-                stderr=output,
-                cwd=str(directory),
-            )
+            running = process.spawn(argv, stdout=output, stderr=output)
         try:
-            scratch = Scratch(major, directory, dumps, lambda program: [programs.client(program, major, bin_dirs)])
+            scratch = Scratch(major, directory, dumps, client)
             wait_until_ready(scratch.dsn("postgres"), running, log)
-            yield scratch
+            yield scratch.move_socket(sockets)
         finally:
-            process.stop(running, patience=2.0)
+            process.stop(running, patience=START_SECONDS)
+
+
+def _make_directories(own: Path, user: str | None) -> tuple[Path, Path, Path]:
+    """Create the directories for the server, its socket and unpacked dumps, all closed to other local users."""
+    directory, sockets, dumps = own / "server", own / "socket", own / "dumps"
+    for path in (directory, sockets, dumps):
+        path.mkdir(mode=0o700)
+    if user is not None:
+        # drkit keeps owning the workspace, so that a later run may remove it.
+        own.chmod(0o711)
+        account = pwd.getpwnam(user)
+        os.chown(directory, account.pw_uid, -1)
+        os.chown(sockets, account.pw_uid, -1)
+        os.chown(dumps, -1, account.pw_gid)
+        dumps.chmod(0o750)
+    return directory, sockets, dumps
+
+
+def _installation(bin_dir: Path) -> list[Path]:
+    """Return PostgreSQL's own directories. Their parent may be a home directory."""
+    return [bin_dir, *(bin_dir.with_name(name) for name in ("lib", "lib64", "share"))]
 
 
 def _enterable(parent: Path | None, user: str | None) -> Path:

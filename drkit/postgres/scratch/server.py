@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from drkit.postgres.connection import Dsn
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _USER = "drkit"
+_SOCKET = ".s.PGSQL.5432"
 _SETTINGS = {
     "listen_addresses": "",
     # Nothing in it outlives the verification, so nothing has to survive a power cut.
@@ -38,13 +39,23 @@ class Scratch:
     directory: Path
     """Where its socket is; nobody but drkit's user, the server's and root gets there."""
     dumps: Path
-    """Where a dump may be unpacked: the server reads it, and cannot lead astray who writes there."""
+    """Where a dump may be unpacked: the clients can read it, and the server cannot write to it."""
     client: Callable[[str], Sequence[str]]
     """How a client program (``pg_restore``) is called; ``PreflightFailed`` where there is none that fits."""
 
     def dsn(self, database: str) -> Dsn:
         """How one of its databases is reached."""
-        return Dsn({"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}, None)
+        parameters = {"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}
+        # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
+        return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=True)
+
+    def move_socket(self, directory: Path) -> Scratch:
+        """Move the socket to a directory that the server cannot write to, before the server runs untrusted code.
+
+        That code could replace the socket with a symbolic link and lead drkit to another server.
+        """
+        (self.directory / _SOCKET).rename(directory / _SOCKET)
+        return replace(self, directory=directory)
 
 
 def initdb(program: str, data: str) -> list[str]:
