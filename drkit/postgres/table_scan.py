@@ -1,7 +1,7 @@
 """Count and checksum the rows of tables without running their owners' code.
 
 A query on another role's table is not safe, not even ``select count(*)``: the planner evaluates the constant parts of
-index expressions, predicates and constraints, and calls the owner's functions with the session's privileges. Checking
+index expressions, predicates and statistics, and calls the owner's functions with the session's privileges. Checking
 for such objects first does not help, since the owner can add an index at any moment. ``COPY table TO`` is not planned,
 applies no casts and refuses views, so drkit reads tables with it, as pg_dump does.
 """

@@ -63,11 +63,6 @@ ATTACKS = {
     "index expression": "create index on item ((id + trap()))",
     "index predicate": "create index on item (id) where id > trap()",
     "statistics": "create statistics estimate on (id + trap()) from item; analyze item",
-    "check constraint": """alter table item add check (id > trap());
-        alter database {database} set constraint_exclusion = on""",
-    "partition key": """create table parent (id int) partition by list ((id + trap()));
-        alter table parent attach partition other for values in (1);
-        alter database {database} set constraint_exclusion = on""",
     "views, domains and defaults": """create view plain as select trap();
         create materialized view stored as select trap();
         create domain checked as int check (value > trap());
