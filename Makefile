@@ -61,8 +61,8 @@ format: setup ## fix formatting and what ruff can fix safely
 	@$(PYTHON_ENV)/ruff check --fix .
 	@$(PYTHON_ENV)/ruff format .
 
-bench: setup ## measure side by side; results are kept in bench/results/
-	@$(PYTHON_ENV)/python -m bench
+bench: setup ## measure side by side (BENCH_ARGS="--only restore" to choose); results are kept in bench/results/
+	@$(PYTHON_ENV)/python -m bench $(BENCH_ARGS)
 
 # One resolution for every supported Python and platform, with hashes and without addresses.
 COMPILE = $(LOCK_ENV)/bin/uv pip compile --quiet --universal --python-version 3.11 --upgrade \

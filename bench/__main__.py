@@ -1,6 +1,7 @@
 """``python -m bench``: measures, prints a table, and keeps every figure in ``bench/results/``.
 
 Exit status 0 whether targets are met or not: a benchmark is no test. 1 where something could not be measured.
+``--quick`` only checks that the benchmark works, as CI does; its figures go to ``build/bench/``.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from bench import applies, backups, clusters, exports, listings, probes, rebuilds, restores
-from bench.figures import Book, Figure, keep, machine, print_table
-from bench.tools import BORGMATIC, install_borgmatic, run
+from bench.figures import RESULTS, Book, Figure, keep, machine, print_table
+from bench.tools import BORGMATIC, ROOT, install_borgmatic, run
 from bench.world import SETTINGS, World, borg, world
 from drkit import __version__
 from drkit.errors import DrkitError
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 PARTS = ("help", "backup", "restore", "points", "manifests", "apply", "cluster", "rebuild", "probes")
+KUBERNETES_PARTS = ("manifests", "apply", "cluster", "rebuild")
+"""These build Kubernetes or start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
 _FEW_ROWS = 1000
 """Where nothing that is measured reads them."""
@@ -52,9 +55,9 @@ def _extent(arguments: argparse.Namespace) -> Extent:
     if arguments.quick:
         return Extent(
             arguments.rounds or 1,
-            100_000,
-            archives=30,
-            helps=3,
+            10_000,
+            archives=6,
+            helps=1,
             objects=(500, 1000),
             probing=3,
             patience=0 if patience is None else patience,
@@ -76,7 +79,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--patience", type=float, help="seconds to wait for an idle machine before each run (default: 20)"
     )
-    parser.add_argument("--quick", action="store_true", help="little data, to see that the benchmark itself works")
+    parser.add_argument("--quick", action="store_true", help="check that the benchmark works: little data, no lab")
     parser.add_argument("--only", action="append", choices=PARTS, help="this part; may be repeated")
     return parser.parse_args()
 
@@ -135,7 +138,10 @@ def main() -> int:
     arguments = _arguments()
     extent, began, book = _extent(arguments), datetime.now(UTC), Book()
     install_borgmatic()
-    parts = [part for part in PARTS if part in (arguments.only or PARTS)]
+    skipped = KUBERNETES_PARTS if arguments.quick and not arguments.only else ()
+    if skipped:
+        print(f"skipping the parts that need Kubernetes (select them with --only): {', '.join(skipped)}")
+    parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
     rows = extent.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
     print(f"making two databases of {rows} rows", flush=True)
     with world(rows, extent.patience) as here:
@@ -154,7 +160,10 @@ def main() -> int:
     print()
     print_table(figures)
     print(f"\nprocessor time of others meanwhile: {book.disturbance():.2f} s in each second")
-    print(f"kept in {keep(document, began)}")
+    directory = ROOT / "build" / "bench" if arguments.quick else RESULTS
+    print(f"kept in {keep(document, began, directory)}")
+    if failed:
+        print(f"FAILED: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0
 
 

@@ -127,9 +127,9 @@ def machine(versions: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def keep(document: Mapping[str, Any], began: datetime) -> str:
+def keep(document: Mapping[str, Any], began: datetime, directory: Path) -> str:
     """Write the results of a run; returns the file's name below the project."""
-    RESULTS.mkdir(exist_ok=True)
-    file = RESULTS / f"{began.astimezone(UTC).strftime('%Y%m%dT%H%M%SZ')}.json"
+    directory.mkdir(parents=True, exist_ok=True)
+    file = directory / f"{began.astimezone(UTC).strftime('%Y%m%dT%H%M%SZ')}.json"
     file.write_text(json.dumps(document, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
-    return f"{RESULTS.parent.name}/{RESULTS.name}/{file.name}"
+    return f"{directory.parent.name}/{directory.name}/{file.name}"

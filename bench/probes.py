@@ -126,6 +126,9 @@ def _seen(path: Path, probes: int) -> dict[str, float]:
     used = [each for each in entries if isinstance(each, Used)][-1]
     if len({each.probe for each in asked}) != probes:
         raise DrkitError("some of the probes have asked nothing")
+    failing = {each.probe for each in asked} - {each.probe for each in asked if each.outcome == OK}
+    if failing:
+        raise DrkitError(f"every request of these probes failed: {', '.join(sorted(failing))}")
     late = sorted(each.sent - each.due for each in asked)
     latency = sorted(each.at - each.due for each in asked)
     return {

@@ -39,7 +39,7 @@ def test_the_prompt_shows_the_consequence_and_accepts_the_name(capsys: pytest.Ca
     """The prompt goes to the terminal and leaves stdout free for --json."""
     with terminal(b"docfast\n") as screen:
         require_cluster_name("docfast", given="", consequence=CONSEQUENCE)
-        print("END", file=sys.stderr, flush=True)
+        os.write(sys.stderr.fileno(), b"END")
         shown = b""
         while b"END" not in shown:
             shown += os.read(screen, 4096)
