@@ -148,14 +148,8 @@ class Restoring:
     def _target(self) -> Target:
         return named(self._setup.config, self._to)
 
-    def _is_cluster(self) -> bool:
-        target = self._target()
-        return bool(target.provider or target.servers)
-
     def _see_flags(self, asked: Asked) -> None:
-        old = asked.replace or asked.old_is_dead or asked.switch_off
-        of_clusters = bool(old or asked.mode or asked.namespaces or asked.lifetime)
-        if not self._is_cluster() and of_clusters:
+        if self._target().databases_only and asked.has_cluster_options:
             raise UsageError(
                 "--mode, --namespace, --replace, --old-is-dead, --switch-off, --rehearsal:"
                 f" {self._to} is no cluster, it has databases alone"
@@ -184,7 +178,8 @@ class Restoring:
         return Planning(setup.config, setup.vaults, setup.verifier, catalogue, SystemClock().now())
 
     def _planned(self, asked: Asked, planning: Planning) -> tuple[Plan, list[Chosen]]:
-        made, chosen = (planning.cluster if self._is_cluster() else planning.databases)(asked, self._to)
+        planner = planning.cluster if planning.needs_cluster(asked, self._to) else planning.databases
+        made, chosen = planner(asked, self._to)
         planning.full(chosen)  # opens the descriptors, so that the plan reports a damaged one
         warnings = (*made.warnings, *planning.fallbacks, *_from_other_vaults(asked, chosen))
         return replace(made, warnings=warnings), chosen
@@ -227,7 +222,7 @@ class Restoring:
         config, vaults = self._setup.config, self._setup.vaults
         target = self._target()
         dsns = {each.name: dsn_of(each, f"clusters.{self._to}.databases") for each in target.databases}
-        if not self._is_cluster():
+        if made.mode == "databases":
             return DatabaseRestore(config, vaults, made, sources, dsns)
         allowed = (asked.accept_incomplete, asked.switch_off)
         return Rebuild(Means(made, config, vaults, sources, dsns, asked.old_is_dead, SystemClock(), telling, *allowed))

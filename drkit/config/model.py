@@ -329,6 +329,13 @@ class Target(Model):
     databases: list[DsnDatabase] = []
 
     @property
+    def databases_only(self) -> bool:
+        """Whether the target can take nothing but databases: it lists no machine, and no provider creates one."""
+        if self.servers or self.agents or self.makes_machines:
+            return False
+        return bool(self.databases) or self.provider is None
+
+    @property
     def may_hold_rehearsals(self) -> bool:
         """Whether a rehearsal makes anything there that outlives it: servers, or namespaces; never databases alone."""
         has_hosts = any(isinstance(each, Server) and each.address for each in self.servers)

@@ -73,6 +73,11 @@ class Asked:
     expect_points: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
+    def has_cluster_options(self) -> bool:
+        """Whether an option is given that applies only to the restore of a cluster."""
+        return any((self.replace, self.old_is_dead, self.switch_off, self.mode, self.namespaces, self.lifetime))
+
+    @property
     def parts(self) -> tuple[str, ...]:
         """The objects that are asked for one by one."""
         return tuple(each.removeprefix(_PARTS) for each in self.only if each.startswith(_PARTS))
@@ -180,6 +185,19 @@ class Planning:
         if point.id not in self._opened:
             self._opened[point.id] = open_descriptor(point, self.vaults, self.verifier, self.fallbacks.append)
         return self._opened[point.id]
+
+    def needs_cluster(self, asked: Asked, name: str) -> bool:
+        """Return whether a restore to the target involves a cluster, or only its databases' connection strings."""
+        target, source = self.config.clusters[name], self.config.cluster
+        if target.databases_only:
+            return False
+        if target.servers or target.agents or not target.databases or asked.has_cluster_options:
+            return True
+        if not asked.only and (source.servers or source.kubeconfig):
+            # If the cluster's backup is missing, fail rather than report success for its databases alone.
+            return True
+        selected = asked.chosen(self.catalogue, asked.sources, known_by(self.config)).chosen
+        return any(chosen.source.kind not in {"database", "globals"} for chosen in selected)
 
     def databases(self, asked: Asked, target: str) -> tuple[Plan, list[Chosen]]:
         """The plan for a target of databases alone, and the sources that it needs, roles included.

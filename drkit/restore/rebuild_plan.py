@@ -42,7 +42,11 @@ class _Making:
         wanted = self._wanted
         # Names are free only when those who have them are off.
         fenced = self._fence(()) if wanted.replace else ()
-        ready = (self._add(REACH, "see that the cluster answers"),) if wanted.mode == PARTS else self._cluster(fenced)
+        ready: tuple[str, ...] = ()
+        if wanted.mode != PARTS:
+            ready = self._cluster(fenced)
+        elif wanted.manifests is not None or wanted.clusters or wanted.volumes:
+            ready = (self._add(REACH, "see that the cluster answers"),)
         if wanted.mode != ETCD and wanted.manifests is not None:
             ready = (self._apply(ready),)
         proven = (*self._databases(ready), *self._volumes(ready))

@@ -1,0 +1,31 @@
+"""A restore of databases by connection string needs no server, whatever else the target configures."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.lab.site import Site
+
+TARGETS = (
+    ("provider: ssh\n    servers: []", ()),
+    ("provider: hetzner\n    token: {env: UNSET}", ()),
+    ("servers: [k3s-1]", ("--only", "database/billing")),
+)
+
+
+def test_databases_are_restored_without_a_server(
+    site: Site, database: Callable[..., str], absent: Callable[..., str]
+) -> None:
+    """Neither a provider nor a server without an address makes the restore look for a cluster."""
+    sources = {"billing": database("create table invoice as select 7 as id")}
+    site.write(sources)
+    site.run("backup")
+    for keys, options in TARGETS:
+        restored = absent()
+        site.write(sources, targets={"billing": restored}, more=f"    {keys}")
+        site.run("restore", "--to", "spare", *options)
+        with site.connect(restored) as connection:
+            assert connection.execute("select id from invoice").fetchall() == [(7,)]
