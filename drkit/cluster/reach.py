@@ -18,7 +18,8 @@ _LOOK_SECONDS = 3.0
 
 def reach(name: str, address: str, ssh: Ssh) -> Node:
     """The node ``name`` at ``address``. Nothing is connected to yet."""
-    return LocalNode(name) if is_here(address) else SshNode(name, address, ssh)
+    # Behind a jump host, the address belongs to another network, even if this machine has the same one.
+    return LocalNode(name) if not ssh.jump and is_here(address) else SshNode(name, address, ssh)
 
 
 def answers(host: str, port: int) -> bool:

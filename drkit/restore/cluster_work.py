@@ -12,6 +12,7 @@ from drkit.cluster.ssh import SshNode
 from drkit.config.model import Server
 from drkit.datastore.look import Kind
 from drkit.errors import PreflightFailed
+from drkit.providers.port import SSH_PORT
 from drkit.restore import needed_images, rebuild_plan
 from drkit.restore.applying import Applying
 from drkit.restore.cnpg import remade
@@ -79,8 +80,13 @@ def _way(means: Means, machines: Machines, setups: NodeSetups, stack: ExitStack)
     """The way to the first server: one that the restore made, or, where parts are brought back, the target's own."""
     if means.plan.mode != PARTS:
         first = machines.first if machines.steps else ""
+        # The SSH host key identifies the machine at an address only without jump host and port forwarding.
+        direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
         return lambda call: Way(
-            machines.node(first, call), machines.made(first, call).address, setups.of(first, call).kubeconfig
+            machines.node(first, call),
+            machines.made(first, call).address,
+            setups.of(first, call).kubeconfig,
+            direct=direct,
         )
 
     return lambda _: to_standing(means.config, means.plan.target, machines.ssh, stack)
@@ -97,7 +103,7 @@ def to_standing(config: Config, target: str, ssh: Ssh, stack: ExitStack) -> Way:
             node = reach(each.name, each.address, ssh)
             if isinstance(node, SshNode):
                 stack.callback(node.close)
-            return Way(node, each.address, KUBECONFIG)
+            return Way(node, each.address, KUBECONFIG, direct=not ssh.jump)
     raise PreflightFailed(
         f"no address is known of a server of {target}",
         f"add it: clusters: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",

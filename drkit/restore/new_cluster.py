@@ -29,12 +29,15 @@ class Way(NamedTuple):
     node: Node
     address: str
     kubeconfig: str
+    direct: bool = False
+    """Whether ``address`` is known to lead to this server from here. Otherwise only SSH is used: the live cluster may
+    have the same address, and after an etcd restore it also has the same CA, so TLS cannot tell the two apart."""
 
 
 class NewCluster:
     """Made once for an attempt. Safe to use from several threads.
 
-    The API is reached directly where its port answers, and else through SSH to the first server.
+    The API is reached directly if that is safe (``Way.direct``) and its port answers, otherwise through SSH.
 
     Args:
         way: to the first server, whose k3s runs when it is asked for.
@@ -84,7 +87,7 @@ def reached(way: Way, stack: ExitStack) -> tuple[Access, tuple[str, int] | None]
         NodeUnreachable: the server does not answer.
     """
     host, port, through = way.address, API_PORT, None
-    if not answers(host, port):
+    if not (way.direct and answers(host, port)):
         host, port = through = stack.enter_context(way.node.forward("127.0.0.1", API_PORT))
     shown = f"[{host}]" if ":" in host else host
     return machine.access(way.node, way.kubeconfig, f"https://{shown}:{port}"), through

@@ -312,7 +312,7 @@ def test_a_closed_api_is_reached_through_its_server(new: Plane, monkeypatch: pyt
     monkeypatch.setattr("drkit.restore.new_cluster.API_PORT", int(new.running.access.server.rpartition(":")[2]))
     node = LocalNode("server-1")
     with ExitStack() as stack:
-        way = Way(node, "127.0.0.2", str(new.running.kubeconfig))  # nothing listens there
+        way = Way(node, "127.0.0.2", str(new.running.kubeconfig), direct=True)  # nothing listens there
         closed = NewCluster(lambda _: way, stack, lives=False)
         assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
         assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
