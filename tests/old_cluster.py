@@ -148,6 +148,12 @@ def lose(api: StandIn, *collections: str) -> None:
                     done.action.wait_until_finished()
 
 
+def power_off(api: StandIn) -> None:
+    """Power off the servers that restores created, as the user does in Hetzner's console."""
+    for server in client(api).servers.get_all(label_selector="drkit-restore"):
+        server.power_off().wait_until_finished(max_retries=3000)
+
+
 def target(**more: Any) -> Target:
     """Where it shall be again."""
     settled = {"provider": "hetzner", "servers": ["k3s-mgr"], "agents": ["k3s-w1", "k3s-w2"], "load_balancer": "k3s-lb"}

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exits, handled, set_up
+from drkit.cli.confirm import ConfirmOption
 
 
 def add_to(app: typer.Typer) -> None:
@@ -54,7 +55,10 @@ def restore(
         ),
     ] = False,
     old_is_dead: Annotated[
-        bool, typer.Option("--old-is-dead", help="Vouch for the old cluster being dead: nothing looks, or fences it.")
+        bool,
+        typer.Option(
+            "--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."
+        ),
     ] = False,
     switch_off: Annotated[
         bool, typer.Option("--switch-off", help="Switch off what is left of the old cluster when all data is back.")
@@ -66,7 +70,8 @@ def restore(
         bool, typer.Option("--accept-data-loss", help="Start workloads whose volumes no source has, empty.")
     ] = False,
     destroy: Annotated[
-        bool, typer.Option("--destroy", help="Remove what the last restore to this target made, and nothing else.")
+        bool,
+        typer.Option("--destroy", help="Delete what the last restore to this target created, unless in production."),
     ] = False,
     rehearsal: Annotated[
         str,
@@ -77,6 +82,7 @@ def restore(
     reap: Annotated[
         bool, typer.Option("--reap", help="Remove what rehearsals made and whose time is over, and nothing else.")
     ] = False,
+    confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -125,7 +131,7 @@ def restore(
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
     )
-    work = Restoring(set_up(config_file), to, as_json=as_json)
+    work = Restoring(set_up(config_file), to, as_json=as_json, confirm=confirm)
     if into is not None:
         work.write_out(asked, into)
     elif destroy:

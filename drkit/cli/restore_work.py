@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from drkit.cli.common import Setup, reporter, show_json
+from drkit.cli.restore_confirm import confirm_destroy, confirm_takeover
 from drkit.cli.restore_reap import named
 from drkit.clock import SystemClock
 from drkit.errors import ConfigurationError, PreflightFailed, UsageError
@@ -26,6 +27,7 @@ from drkit.restore.machines import Machines, made_by
 from drkit.restore.plan import owner_code_warnings
 from drkit.restore.planning import LATEST, Planning
 from drkit.restore.rebuild import Means, Rebuild
+from drkit.restore.rebuild_plan import FENCE
 from drkit.restore.reports import keep, place
 from drkit.restore.run import DatabaseRestore
 from drkit.sources.find import dsn_of
@@ -48,8 +50,9 @@ if TYPE_CHECKING:
 class Restoring:
     """One call of the command."""
 
-    def __init__(self, setup: Setup, to: str, *, as_json: bool) -> None:
+    def __init__(self, setup: Setup, to: str, *, as_json: bool, confirm: str) -> None:
         self._setup, self._to, self._as_json = setup, to, as_json
+        self._confirm = confirm
 
     def write_out(self, asked: Asked, into: Path) -> None:
         """``--into``: archives become files."""
@@ -78,12 +81,13 @@ class Restoring:
         found = earlier.to_remove(self._begun())
         if found is None:
             raise PreflightFailed(f"no restore to {self._to} was begun on this machine, so what it made is not known")
-        begun = found[0]
+        begun, history = found
         if self._has_own_hosts():
             raise PreflightFailed(
                 f"the hosts of {self._to} are your own: drkit made none, and removes none",
                 "set them up anew (or: k3s-uninstall.sh; rm /etc/drkit/restore.json), then restore; or go on: --resume",
             )
+        confirm_destroy(self._setup, self._to, begun.restore, history, given=self._confirm)
         with reporter() as telling:
             things = rebuild.destroy(self._setup.config, begun, self._to, telling)
         if self._as_json:
@@ -137,6 +141,8 @@ class Restoring:
             self._see_alone(made)
             if not accept_data_loss:
                 _see_volumes(made)
+        if any(step.action == FENCE for step in made.steps):
+            confirm_takeover(self._setup.config, asked, given=self._confirm)
         with reporter() as telling:
             for warning in _advance_warnings(made, planning, chosen):
                 telling.warn(warning)
@@ -215,7 +221,7 @@ class Restoring:
             )
         raise PreflightFailed(
             f"the restore {begun.restore} to {self._to} was cut short, and what it made is there",
-            "go on with it: --resume; or remove what it made, and begin anew: --destroy",
+            "continue it with --resume; or, if its servers are not in use, delete them with --destroy",
         )
 
     def _work(self, made: Plan, sources: Copies, asked: Asked, telling: Reporter) -> Work:

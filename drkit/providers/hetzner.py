@@ -70,6 +70,11 @@ class HetznerProvider:
         with understood():
             return servers.addresses_of_ours(self._api, wanted.restore_id)
 
+    def running(self, restore_id: str) -> dict[str, frozenset[str]]:
+        """See ``Provider.running``."""
+        with understood():
+            return servers.powered_on(self._api, restore_id)
+
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:
         """See ``Provider.pin``."""
         with understood():
@@ -79,7 +84,9 @@ class HetznerProvider:
     def old(self, wanted: Wanted) -> tuple[Fenced, ...]:
         """See ``Provider.old``."""
         with understood():
-            return tuple(servers.known(old, now) for old, now in servers.old_servers(self._api, wanted))
+            found = list(servers.old_servers(self._api, wanted))
+            same_project = any(now for _, now in found) or servers.is_old_project(self._api, wanted)
+            return tuple(servers.known(old, now, same_project=same_project) for old, now in found)
 
     def fence(self, wanted: Wanted) -> tuple[Fenced, ...]:
         """See ``Provider.fence``."""
@@ -150,7 +157,7 @@ class HetznerProvider:
             if made_by != wanted.restore_id and naming.EXPIRES not in raw["labels"] and not servers.is_old(raw, wanted):
                 yield (
                     f"server {raw['name']}: is there, of the restore {made_by}; if that was to bring back the same"
-                    " cluster, end one of the two: --destroy, on the machine that began it"
+                    " cluster, check which of the two is in use before you delete one with --destroy"
                 )
 
 

@@ -124,6 +124,15 @@ class LabProvider:
             mine = (each for each in self._members(lab) if self._is_ours(each, wanted.restore_id))
             return frozenset(filter(None, (machines.address_of(each, lab) for each in mine)))
 
+    def running(self, restore_id: str) -> dict[str, frozenset[str]]:
+        """See ``Provider.running``."""
+        with self._lab() as lab:
+            return {
+                str(machine.labels[MEMBER_LABEL]): frozenset({machines.address_of(machine, lab)})
+                for machine in self._members(lab)
+                if self._is_ours(machine, restore_id) and machine.status == RUNNING
+            }
+
     def old(self, wanted: Wanted) -> tuple[Fenced, ...]:
         """See ``Provider.old``."""
         with self._lab() as lab:

@@ -151,6 +151,10 @@ class Provider(Protocol):
         """The addresses of the restore's own servers that are there so far, also half made. Changes nothing."""
         ...
 
+    def running(self, restore_id: str) -> dict[str, frozenset[str]]:
+        """Return the names and addresses of the restore's servers that are not powered off. Changes nothing."""
+        ...
+
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:
         """Keep what a server must prove to be, in place of what was kept before; see ``hostkeys.settle``."""
         ...

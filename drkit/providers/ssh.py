@@ -65,6 +65,10 @@ class SshProvider:
         """See ``Provider.present``: all are there."""
         return frozenset(filter(None, (self._addresses.get(each.was) for each in wanted.servers)))
 
+    def running(self, restore_id: str) -> dict[str, frozenset[str]]:  # noqa: ARG002 - it creates no server
+        """See ``Provider.running``."""
+        return {}
+
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:  # noqa: ARG002 - known_hosts is the user's
         """See ``Provider.pin``."""
         return server

@@ -199,6 +199,7 @@ class Wanted:
         replace: whether new servers take over the names of ``old``, which are powered off and renamed, never deleted.
         expires: when what is made is over, where that is a rehearsal (RFC 3339, UTC); empty where it is to live.
         volumes: the provider's numbers of volumes that the cluster goes on to use.
+        old_resources: collection, id and name of resources that identify the old cluster's project.
 
     Raises:
         ValueError: the restore's id is none that a label can hold.
@@ -217,6 +218,7 @@ class Wanted:
     replace: bool = False
     expires: str = ""
     volumes: tuple[int, ...] = ()
+    old_resources: tuple[tuple[str, int, str], ...] = ()
 
     def __post_init__(self) -> None:
         if not _RESTORE_ID.fullmatch(self.restore_id):

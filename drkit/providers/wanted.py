@@ -123,6 +123,12 @@ class _Making:
             old=self._old(),
             replace=self._replace,
             volumes=tuple(each["id"] for each in self._known.get("volumes", ())),
+            old_resources=tuple(
+                (collection, resource["id"], str(resource["name"]))
+                for collection in ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
+                for resource in self._known.get(collection, ())
+                if "id" in resource
+            ),
         )
 
     def _old(self) -> tuple[OldServer, ...]:
@@ -180,7 +186,7 @@ class _Making:
             image=self._image(node) if image is None else image,
             location=self._said("location", node, target.location, described.location(raw), location),
             labels={**naming.without_marks(raw.get("labels") or {}), naming.STANDS_FOR: node.name},
-            firewalls=tuple(self._in_front_of(raw)) if any(has_public.values()) else (),
+            firewalls=self._firewalls(node) if any(has_public.values()) else (),
             placement_group=self._group(raw),
             public_ipv4=has_public["ipv4"],
             public_ipv6=has_public["ipv6"],
@@ -202,6 +208,14 @@ class _Making:
         if value is None:
             raise self._unsaid("image", f"an image such as debian-13: the backup does not know which {node.name} had")
         return str(value)
+
+    def _firewalls(self, node: _Node) -> tuple[str, ...]:
+        """Return the firewalls of the node's old server. An additional node gets a peer's, preferably of its role."""
+        if node.raw:
+            return tuple(self._in_front_of(node.raw))
+        peers = [peer.raw for peer in self._nodes if peer.role == node.role]
+        candidates = (tuple(self._in_front_of(raw)) for raw in (*peers, *self._known.get("servers", ())))
+        return next(filter(None, candidates), ())
 
     def _in_front_of(self, raw: Raw) -> Iterable[str]:
         for each in self._known.get("firewalls", ()) if raw else ():

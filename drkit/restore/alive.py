@@ -17,10 +17,11 @@ from drkit.providers.port import SSH_PORT
 from drkit.topology.select import addresses_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from drkit.config.model import Cluster
     from drkit.providers.port import Fenced
+    from drkit.restore.endpoints import Endpoint
 
 _SECONDS = 5.0
 
@@ -52,12 +53,16 @@ class Seen:
         living: those of them where somebody does.
         known: its servers, as their provider has them.
         renewed: whether a door of its now belongs to a new machine.
+        inconclusive: the doors whose silence proves nothing; see ``routes.silence_is_evidence``.
+        serving: the health endpoints at which a cluster other than the new one answers.
     """
 
     doors: tuple[Door, ...]
     living: tuple[Door, ...]
     known: tuple[Fenced, ...]
     renewed: bool = False
+    inconclusive: tuple[Door, ...] = ()
+    serving: tuple[Endpoint, ...] = ()
 
 
 def doors(
@@ -144,9 +149,11 @@ CHOICE = (
 )
 
 
-_UNTOLD = (
-    "whether the old cluster is dead cannot be told: no address of its machines is known that can be asked from here"
+_SERVING_HINT = (
+    "stop the cluster that answers; if the answer comes from a CDN, a maintenance page or the new cluster, add"
+    " --old-is-dead"
 )
+_UNKNOWN_HINT = "check at their provider that the old servers are powered off or deleted, then add --old-is-dead"
 
 
 def objection(seen: Seen, *, may_switch_off: bool, at_once: bool) -> tuple[str, str] | None:
@@ -162,10 +169,40 @@ def objection(seen: Seen, *, may_switch_off: bool, at_once: bool) -> tuple[str, 
     if free or (at_once and (seen.living or running)):
         return _refusal(free or seen.living, () if free else running), HINT
     if (seen.living or running) and not may_switch_off:
-        return _refusal(seen.living, running), CHOICE if seen.living else f"{CHOICE}. Nobody answers there: {GONE}"
-    if not (seen.doors or seen.renewed or (seen.known and all(each.there or each.off for each in seen.known))):
-        return _UNTOLD, HINT
+        answers: tuple[Door | Endpoint, ...] = (*seen.living, *seen.serving)
+        return _refusal(answers, running), CHOICE if answers else f"{CHOICE}. Nobody answers there: {GONE}"
+    if seen.serving and not running:
+        return _refusal(seen.serving, ()), _SERVING_HINT
+    if reason := _missing_evidence(seen):
+        return f"whether the old cluster is dead cannot be told: {reason}", _UNKNOWN_HINT
     return None
+
+
+def _missing_evidence(seen: Seen) -> str:
+    settled = {server.name for server in seen.known if server.there or server.off}
+    if settled and len(settled) == len(seen.known):
+        return ""
+    unknown = [door for door in unheld(seen.inconclusive, seen.known) if door.node and door.node not in settled]
+    if unknown:
+        return f"no answer from {', '.join(map(str, unknown))}, but a missing route or a firewall may be the cause"
+    if seen.renewed or set(seen.doors) - set(seen.inconclusive):
+        return ""
+    return "its servers cannot be probed from here, and the target's provider or project does not know them"
+
+
+def objection_to_cutover(seen: Seen, fenced: Collection[str]) -> tuple[str, str] | None:
+    """Return message and hint if the old cluster shows signs of life after fencing.
+
+    Args:
+        seen: the old cluster's current state.
+        fenced: the names of the servers that fencing left powered off.
+    """
+    off = {server.name for server in seen.known if server.off}
+    running = [server.name for server in seen.known if server.name in fenced and server.there and not server.off]
+    living = [door for door in unheld(seen.living, seen.known) if door.node not in off]
+    if living or running:
+        return _refusal(living, running), HINT
+    return (_refusal(seen.serving, ()), _SERVING_HINT) if seen.serving else None
 
 
 def unheld(alive: Iterable[Door], known: Iterable[Fenced]) -> tuple[Door, ...]:
@@ -175,7 +212,7 @@ def unheld(alive: Iterable[Door], known: Iterable[Fenced]) -> tuple[Door, ...]:
     return tuple(door for door in alive if door.node not in names and not door.addresses & held)
 
 
-def _refusal(living: Iterable[Door], running: Iterable[str]) -> str:
+def _refusal(living: Iterable[Door | Endpoint], running: Iterable[str]) -> str:
     answers, run = ", ".join(map(str, living)), ", ".join(running)
     said = [f"{answers} answers"] if answers else []
     said += [f"{run}: on, by the word of the provider"] if run else []

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster import kubeconfig
 from drkit.errors import PreflightFailed
 from drkit.providers import find
+from drkit.providers.port import MADE
 from drkit.providers.wanted import rehearsed
 from drkit.providers.wanted import wanted as wanted_of
-from drkit.restore import alive, rebuild_plan, sealed
+from drkit.restore import alive, endpoints, rebuild_plan, routes, sealed
 from drkit.restore.machines import from_result, made_by
 from drkit.restore.wanted import AGENT, ETCD, SERVER, SSH
 from drkit.topology import nodes
@@ -37,6 +39,7 @@ class Ground:
         provider: who has them.
         wanted: what there shall be.
         topology: the document of the source ``topology``; empty where there is none.
+        begun: the ids of the steps that earlier attempts started.
     """
 
     means: Means
@@ -44,6 +47,7 @@ class Ground:
     provider: Provider
     wanted: Wanted
     topology: Mapping[str, Any]
+    begun: frozenset[str] = frozenset()
 
     @property
     def replace(self) -> bool:
@@ -74,6 +78,11 @@ class Ground:
         fences = (step for step in self.means.plan.steps if step.action == rebuild_plan.FENCE)
         return self.replace or self.means.switch_off or any(step.details.get("switch_off") for step in fences)
 
+    @property
+    def confirmed_dead(self) -> bool:
+        """Whether the user gave ``--old-is-dead``, now or when the restore began."""
+        return self.means.old_is_dead or is_vouched(self.means.plan)
+
     def look(self, results: Mapping[str, Mapping[str, Any]]) -> alive.Seen:
         """What can be known of the old cluster now. Changes nothing.
 
@@ -88,9 +97,42 @@ class Ground:
         new = frozenset(address for host in hosts for address in alive.addresses(host))
         every = alive.doors(config, api, self.topology, alive.addresses)
         asked = tuple(door for door in every if not door.addresses & new)
+        renewed = len(asked) < len(every)
+        urls = [health.url for health in self.means.config.health]
+        counts = partial(routes.silence_is_evidence, routes=routes.read(), has_health_urls=bool(urls))
+        answers = () if self._may_have_traffic(results, renewed=renewed) else endpoints.answering(urls)
         return alive.Seen(
-            asked, alive.answering(asked), self.provider.old(self.wanted), renewed=len(asked) < len(every)
+            asked,
+            alive.answering(asked),
+            self.provider.old(self.wanted),
+            renewed=renewed,
+            inconclusive=tuple(door for door in asked if not any(map(counts, door.addresses))),
+            serving=tuple(answer for answer in answers if answer.address not in new),
         )
+
+    def _may_have_traffic(self, results: Mapping[str, Mapping[str, Any]], *, renewed: bool) -> bool:
+        """Return whether the new cluster may answer the health URLs already, at an old address or through a CDN."""
+        begun, balancer = self.begun.union(results), self.wanted.balancer
+        if rebuild_plan.DNS in begun:
+            return True
+        has_new_address = results.get(rebuild_plan.BALANCER, {}).get("became") == MADE and not self.wanted.floating
+        if rebuild_plan.BALANCER in begun and not has_new_address:
+            return True
+        inherits_address = renewed or self.replace or (balancer is not None and balancer.by_cluster)
+        return inherits_address and f"{rebuild_plan.START} {self.machines.first}" in begun
+
+    def require_still_dead(self, results: Mapping[str, Mapping[str, Any]]) -> None:
+        """Check the old cluster again before traffic is moved: minutes may have passed since fencing.
+
+        Raises:
+            PreflightFailed: the old cluster is alive.
+        """
+        if self.confirmed_dead:
+            return
+        fenced = results.get(rebuild_plan.FENCE, {}).get("held", ())
+        objection = alive.objection_to_cutover(self.look(results), fenced)
+        if objection is not None:
+            raise PreflightFailed(*objection)
 
     def see_made(self, results: Mapping[str, Mapping[str, Any]]) -> None:
         """See that the machines that earlier attempts have made are there: later steps go on with them.
@@ -125,6 +167,14 @@ class Ground:
         if objection is not None:
             raise PreflightFailed(*objection)
         return seen
+
+
+def is_vouched(plan: Plan) -> bool:
+    """Return whether the user gave ``--old-is-dead`` when the restore began.
+
+    An earlier attempt's own check does not count: the old servers may have been powered on since.
+    """
+    return any(step.details["vouched"] for step in plan.steps if step.action == rebuild_plan.FENCE)
 
 
 def ground(means: Means, machines: Machines, restore: str) -> Ground:

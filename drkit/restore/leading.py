@@ -61,7 +61,7 @@ class Leading:
             ProviderFailed: a server cannot be switched off.
         """
         ground = self._ground
-        if call.step.details["vouched"] or ground.means.old_is_dead:
+        if ground.confirmed_dead:
             call.note("the old cluster is dead, as the user says; nobody looked")
             return {"vouched": True}
         # Before anything is taken from its users: half a fence would leave them with no cluster at all.
@@ -82,8 +82,10 @@ class Leading:
 
         Raises:
             RestoreFailed: a port has none; those that are not healthy are named.
+            PreflightFailed: the old cluster is alive again.
         """
         ground = self._ground
+        ground.require_still_dead(call.results)
         found = ground.provider.balancer(ground.wanted)
         for each in ground.wanted.floating:
             # Hetzner sends its packets there, and its system takes them for its own only where it is told to.
@@ -136,7 +138,9 @@ class Leading:
 
         Raises:
             RestoreFailed: a command that changes one failed.
+            PreflightFailed: the old cluster is alive again.
         """
+        self._ground.require_still_dead(call.results)
         addresses = self._entrance(call)
         done: dict[str, str] = {}
         commands = {each.name: each.command for each in self._target_names() if isinstance(each, DnsName)}

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 from drkit.clock import from_text
 from drkit.cluster.api import connect
 from drkit.cluster.transport import ALONE
-from drkit.errors import DrkitError, ProviderFailed
+from drkit.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.points import names
 from drkit.providers import find
+from drkit.restore import production
 from drkit.restore.cluster_work import to_standing
 from drkit.restore.engine import journal
 from drkit.restore.engine.run import hold
@@ -93,7 +94,7 @@ def reap(config: Config, target: str, now: datetime, reporter: Reporter) -> tupl
 def _reap(config: Config, target: str, now: datetime, reporter: Reporter) -> tuple[Thing, ...]:
     chosen = config.clusters[target]
     if chosen.makes_machines:
-        return tuple(reap_restores(find.provider(config, target, reporter), now))
+        return tuple(reap_restores(config, find.provider(config, target, reporter), now))
     with ExitStack() as stack:
         ssh = way(chosen.ssh, config.cluster.ssh, makes=False)
         access, _ = reached(to_standing(config, target, ssh, stack), stack)
@@ -110,10 +111,20 @@ def _outlived(target: str, now: datetime) -> list[Journal]:
     return found
 
 
-def reap_restores(provider: Provider, now: datetime) -> Iterator[Thing]:
-    """Remove from a provider what rehearsals made, whichever machine began them, and nothing else."""
+def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator[Thing]:
+    """Remove from a provider what rehearsals made, whichever machine began them, and nothing else.
+
+    Raises:
+        TargetNotEmpty: a rehearsal is in production and was kept; the others were removed.
+    """
+    refusals = []
     failures: list[ProviderFailed] = []
     for restore in provider.outlived(now):
+        try:
+            production.require_unused(config, provider, restore)
+        except TargetNotEmpty as error:
+            refusals.append(error)
+            continue
         begun = journal.of(restore)
         if begun is not None:
             begun.write(status=journal.DESTROYED)
@@ -127,3 +138,5 @@ def reap_restores(provider: Provider, now: datetime) -> Iterator[Thing]:
     if failures:
         first = failures[0]
         raise ProviderFailed("\n".join(failure.message for failure in failures), first.hint, code=first.code) from first
+    if refusals:
+        raise refusals[0]

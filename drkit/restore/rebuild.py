@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from drkit.providers import find
-from drkit.restore import rebuild_plan
+from drkit.restore import production
 from drkit.restore.cluster_work import working
 from drkit.restore.engine import journal
 from drkit.restore.engine.run import hold
@@ -86,19 +86,11 @@ class Rebuild:
 
 def _for_machines(shared: Ground, restore: str, history: History) -> Mapping[str, Action]:
     """The functions of what concerns machines and traffic, after a look at both that changes nothing."""
+    shared = replace(shared, begun=frozenset(history.steps))
     making, leading = Making(shared), Leading(shared)
-    vouched = shared.means.old_is_dead or is_vouched(shared.means.plan)
     shared.see_made(history.results)
-    making.preflight(restore, vouched=vouched, results=history.results)
+    making.preflight(restore, vouched=shared.confirmed_dead, results=history.results)
     return {**making.actions(), **leading.actions()}
-
-
-def is_vouched(plan: Plan) -> bool:
-    """Whether the user said of the old cluster that it is dead, when the restore was begun. Pure.
-
-    That an earlier attempt saw it dead says nothing: until the names have moved, its machines may be switched on again.
-    """
-    return any(step.details["vouched"] for step in plan.steps if step.action == rebuild_plan.FENCE)
 
 
 def destroy(config: Config, journal_of: journal.Journal, target: str, reporter: Reporter) -> tuple[Thing, ...]:
@@ -113,11 +105,14 @@ def destroy(config: Config, journal_of: journal.Journal, target: str, reporter: 
         reporter: told what takes long.
 
     Raises:
-        TargetNotEmpty: a restore is at work on the target.
+        TargetNotEmpty: a restore is at work on the target, or this one is in production.
         ProviderFailed: the provider refuses, or does not answer.
     """
     with hold(target):
+        provider = find.provider(config, target, reporter)
+        # Checked under the lock: the restore may have finished while the user was at the prompt.
+        production.require_unused(config, provider, journal_of.restore)
         journal_of.write(status=journal.DESTROYED)
-        things = find.provider(config, target, reporter).destroy(journal_of.restore)
+        things = provider.destroy(journal_of.restore)
         journal_of.write(status=journal.REMOVED)
         return things

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.config.model import Server
 from drkit.datastore.look import Kind
 from drkit.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.providers import naming
 from drkit.restore import plan as databases
 from drkit.restore.rebuild_choices import cluster_of, mode_of, old_nodes, take_over
 from drkit.restore.wanted import (
@@ -79,6 +80,8 @@ class _Deriving:
             self._see_apart()
         datastore = self._datastore() if self._mode == ETCD else None
         servers, agents = self._machines() if whole else ((), ())
+        if whole:
+            self._check_firewall()
         manifests = self._manifests()
         if whole and "topology" in self._sealed.sources:
             self._archive("topology")
@@ -134,6 +137,14 @@ class _Deriving:
         if kept:
             raise UsageError(
                 f"--rehearsal of parts goes beside what lives: give namespaces other names: --namespace {kept[0]}=NEW"
+            )
+
+    def _check_firewall(self) -> None:
+        if self._target.provider == HETZNER and not (self._sealed.topology.get("hetzner") or {}).get("servers"):
+            self._warnings.append(
+                "the new servers get no firewall, because the backup has no record of the old Hetzner servers (see"
+                " cluster.token): API (6443/tcp), kubelet (10250/tcp) and VXLAN (8472/udp) will be public; create a"
+                f" firewall in Hetzner's console and apply it to the label selector {naming.MADE_BY}"
             )
 
     def _has_balancer(self) -> bool:

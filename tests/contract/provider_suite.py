@@ -42,6 +42,10 @@ class ProviderSuite:
         assert [(each.name, each.was) for each in found] == [(each.name, each.was) for each in wanted.servers]
         assert len({each.address for each in found}) == len(found)
         assert {each.address for each in found} <= provider.present(wanted)
+        created = [] if provider.name == "ssh" else found
+        running = provider.running(wanted.restore_id)
+        assert set(running) == {server.name for server in created}
+        assert all(server.address in running[server.name] for server in created)
 
     def test_each_old_server_is_spoken_of(self, provider: Provider, wanted: Wanted) -> None:
         """Fencing says of every old server what is known, and a look afterwards says the same."""

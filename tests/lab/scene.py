@@ -110,7 +110,12 @@ class Scene:
 
     def blocks(self, page: str) -> list[Block]:
         """The commands of a page, with what stands for the owner's own values put in."""
-        return [replace(each, text=each.text.replace(WHEN, self.well)) for each in _PAGES[page].blocks]
+        # There is no terminal here to type the cluster's name at.
+        confirmed = f"--destroy --confirm {self.lab['name']}"
+        return [
+            replace(block, text=block.text.replace(WHEN, self.well).replace("--destroy", confirmed))
+            for block in _PAGES[page].blocks
+        ]
 
     def follow(self, page: str) -> list[Ran]:
         """Give all commands of a page, in their order; each ends as the page says."""

@@ -23,6 +23,7 @@ from tests.lab.labs import COLD_SECONDS
 from tests.lab.rebuilds import SPARES
 from tests.lab.scene import Scene, finish
 from tests.lab.waiting import until
+from tests.old_cluster import power_off
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -220,6 +221,9 @@ def test_every_server_is_lost(scene: Scene) -> None:
     assert "server-1" in plan
     assert "equal" in done
     until(scene.serves, 120, 1)
+    refused = finish(scene.shell(scene.blocks("names-back")[0].text))
+    assert refused.status == 14, refused
+    power_off(scene.api)
     assert follow(scene, "names-back")
     assert scene.names() == before
 
@@ -241,6 +245,7 @@ def test_a_server_is_not_to_be_had_and_the_restore_is_cut_short(scene: Scene) ->
 
 def test_start_again(scene: Scene) -> None:
     """What the restore made is gone, and nothing is in the way of the next one."""
+    power_off(scene.api)
     removed, _ = follow(scene, "start-again")
     assert "server-1" in removed
     assert not scene.serves()
@@ -250,6 +255,7 @@ def test_a_fresh_identity(scene: Scene) -> None:
     """All objects and data come back in a cluster with keys of its own."""
     follow(scene, "fresh-identity")
     until(scene.serves, 120, 1)
+    power_off(scene.api)
     scene.give(scene.blocks("start-again")[0])
 
 

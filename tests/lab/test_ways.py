@@ -18,7 +18,7 @@ from drkit.lab.topology import Role, full_name
 from tests.lab.labs import COLD_SECONDS, kubectl
 from tests.lab.rebuilds import ended, spares
 from tests.lab.ways import TARGET, Back, Small, small
-from tests.old_cluster import Heard
+from tests.old_cluster import Heard, power_off
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -212,7 +212,7 @@ def test_servers_that_take_over_the_names_of_the_old(
             site.environment["HCLOUD_ENDPOINT"] = api.endpoint
             by_label(api)
             was.backup()
-            report = was.restored("--replace", "--mode", "etcd")
+            report = was.restored("--replace", "--mode", "etcd", "--confirm", was.lab["name"])
             steps = [each["id"] for each in report["steps"]]
             assert steps.index("fence") < steps.index("network")
             believed(was, "server-1").is_whole(was.names)
@@ -223,7 +223,10 @@ def test_servers_that_take_over_the_names_of_the_old(
             assert (now.type, now.server and now.server.name) == ("server", "agent-1")
             led = traffic.setting(docker_engine.containers.get(was.topology.the(Role.BALANCER).name)).targets
             assert list(led.values()) == [address_of(was, "agent-1")]
-            done = ended(site.start("restore", "--to", TARGET, "--destroy"))
+            destroy = ("restore", "--to", TARGET, "--destroy", "--confirm", was.lab["name"])
+            assert ended(site.start(*destroy)).status == 14
+            power_off(api)
+            done = ended(site.start(*destroy))
             assert done.status == 0, done
             assert {each.name: each.status for each in servers(api)} == dict.fromkeys(was.names, "off")
             assert [each.type for each in balancer(api).targets or ()] == ["label_selector"]

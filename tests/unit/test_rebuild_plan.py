@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from drkit.datastore.look import Kind
 from drkit.restore import rebuild_plan
 from drkit.restore.engine.plan import Plan, from_json, ordered
-from drkit.restore.rebuild import is_vouched
+from drkit.restore.ground import is_vouched
 from drkit.restore.wanted import (
     ETCD,
     MANIFESTS,

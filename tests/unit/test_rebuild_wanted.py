@@ -192,7 +192,7 @@ def test_mode_etcd_needs_the_token_of_its_time() -> None:
     assert wish(sealed(without), MANIFESTS).wanted.servers[0].files is None
     apart = sealed(reference_sources(), points={"server-files": "20260228T030000Z-abc123"})
     assert any("its token from 20260228T030000Z-abc123" in warning for warning in wish(apart).warnings)
-    assert not any("token" in warning for warning in wish(sealed(reference_sources())).warnings)
+    assert not any("its token from" in warning for warning in wish(sealed(reference_sources())).warnings)
 
 
 def test_sqlite_has_one_server() -> None:

@@ -232,11 +232,20 @@ def old_servers(api: Api, wanted: Wanted) -> Iterator[tuple[OldServer, Raw | Non
         yield old, next(now, None)
 
 
-def known(old: OldServer, now: Raw | None) -> Fenced:
+def is_old_project(api: Api, wanted: Wanted) -> bool:
+    """Return whether the token belongs to the old cluster's project. The API has no id for the project itself."""
+    for collection, number, name in wanted.old_resources:
+        resource = api.named(collection, name)
+        if resource is not None and resource["id"] == number:
+            return True
+    return False
+
+
+def known(old: OldServer, now: Raw | None, *, same_project: bool) -> Fenced:
     """What ``old_servers`` gives, as the port has it."""
     if now is None:
         # Of one that was never seen here there is no telling: it may run elsewhere.
-        return Fenced(old.name, off=old.id is not None)
+        return Fenced(old.name, off=same_project and old.id is not None)
     return Fenced(old.name, now["status"] == "off", there=True, addresses=_addresses(now))
 
 
@@ -244,6 +253,12 @@ def addresses_of_ours(api: Api, restore_id: str) -> frozenset[str]:
     """See ``Provider.present``."""
     made = api.labelled(SERVERS, naming.MADE_BY, restore_id)
     return frozenset(address for each in made for address in _addresses(each))
+
+
+def powered_on(api: Api, restore_id: str) -> dict[str, frozenset[str]]:
+    """See ``Provider.running``."""
+    created = api.labelled(SERVERS, naming.MADE_BY, restore_id)
+    return {server["name"]: _addresses(server) for server in created if server["status"] != "off"}
 
 
 def is_old(server: Raw, wanted: Wanted) -> bool:

@@ -66,7 +66,12 @@ class History:
     @property
     def finished(self) -> bool:
         """Whether the restore came to its end, or was destroyed: it is not gone on with."""
-        return self.destroyed or any(record.get("status") == FINISHED for record in self.records)
+        return self.destroyed or self.succeeded
+
+    @property
+    def succeeded(self) -> bool:
+        """Whether every step was completed."""
+        return any(record.get("status") == FINISHED for record in self.records)
 
     @property
     def destroyed(self) -> bool:

@@ -15,6 +15,7 @@ from drkit.providers.hcloud.power import HetznerPower
 from drkit.providers.wanted import rehearsed
 from drkit.restore.reap import reap_restores
 from tests.contract.hetzner.steps import all_of_it
+from tests.contract.hetzner.test_rehearsal import CONFIG
 from tests.old_cluster import RESTORE, WORKERS, Heard, asked, build, lose, state, topology
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ def test_dns_failure_leaves_no_servers(api: StandIn, provider: HetznerProvider, 
         first_server(provider, rehearsed(asked(document, restore_id=restore), PAST))
     api.project.trouble.faults = [Fault(path, times=99, status=403, code="maintenance")]
     with pytest.raises(ProviderFailed, match="maintenance"):
-        list(reap_restores(provider, datetime.now(UTC)))
+        list(reap_restores(CONFIG, provider, datetime.now(UTC)))
     assert state(api) == before
 
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from drkit.restore.engine.journal import Journal
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
+CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})
 
 
 def rehearsal(document: dict[str, Any], name: str, expires: datetime) -> Wanted:
@@ -80,11 +81,11 @@ def test_the_reaper_removes_exactly_what_has_outlived_its_time(
     make(provider, rehearsal(document, "first", NOW))
     assert provider.outlived(NOW - timedelta(seconds=1)) == ()
     assert provider.outlived(NOW) == ("first",)
-    removed = {(each.kind, each.name) for each in reap_restores(provider, NOW)}
+    removed = {(each.kind, each.name) for each in reap_restores(CONFIG, provider, NOW)}
     assert ("network", "net-first") in removed
     assert sum(kind == "server" for kind, _ in removed) == 3
     assert state(api) == with_second
-    assert list(reap_restores(provider, NOW)) == []
+    assert list(reap_restores(CONFIG, provider, NOW)) == []
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("PROJECT", api.token)
     vault = {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}
@@ -108,7 +109,7 @@ def test_the_volumes_of_a_rehearsal_go_with_it(api: StandIn, provider: HetznerPr
         project.add("volumes", {"name": "by-hand"}, server=new)
         project.add("volumes", {"name": "living"}, server=servers["k3s-w1"])
         project.add("volumes", {"name": "salvaged", "labels": marks}, server=servers["k3s-w1"])
-    became = {each.name: each.became for each in reap_restores(provider, NOW) if each.kind == "volume"}
+    became = {each.name: each.became for each in reap_restores(CONFIG, provider, NOW) if each.kind == "volume"}
     assert became == {"used": REMOVED, "free": REMOVED, "by-hand": LEFT, "salvaged": LEFT}
     with project.lock:
         assert {each["name"]: each["server"] for each in project.things["volumes"].values()} == {

@@ -1,0 +1,183 @@
+"""Commands that delete or power off servers require the cluster's name, and spare a cluster that serves its users."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.backup.run import Run
+from drkit.cli.main import app
+from drkit.clock import SystemClock
+from drkit.config.load import load
+from drkit.providers.wanted import rehearsed
+from drkit.restore.engine import journal
+from drkit.vault.configured import vaults
+from tests import old_cluster
+from tests.contract.test_leading import quick
+from tests.contract.test_restore_plan import SOURCES, MadeUp
+from tests.security.restores import project, website
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.lab.hcloud.serve import StandIn
+    from drkit.providers.port import Server
+
+RESTORE = "20250301t040000z-abc123"
+EXPIRED = "2025-03-02T04:00:00Z"
+DESTROY = ("--destroy", "--confirm", "docfast")
+
+
+@dataclass
+class User:
+    """The owner of cluster ``docfast``, with the Hetzner target ``new``."""
+
+    api: StandIn
+    file: Path
+    topology: dict[str, Any]
+
+    def configure(self, *, health: str = "", server: str = "k3s-mgr") -> None:
+        """Write drkit.yaml."""
+        secret = {"env": "HCLOUD_TOKEN"}
+        config = {
+            "cluster": {"name": "docfast", "servers": [{"name": server}], "ssh": {"jump": "bastion"}},
+            "vaults": {"cluster": {"url": "vault", "passphrase": secret}},
+            "health": [{"url": health}] if health else [],
+            "clusters": {"new": {"provider": "hetzner", "token": secret, "servers": ["k3s-mgr"]}},
+        }
+        self.file.write_text(json.dumps(config))
+
+    def back_up(self, *sources: MadeUp) -> None:
+        """Seal a recovery point in a real vault."""
+        config = load(self.file)
+        Run(config, vaults(config), SystemClock(), old_cluster.Heard()).execute(sources)
+
+    def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> Server:
+        """Create the server of a restore, and a journal with these records."""
+        wanted = old_cluster.asked(self.topology, restore_id=restore, agents=[])
+        if expires:
+            wanted = rehearsed(wanted, expires)
+        step = {"action": "server", "details": {"expires": expires} if expires else {}}
+        begun = journal.begin("new", restore, {"steps": [step]})
+        for record in records:
+            begun.write(**record)
+        provider = quick(self.api)
+        provider.foundation(wanted)
+        return provider.server(wanted, wanted.servers[0].name)
+
+    def run(self, *options: str, expect: int = 0) -> str:
+        """Run ``drkit restore --to new``, and return its stderr."""
+        result = CliRunner().invoke(app, ["restore", "--config", str(self.file), "--to", "new", *options])
+        assert result.exit_code == expect, result.output
+        return result.stderr
+
+    def refused(self, *options: str, expect: int) -> str:
+        """Run the command, and check that it changes neither the project nor a journal."""
+        before = self._state()
+        message = self.run(*options, expect=expect)
+        assert self._state() == before
+        return message
+
+    def has(self, server: Server) -> bool:
+        """Return whether the server exists."""
+        return server.name in old_cluster.state(self.api)["servers"]
+
+    def _state(self) -> object:
+        return old_cluster.state(self.api), [begun.path.read_text() for begun in journal.every("new")]
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[User]:
+    """Set up the old cluster and the configuration."""
+    with project(tmp_path) as api:
+        owner = User(api, tmp_path / "drkit.yaml", old_cluster.build(api))
+        owner.configure()
+        yield owner
+
+
+def test_destroy_requires_the_name(user: User) -> None:
+    """Nothing is deleted without the right name. The old cluster's health does not protect an abandoned restore."""
+    server = user.restored()
+    with website() as url:
+        user.configure(health=url)
+        assert "--confirm docfast" in user.refused("--destroy", expect=2)
+        user.refused("--destroy", "--confirm", "new", expect=2)
+        user.run(*DESTROY)
+    assert not user.has(server)
+    user.run(*DESTROY)
+
+
+def test_a_finished_restore_is_not_destroyed_while_it_runs(user: User) -> None:
+    """Production is protected during an outage too. Powering off, which can be reverted, comes first."""
+    server = user.restored({"status": journal.FINISHED})
+    assert server.name in user.refused("--destroy", expect=14)
+    user.refused(*DESTROY, expect=14)
+    old_cluster.power_off(user.api)
+    user.refused("--destroy", expect=2)
+    user.run(*DESTROY)
+    assert not user.has(server)
+
+
+@pytest.mark.parametrize("through_cdn", [False, True])
+def test_an_unfinished_restore_that_serves_users_is_not_destroyed(user: User, *, through_cdn: bool) -> None:
+    """The user may have completed a failed restore by hand."""
+    server = user.restored({"step": "fence" if through_cdn else "network", "status": journal.DONE})
+    with website(address="127.0.0.1" if through_cdn else server.address) as url:
+        user.configure(health=url)
+        assert url in user.refused("--destroy", expect=14)
+        user.refused(*DESTROY, expect=14)
+
+
+def test_a_restore_that_has_been_backed_up_is_not_destroyed(user: User) -> None:
+    """A newer recovery point of its servers shows that the cluster is in use."""
+    server = user.restored()
+    user.back_up(MadeUp(f"server-files/{server.name}"))
+    assert "recovery point" in user.refused("--destroy", expect=14)
+
+
+def test_a_rehearsal_is_destroyed_without_the_name(user: User) -> None:
+    """Production answers the health URL, not the rehearsal."""
+    server = user.restored({"status": journal.FINISHED}, expires=EXPIRED)
+    with website() as url:
+        user.configure(health=url)
+        user.run("--destroy")
+    assert not user.has(server)
+
+
+@pytest.mark.parametrize("option", ["--reap", "--destroy"])
+def test_a_rehearsal_that_became_production_is_kept(user: User, option: str) -> None:
+    """After a disaster the user may point DNS or drkit.yaml at a rehearsal that happened to be running."""
+    server = user.restored({"status": journal.FINISHED}, expires=EXPIRED)
+    with website(address=server.address) as url:
+        user.configure(health=url)
+        assert url in user.refused(option, expect=14)
+    user.configure(server=server.name)
+    assert "cluster.servers" in user.refused(option, expect=14)
+
+
+def test_a_kept_rehearsal_does_not_stop_the_reaper(user: User) -> None:
+    """Other expired rehearsals cost money, and are still removed."""
+    kept = user.restored(expires=EXPIRED)
+    other = user.restored(expires=EXPIRED, restore="20250301t050000z-def456")
+    user.configure(server=kept.name)
+    user.run("--reap", expect=14)
+    assert (user.has(kept), user.has(other)) == (True, False)
+
+
+def test_giving_up_the_old_cluster_requires_the_name(user: User) -> None:
+    """Past the confirmation, each restore here stops at the target's missing SSH key, with exit code 4."""
+    user.back_up(*SOURCES[:3])
+    for option in ("--replace", "--switch-off"):
+        assert "--confirm docfast" in user.refused(option, expect=2)
+    assert "ssh.key" in user.refused("--replace", "--confirm", "docfast", expect=4)
+    assert "ssh.key" in user.refused("--old-is-dead", expect=4)
+    with website() as url:
+        user.configure(health=url)
+        assert url in user.refused("--old-is-dead", expect=2)
+        assert url in user.refused("--replace", "--confirm", "docfast", expect=14)
+        assert "ssh.key" in user.refused("--replace", "--switch-off", "--confirm", "docfast", expect=4)
