@@ -7,6 +7,7 @@ another; after each statement it prints a random marker and how the statement en
 from __future__ import annotations
 
 import json
+import math
 import os
 import secrets
 from collections import deque
@@ -84,6 +85,7 @@ class PsqlSession:
         self._running, self._cut, self._end = running, cut, end
         self._lines: deque[bytes] = deque()
         self._rest: list[bytes] = []
+        self._bytes_left = math.inf
 
     def execute(self, query: str, /) -> Answer:
         """Run one statement to its end.
@@ -92,6 +94,7 @@ class PsqlSession:
             StatementFailed: the server refused it, or psql has ended.
         """
         marker = f"drkit-{secrets.token_hex(16)}"
+        self._bytes_left = MAX_OUTPUT_BYTES
         self._send(script(query, marker))
         rows = []
         while not (line := self._line()).startswith(marker):
@@ -107,6 +110,7 @@ class PsqlSession:
         """
         marker = f"drkit-{secrets.token_hex(16)}"
         end = marker.encode()
+        self._bytes_left = math.inf  # tables have any size, and their rows are not kept
         self._send("".join(script(scan.statement, marker) + "\\echo :ROW_COUNT\n" for scan in scans))
         for scan in scans:
             while not (line := self._raw_line()).startswith(end):
@@ -144,6 +148,9 @@ class PsqlSession:
             block = os.read(self._running.fileno(), _BLOCK)
             if not block:
                 raise self._ended()
+            self._bytes_left -= len(block)
+            if self._bytes_left < 0:
+                raise StatementFailed(f"psql answered one statement with more than {MAX_OUTPUT_BYTES} bytes")
             self._rest.append(block)
             if b"\n" in block:
                 *lines, rest = b"".join(self._rest).split(b"\n")

@@ -241,6 +241,7 @@ class TwoTenants:
     [
         ("psql", "echo garbage", "malformed"),
         ("psql", "echo 1", "malformed"),
+        ("psql", "head -c 20000000 /dev/zero && echo", "more than"),
         ("pg_dumpall", "head -c 20000000 /dev/zero", "more than"),
     ],
 )
