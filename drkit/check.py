@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit import process
-from drkit.checks import credentials, databases, metrics, scratch, targets, tokens, vault_access, vaults
+from drkit.checks import credentials, databases, hetzner, metrics, scratch, targets, tokens, vault_access, vaults
 from drkit.checks.pages import looks as pages
 from drkit.checks.result import Look, Result
 from drkit.checks.together import Together
@@ -42,6 +43,7 @@ def everything(config: Config, file: Path | None = None) -> list[Result]:
         [
             *databases.looks(config),
             *vaults.places(config),
+            *hetzner.storage_boxes(config),
             *tokens.looks(config),
             *targets.looks(config),
             *_drills(config, file),
@@ -57,7 +59,18 @@ def everything(config: Config, file: Path | None = None) -> list[Result]:
     # Last, because a Storage Box accepts only ten connections at a time.
     security = together.begin([*vault_access.looks(config), *credentials.looks(config, file)])
     found += [check.end() for check in security]
+    # After the other checks of the vaults, because it reads the topology from them.
+    found += [check.end() for check in together.begin(hetzner.offers(config))]
     return found if file is None else [*found, _escrow(config, read_text(file))]
+
+
+def target_offers(config: Config) -> list[Result]:
+    """Check that the targets' servers can be ordered. Warnings are failures, so that the scheduler reports them."""
+    results = [check.end() for check in Together().begin(hetzner.offers(config))]
+    return [
+        replace(result, ok=False, exit_code=PreflightFailed.exit_code) if result.warning else result
+        for result in results
+    ]
 
 
 def _escrow(config: Config, text: str) -> Result:

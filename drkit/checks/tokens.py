@@ -42,6 +42,9 @@ def _tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
     """Where they stand, and whether they have to be able to write."""
     if config.cluster.token is not None:
         yield "cluster.token", config.cluster.token, False
+    for name, vault in config.vaults.items():
+        if vault.storage_box.token is not None and name not in config.shares:
+            yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
     if config.drills.token is not None:
         yield "drills.token", config.drills.token, bool(config.drills.allow)
     for name, target in config.clusters.items():

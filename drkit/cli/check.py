@@ -27,6 +27,10 @@ def check(
             "--accept-host-key", metavar="SHA256:…", help="Pin the vault's host key that has this fingerprint."
         ),
     ] = "",
+    targets: Annotated[
+        bool,
+        typer.Option("--targets", help="Check only that Hetzner can provide the targets' servers. Warnings fail too."),
+    ] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -34,7 +38,7 @@ def check(
 
     Warnings and what was skipped do not count for the exit code, which is that of the first thing that failed.
     """
-    from drkit.check import accept, everything
+    from drkit.check import accept, everything, target_offers
     from drkit.config.load import find, load
 
     file = find(config_file)
@@ -46,7 +50,7 @@ def check(
         else:
             print("\n".join(f"pinned {line}" for line in accepted))
         return
-    results = everything(config, file)
+    results = target_offers(config) if targets else everything(config, file)
     if as_json:
         show_json({"ok": all(result.ok for result in results), "checks": [result.as_json() for result in results]})
     else:

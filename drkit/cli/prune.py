@@ -11,7 +11,7 @@ from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter,
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("prune", epilog=exits(10, 11, 12, 13, 15))(prune)
+    app.command("prune", epilog=exits(10, 11, 12, 13, 15, 16))(prune)
 
 
 @handled

@@ -114,6 +114,15 @@ class Keep(Model):
         return self
 
 
+class StorageBoxTokens(Model):
+    """Tokens of the Hetzner project that contains a vault's Storage Box."""
+
+    token: Secret | None = None
+    """Read-only, for ``status`` and ``check``. Without it, drkit tries ``cluster.token``."""
+    prune_token: Secret | None = None
+    """Read & Write, for a snapshot before each ``prune``. It can delete all backups: keep it off the backup machine."""
+
+
 class VaultConfig(Model):
     """A Borg repository and how it is reached."""
 
@@ -122,6 +131,7 @@ class VaultConfig(Model):
     key_file: Path | None = None
     """Borg's key, for a repository that does not hold it itself (made with ``--encryption keyfile…``)."""
     ssh: VaultSsh = VaultSsh()
+    storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
     schedule: Cron | None = None
     keep: Keep = Keep()

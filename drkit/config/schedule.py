@@ -72,5 +72,7 @@ class Schedule(BaseModel):
     """Nothing where no patches are declared."""
     reap: Job | None = Job(cron="10 * * * *")
     """Removes rehearsals whose time is over; nothing where no target can hold one."""
+    check: Job | None = Job(cron="45 5 * * *")
+    """Runs ``drkit check --targets``, if a target is at Hetzner: types and images retire within three months."""
     drills: DrillJob | None = None
     rehearsal: RehearsalJob | None = None

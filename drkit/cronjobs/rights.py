@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from drkit.config.model import DsnDatabase
-from drkit.cronjobs.jobs import DATABASES, DRILLS, EVERYTHING, WITHOUT_API
+from drkit.cronjobs.jobs import DATABASES, DRILLS, EVERYTHING, PRUNE, WITHOUT_API
 from drkit.cronjobs.pods import labels, metadata
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def egress(config: Config, job: Job, ports: Iterable[int]) -> list[dict[str, Any
         # Probes ask pages, and the provider has the machines' power.
         pages = {port for each in config.health if (port := urlsplit(each.url).port)}
         found.append(_to(sorted({_HTTP_PORT, _HTTPS_PORT, *pages})))
-    elif job.component == EVERYTHING and config.cluster.token is not None:
+    elif _asks_hetzner(config, job):
         found.append(_to([_HTTPS_PORT]))
     if any(isinstance(each, DsnDatabase) for share in job.databases for each in share):
         found.append(_to(config.cronjobs.database_ports))
@@ -138,6 +138,12 @@ def egress(config: Config, job: Job, ports: Iterable[int]) -> list[dict[str, Any
     if config.metrics.port is not None:
         found.append(_to([config.metrics.port]))
     return found
+
+
+def _asks_hetzner(config: Config, job: Job) -> bool:
+    if job.component == PRUNE:
+        return any(vault.storage_box.prune_token for vault in config.vaults.values())
+    return job.component == EVERYTHING and config.cluster.token is not None
 
 
 def _of_ssh(ssh: Ssh) -> int:

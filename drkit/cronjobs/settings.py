@@ -194,6 +194,9 @@ def _vault(config: Config, job: Job, name: str, behind: str, needed: Needed) -> 
     }
     if vault.key_file is not None and f"{name}{behind}" == of:  # repositories of pods' own hold their keys
         found["key_file"] = needed.file(f"{of}-borg-key", f"vaults.{of}.key_file: Borg's key")
+    if job.component == PRUNE and vault.storage_box.prune_token is not None:
+        token = needed.file(f"{of}-prune-token", f"vaults.{of}.storage_box.prune_token: it can delete the Storage Box")
+        found["storage_box"] = {"prune_token": {"file": token}}
     return found | vault.model_dump(include={"read_every"}, exclude_defaults=True) | _given(vault, "remote_path")
 
 

@@ -18,6 +18,7 @@ from drkit.observe.text import first_lines
 from drkit.points import catalogue as catalogues
 from drkit.points import gone, names, pins, retention, shrinkage, vanished
 from drkit.points.catalogue import VaultListing
+from drkit.providers.hcloud import snapshots
 from drkit.restore.engine import journal
 from drkit.vault.lock import hold
 
@@ -109,6 +110,7 @@ class Prune:
                 kept = {**drawn, **ahead(here, self._clock.now()), **retention.keep(here, part.rules, part.vault.name)}
                 results.append(Pruned(part.vault.name, kept, [point.id for point in here if point.id not in kept]))
             if carry_out:
+                self._snapshot(parts)
                 for part, result in zip(parts, results, strict=True):
                     listed = {point.id for point in catalogue.points if {*point.vaults} - {part.vault.name}}
                     self._remove(part, result.removed, listed)
@@ -130,6 +132,7 @@ class Prune:
                     f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
                 )
             _require_dispensable(point, catalogue.points, gone.configured(self._config))
+            self._snapshot(parts)
             for part in parts:
                 if part.vault.name in point.vaults or point.part(part.vault.name):
                     self._remove(part, [point.id], {other.id for other in catalogue.points})
@@ -137,6 +140,10 @@ class Prune:
     def _lock(self, stack: ExitStack, command: str) -> None:
         for name, vault in self._vaults.items():
             stack.enter_context(hold(vault, command, self._config.vaults[name].lock_wait, self._reporter))
+
+    def _snapshot(self, parts: Iterable[_Part]) -> None:
+        in_use = [part.vault.name for part in parts if part.listing.archives]
+        snapshots.before_pruning(self._config, in_use, self._clock.now(), self._reporter)
 
     def _see(self, accepted: Collection[str]) -> tuple[list[_Part], Catalogue]:
         listings = self._listings()

@@ -29,15 +29,7 @@ def provider(config: Config, name: str, reporter: Reporter) -> Provider:
             # What only one of the providers needs takes long to load.
             from drkit.providers.hetzner import HetznerProvider  # noqa: PLC0415 - see above
 
-            token, section = target.token, f"clusters.{name}.token"
-            if token is None:
-                token, section = config.cluster.token, "cluster.token"
-            if token is None:
-                raise ConfigurationError(
-                    f"clusters.{name}.token: expected the API token of a Hetzner project, for reading and writing",
-                    f"add it: clusters: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
-                )
-            return HetznerProvider(secrets.fetch(token, section), hetzner.endpoint(), reporter)
+            return HetznerProvider(hetzner_token(config, name), hetzner.endpoint(), reporter)
         case "lab":
             from drkit.lab import engine  # noqa: PLC0415 - see above
             from drkit.providers.lab import LabProvider  # noqa: PLC0415 - see above
@@ -46,3 +38,16 @@ def provider(config: Config, name: str, reporter: Reporter) -> Provider:
         case _:
             machines = [*target.servers, *target.agents]
             return SshProvider({each.name: each.address for each in machines if isinstance(each, Server)})
+
+
+def hetzner_token(config: Config, name: str) -> str:
+    """Return the API token of the target ``name``; raise ``ConfigurationError`` if it is missing."""
+    token, section = config.clusters[name].token, f"clusters.{name}.token"
+    if token is None:
+        token, section = config.cluster.token, "cluster.token"
+    if token is None:
+        raise ConfigurationError(
+            f"clusters.{name}.token: expected the API token of a Hetzner project, for reading and writing",
+            f"add it: clusters: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
+        )
+    return secrets.fetch(token, section)

@@ -14,13 +14,14 @@ if TYPE_CHECKING:
     from drkit.config.model import Config
     from drkit.config.schedule import Job as Wanted
 
-BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, DRILLS, REHEARSAL = KINDS = (
+BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KINDS = (
     "backup",
     "verify",
     "verify-deep",
     "prune",
     "harden",
     "reap",
+    "check",
     "drills",
     "rehearsal",
 )
@@ -62,7 +63,7 @@ def jobs(config: Config, file: Path) -> tuple[Job, ...]:
         config: what was read from ``file``.
         file: each command is given it; absolute, for it may run elsewhere.
     """
-    return tuple(_backups(config, file)) + tuple(_others(config, file))
+    return (*_backups(config, file), *_others(config, file), *_check(config, file))
 
 
 def one(config: Config, file: Path, name: str) -> Job | None:
@@ -115,6 +116,13 @@ def _others(config: Config, file: Path) -> Iterator[Job]:
         asked = ("restore", "--to", str(every.rehearsal.to), "--mode", "manifests", "--rehearsal", lifetime)
         # What the backup lacks, such as a volume in no source, is not lost by a rehearsal.
         yield made(REHEARSAL, every.rehearsal, vaults, *asked, "--accept-data-loss", *common)
+
+
+def _check(config: Config, file: Path) -> Iterator[Job]:
+    schedule = config.schedule
+    if schedule.check is not None and any(target.provider == "hetzner" for target in config.clusters.values()):
+        times, limit = Times(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
+        yield Job(CHECK, CHECK, times, limit, ("check", "--targets", *_common(file)), frozenset(config.vaults))
 
 
 def _common(file: Path) -> tuple[str, ...]:

@@ -114,6 +114,11 @@ def _reap(document: Mapping[str, Any]) -> str:
     return f"a rehearsal may have outlived its time on {'; '.join(failed)}" if failed else said
 
 
+def _check(document: Mapping[str, Any]) -> str:
+    checks = sorted(document["checks"], key=lambda check: check["ok"])
+    return "; ".join(f"{check['name']}: {check['said']}" for check in checks)
+
+
 def _drills(document: Mapping[str, Any]) -> str:
     bad = [
         ": ".join((f"{each['scenario']} {each['outcome']}", *each.get("reasons", ())[:1]))
@@ -141,6 +146,7 @@ _TOLD: dict[str, Callable[[Mapping[str, Any]], str]] = {
     jobs.PRUNE: _prune,
     jobs.HARDEN: _harden,
     jobs.REAP: _reap,
+    jobs.CHECK: _check,
     jobs.DRILLS: _drills,
     jobs.REHEARSAL: _rehearsal,
 }

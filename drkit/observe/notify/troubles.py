@@ -25,6 +25,7 @@ _HINTS = {
     "prune": "drkit prune",
     "harden": "drkit harden --plan",
     "reap": "drkit restore --reap --to TARGET; what a provider still has costs money",
+    "check": "drkit check --targets",
     "drills": "drkit drill report",
     "rehearsal": "drkit status",
 }

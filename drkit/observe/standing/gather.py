@@ -17,6 +17,7 @@ from drkit.observe.standing.known import Known, PointSeen, RestoreSeen, VaultSee
 from drkit.points import catalogue as catalogues
 from drkit.points import names, shrinkage, vanished
 from drkit.points.status import stand
+from drkit.providers.hcloud import storage_box
 from drkit.verify import coverage
 from drkit.verify import remembered as verified
 
@@ -69,7 +70,7 @@ def gather(
     return Known(
         now=now,
         status=stand(config, catalogue, now, newest),
-        vaults=tuple(_vault(name, config, asked, catalogue, now) for name in vaults),
+        vaults=tuple(_with_storage_box(_vault(name, config, asked, catalogue, now), config) for name in vaults),
         points=tuple(
             PointSeen(
                 point.id,
@@ -127,6 +128,16 @@ def _vault(name: str, config: Config, asked: Asked, catalogue: Catalogue, now: d
         name in config.shares.values(),
         coverage.measure(reads, now, configured.read_every) if configured and failed is None else None,
     )
+
+
+def _with_storage_box(vault: VaultSeen, config: Config) -> VaultSeen:
+    if vault.name not in storage_box.vault_names(config):
+        return vault
+    try:
+        found = storage_box.of_vault(config, vault.name)
+    except DrkitError as error:
+        return replace(vault, storage_box_error=error.message)
+    return replace(vault, storage_box=found[1] if found else None)
 
 
 def drills(cluster: str) -> tuple[Verdict, ...]:

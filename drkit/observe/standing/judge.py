@@ -16,6 +16,7 @@ from drkit.points import names, shrinkage
 from drkit.points.descriptor import RESTORED
 from drkit.points.select import group
 from drkit.points.status import INCOMPLETE, UNSEALED
+from drkit.providers.hcloud.storage_box import FULL_HINT
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -126,6 +127,7 @@ def judge(known: Known) -> Standing:
     found = [*_vaults(known), *_sources(known, bounds, unknown), *_points(known), *_wrong(known)]
     found += [*_proof(known, deep, unknown), *_rest(known)]
     found += _unread(known)
+    found += _storage_boxes(known)
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
     found.sort(key=lambda each: order.index(each.weight))
     verdict = found[0].weight if found and found[0].weight != NOTE else SAFE
@@ -172,6 +174,16 @@ def _unread(known: Known) -> Iterator[Finding]:
                 f" were not read for more than {age(vault.coverage.period)}"
             )
             yield Finding(f"vault/{vault.name}/unread", AT_RISK, text, "drkit verify", overdue=True)
+
+
+def _storage_boxes(known: Known) -> Iterator[Finding]:
+    for box in {vault.storage_box.id: vault.storage_box for vault in known.vaults if vault.storage_box}.values():
+        if box.nearly_full:
+            yield Finding(f"storage-box/{box.id}", AT_RISK, f"Storage Box {box.name} is {box.fill_level}", FULL_HINT)
+    for vault in known.vaults:
+        if vault.storage_box_error:
+            text = f"the fill level of vault {vault.name} is unknown: {vault.storage_box_error}"
+            yield Finding(f"vault/{vault.name}/storage-box", NOTE, text, "drkit check")
 
 
 def _unknown(known: Known, bounds: Mapping[str, float]) -> frozenset[str]:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Verdict
     from drkit.points.descriptor import Shrinkage
     from drkit.points.status import Status
+    from drkit.providers.hcloud.storage_box import StorageBox
     from drkit.verify.coverage import Coverage
 
 
@@ -27,6 +28,8 @@ class VaultSeen:
         busy: whether it did not answer because somebody uses it, as a backup does as long as it writes.
         in_parts: whether pods back up into repositories beside it, and nothing into this one.
         coverage: how much of it was read when; None if it did not answer.
+        storage_box: the Storage Box that holds it, if a token shows it.
+        storage_box_error: why Hetzner's API did not show it.
     """
 
     name: str
@@ -39,6 +42,8 @@ class VaultSeen:
     busy: bool = False
     in_parts: bool = False
     coverage: Coverage | None = None
+    storage_box: StorageBox | None = None
+    storage_box_error: str = ""
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ class Part(NamedTuple):
 
 def parts(standing: Standing) -> Iterator[Part]:
     """All tables that have rows."""
-    for table in (_sources, _vaults, _coverage, _drills, _restores, _jobs):
+    for table in (_sources, _vaults, _coverage, _storage_boxes, _drills, _restores, _jobs):
         part = table(standing)
         if part.rows:
             left = len(part.rows) - MOST_ROWS
@@ -144,6 +144,16 @@ def _coverage(standing: Standing) -> Part:
         if (coverage := vault.coverage) and coverage.archives
     ]
     return Part("Archives read", columns, rows)
+
+
+def _storage_boxes(standing: Standing) -> Part:
+    columns = (("vault", 0), ("Storage Box", 0), ("fill level", 0), ("snapshot plan", 0))
+    rows = [
+        (vault.name, box.name, box.fill_level, "yes" if box.has_snapshot_plan else "NONE")
+        for vault in standing.known.vaults
+        if (box := vault.storage_box)
+    ]
+    return Part("Storage Boxes", columns, rows)
 
 
 def _drills(standing: Standing) -> Part:

@@ -101,6 +101,10 @@ class Api:
                 return found
         raise ProviderFailed(f"Hetzner's API has more than {_MOST_PAGES} pages of {key}")
 
+    def unpaged(self, path: str, key: str) -> list[Raw]:
+        """Return a list that the API does not split into pages."""
+        return list(self._request("GET", path)[key])
+
     def named(self, collection: str, name: str) -> Raw | None:
         """The thing of that name."""
         return next((each for each in self.all(f"/{collection}", collection, name=name) if each["name"] == name), None)

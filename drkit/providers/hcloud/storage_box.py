@@ -12,15 +12,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from drkit.observe.progress import PlainReporter
+from drkit.config import secrets
+from drkit.errors import ConfigurationError
+from drkit.observe.progress import PlainReporter, size
 from drkit.providers.hcloud.api import Api, understood
 from drkit.topology import hetzner
 
 if TYPE_CHECKING:
+    from drkit.config.model import Config
     from drkit.observe.progress import Reporter
     from drkit.providers.hcloud.api import Raw
 
 _ENDPOINT = "https://api.hetzner.com/v1"
+_NEARLY_FULL = 0.9
+FULL_HINT = "run drkit prune, delete old snapshots, or choose a larger Storage Box in the Hetzner Console"
 _ACCOUNT = re.compile(r"(u\d+)(-sub\d+)?")
 
 
@@ -39,6 +44,17 @@ class StorageBox:
     capacity: int
     used: int
     used_by_snapshots: int
+
+    @property
+    def nearly_full(self) -> bool:
+        """Whether backups may soon fail for lack of space."""
+        return self.used >= self.capacity * _NEARLY_FULL
+
+    @property
+    def fill_level(self) -> str:
+        """The used space, as text."""
+        used = f"{size(self.used)} of {size(self.capacity)}, snapshots {size(self.used_by_snapshots)}"
+        return f"{self.used / self.capacity:.0%} full ({used})"
 
 
 def endpoint() -> str:
@@ -77,6 +93,57 @@ def find(api: Api, url: str) -> StorageBox | None:
             if raw["username"] == account:
                 return _parse(raw)
     return None
+
+
+def require(api: Api, url: str, setting: str) -> StorageBox:
+    """Like ``find``, but raise ``ConfigurationError`` for the token at ``setting`` if the Storage Box is missing."""
+    box = find(api, url)
+    if box is None:
+        raise ConfigurationError(
+            f"{setting}: the token's project has no Storage Box for {url}", "use a token of the Storage Box's project"
+        )
+    return box
+
+
+def vault_names(config: Config) -> list[str]:
+    """Return the names of the vaults that are on Storage Boxes. A lab has none that Hetzner knows."""
+    return [
+        name
+        for name, vault in config.vaults.items()
+        if name not in config.shares
+        and (vault.storage_box.token or (account_of(vault.url) and not config.drills.in_lab))
+    ]
+
+
+def of_vault(config: Config, name: str) -> tuple[Api, StorageBox] | None:
+    """Return a client and a vault's Storage Box, or None if no token for reading it is configured.
+
+    Raises:
+        ConfigurationError: the vault's token is missing, or belongs to another project.
+        ProviderFailed: as for ``find``.
+    """
+    vault, setting = config.vaults[name], f"vaults.{name}.storage_box.token"
+    if vault.storage_box.token is not None:
+        api = connect(secrets.fetch(vault.storage_box.token, setting))
+        return api, require(api, vault.url, setting)
+    if config.cluster.token is None:
+        return None
+    api = connect(secrets.fetch(config.cluster.token, "cluster.token"))
+    box = find(api, vault.url)
+    return (api, box) if box else None
+
+
+def access_settings(api: Api, box: StorageBox, url: str) -> dict[str, bool] | None:
+    """Return the access settings of the account or sub-account in ``url``, or None if it does not exist."""
+    parts, path = urlsplit(url), f"/storage_boxes/{box.id}"
+    user = parts.username or (parts.hostname or "").partition(".")[0]
+    with understood():
+        accounts = (
+            [api.get(path, "storage_box")]
+            if user == box.username
+            else api.unpaged(f"{path}/subaccounts", "subaccounts")
+        )
+        return next((raw["access_settings"] for raw in accounts if raw and raw["username"] == user), None)
 
 
 def _parse(raw: Raw) -> StorageBox:

@@ -1,0 +1,204 @@
+"""``check``, ``status`` and ``prune`` with Hetzner's API, on real Borg repositories."""
+
+from __future__ import annotations
+
+import getpass
+import json
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.checks import hetzner
+from drkit.checks.together import tried
+from drkit.cli.main import app
+from drkit.clock import to_text
+from drkit.config.model import Config
+from drkit.cronjobs.jobs import jobs
+from drkit.cronjobs.rights import egress
+from drkit.cronjobs.settings import settings
+from drkit.errors import PreflightFailed
+from drkit.lab.hcloud import storage_boxes
+from drkit.lab.hcloud.trouble import FailedAction
+from drkit.points import signing
+from drkit.providers.hcloud import snapshots, storage_box
+from drkit.setup.storage_box import create_account
+from drkit.vault.borg import BorgVault
+from tests.contract.api_server import memory_api, resource
+from tests.contract.hetzner.test_api_rules import FUTURE, named
+from tests.contract.kubeconfigs import kubeconfig
+from tests.old_cluster import Heard, build
+from tests.unit import cronjobs_tree
+from tests.unit.posture_cluster import node
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.lab.box import LabBox
+    from drkit.lab.hcloud.serve import StandIn
+
+READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
+TOKENS = {"token": READER, "prune_token": WRITER}
+URL = "ssh://u1@127.0.0.1:23/./k3s"
+
+
+@pytest.fixture(autouse=True)
+def _environment(api: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    variables = {"HCLOUD_ENDPOINT": api.endpoint, "READER": api.read_only_token, "WRITER": api.token}
+    variables |= {
+        "PASSPHRASE": "correct horse battery",
+        "XDG_STATE_HOME": f"{tmp_path}/state",
+        "XDG_CACHE_HOME": f"{tmp_path}/cache",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+
+def drkit(*words: str, expect: int = 0) -> str:
+    """Run a command and return its output."""
+    result = CliRunner().invoke(app, [*words, "--config", "drkit.yaml"], catch_exceptions=False)
+    assert result.exit_code == expect, result.output
+    return result.stdout if "--json" in words else result.output
+
+
+def back_up(api: StandIn, directory: Path, **vault: Any) -> None:
+    """Back up a cluster with one Hetzner server, which is this machine."""
+    build(api)
+    named(api, "servers", "k3s-w1")["private_net"][0]["ip"] = "127.0.0.1"
+    with memory_api() as cluster:
+        nodes = resource("nodes", "Node", namespaced=False)
+        cluster.resources.append(nodes)
+        cluster.add(nodes, node("k3s-w1", "127.0.0.1"))
+        document = {
+            "cluster": {"kubeconfig": str(kubeconfig(directory, cluster.url)), "token": READER},
+            "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}, **vault}},
+            "clusters": {"new": {"provider": "hetzner", "token": WRITER}},
+        }
+        (directory / "drkit.yaml").write_text(json.dumps(document))
+        drkit("backup", "cluster", expect=3)  # partial: there is no k3s
+
+
+def config(url: str = URL, tokens: Any = TOKENS, **more: Any) -> Config:
+    """Return a configuration with two vaults on one Storage Box."""
+    vault = {"url": url, "passphrase": {"env": "PASSPHRASE"}, "storage_box": tokens}
+    return Config.model_validate({"vaults": {"cluster": vault, "databases": vault}, **more})
+
+
+def test_daily_check_uses_the_newest_topology(api: StandIn, tmp_path: Path) -> None:
+    """Type and image come from the backup; an announced removal fails the scheduled job, and nothing is written."""
+    back_up(api, tmp_path)
+    api.asked.clear()
+    assert "can be ordered: cax11 with debian-13 in nbg1" in drkit("check", "--targets")
+    api.project.trouble.removals = {"cax11": FUTURE}
+    drkit("schedule", "once", "check", expect=16)
+    assert "cax11 in nbg1 cannot be ordered after 2099-03-01" in drkit("status", "--json")
+    assert {method for method, _ in api.asked} == {"GET"}
+
+
+@pytest.mark.parametrize(
+    ("change", "status", "message"),
+    [
+        ({}, "ok", "can be ordered"),
+        ({"server_type": "cx22"}, "warning", "a restore uses cx23"),
+        ({"image": "ubuntu-22.04"}, "warning", "cannot be ordered after"),
+        ({"image": "debian-11"}, "failed", "no image debian-11"),
+        ({"location": "ash"}, "failed", "not offered"),
+        ({"image": None}, "skipped", "no backup of the topology yet"),
+    ],
+)
+def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str, message: str) -> None:
+    """What the target names is checked without a topology."""
+    target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
+    (look,) = hetzner.offers(config(str(tmp_path / "vault"), clusters={"new": target | change}))
+    result = tried(look)
+    assert (result.status, message in result.said) == (status, True), result.said
+
+
+def test_storage_box_check(api: StandIn) -> None:
+    """A Storage Box from ``init`` passes; each weakness is named. The cluster's token is enough in the same project."""
+    url = create_account(storage_box.connect(api.token), "backups", "k3s", "nbg1").url
+    assert tried(hetzner.storage_boxes(config(url, {}))[0]).status == "skipped"
+    look = hetzner.storage_boxes(config(url, {}, cluster={"token": READER}))[0]
+    assert tried(look).status == "ok"
+    raw = named(api, "storage_boxes", "backups")
+    raw.update(snapshot_plan=None, protection={"delete": False})
+    (account,) = api.project.subaccounts[raw["id"]].values()
+    account["access_settings"].update(ssh_enabled=False, reachable_externally=False)
+    result = tried(look)
+    assert result.status == "warning"
+    for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
+        assert message in result.said
+    assert "has no Storage Box" in tried(hetzner.storage_boxes(config())[0]).said
+
+
+def test_prune_token_on_the_backup_machine(api: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The check warns only where both the signing key and the write token can be read."""
+    storage_boxes.add(api.project, username="u1")
+    look = hetzner.storage_boxes(config())[0]
+    assert "prune_token" not in tried(look).said
+    signing.signer(config(), may_create=True)
+    assert "prune_token" in tried(look).said
+    monkeypatch.delenv("WRITER")
+    assert "prune_token" not in tried(look).said
+
+
+def test_only_the_prune_job_gets_the_prune_token() -> None:
+    """No other CronJob's Secret contains a token that can delete snapshots."""
+    vaults = {name: vault | {"storage_box": TOKENS} for name, vault in cronjobs_tree.written()["vaults"].items()}
+    pods = cronjobs_tree.config(vaults=vaults)
+    assert [job.kind for job in jobs(pods, {}, {}) if "prune_token" in str(settings(pods, job))] == ["prune"]
+    (prune,) = (job for job in jobs(pods, {}, {}) if job.kind == "prune")
+    assert {"ports": [{"protocol": "TCP", "port": 443}]} in egress(pods, prune, [23])
+
+
+def test_status_and_prune(api: StandIn, box: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Status shows the fill level. Prune compacts only after a snapshot has succeeded."""
+    raw = storage_boxes.add(api.project, username=getpass.getuser())
+    raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
+    ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
+    back_up(api, tmp_path, url=box.url("k3s"), ssh=ssh, storage_box=TOKENS)
+    output = drkit("status")
+    assert "Storage Box backups is 95% full" in output
+    assert "snapshot plan" in output.lower()
+    monkeypatch.setenv("READER", "a-revoked-token")
+    assert "unauthorized" in json.loads(drkit("status", "--json"))["vaults"][0]["storage_box_error"]
+
+    snapshots_at_compaction: list[int] = []
+    compact = BorgVault.compact
+
+    def observed(vault: BorgVault) -> None:
+        snapshots_at_compaction.append(len(api.project.snapshots[raw["id"]]))
+        compact(vault)
+
+    monkeypatch.setattr(BorgVault, "compact", observed)
+    drkit("prune", "--plan")
+    api.project.trouble.failing = [FailedAction("create_snapshot", "action_failed")]
+    assert "nothing was pruned" in drkit("prune", expect=16)
+    api.project.trouble.seconds = 0.2
+    drkit("prune")
+    assert snapshots_at_compaction == [1]
+
+
+def test_snapshot_rotation(api: StandIn) -> None:
+    """One snapshot per run, kept for a week. At the limit, neither foreign nor earlier snapshots are pushed out."""
+    raw = storage_boxes.add(api.project, username="u1")
+    raw["storage_box_type"]["snapshot_limit"] = 4
+    existing, now = api.project.snapshots[raw["id"]], datetime.now(UTC)
+
+    def prune(days_ago: int = 0, cluster: str = "k3s") -> int:
+        moment = now - timedelta(days=days_ago)
+        snapshots.before_pruning(config(cluster={"name": cluster}), ["cluster", "databases"], moment, Heard())
+        existing[max(existing)]["created"] = to_text(moment)
+        return max(existing)
+
+    foreign, expired, earlier = prune(30, "other"), prune(8), prune(3)
+    assert set(existing) == {foreign, expired, earlier}
+    first, *_, last = (prune() for _ in range(5))
+    assert set(existing) == {foreign, earlier, first, last}
+    later = prune(-2)
+    assert set(existing) == {foreign, first, last, later}
+    with pytest.raises(PreflightFailed, match="limit"):
+        prune(cluster="third")
+    assert set(existing) == {foreign, first, last, later}

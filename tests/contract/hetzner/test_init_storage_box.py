@@ -1,0 +1,121 @@
+"""``drkit init --storage-box`` against the stand-in's API and a real sshd that asks for a password."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit import process
+from drkit.config.load import load
+from drkit.errors import ProviderFailed
+from drkit.lab.hcloud import storage_boxes
+from drkit.lab.hcloud.trouble import Fault
+from drkit.providers.hcloud.storage_box import connect
+from drkit.setup import storage_box
+from drkit.vault import hostkeys
+from tests.contract.hetzner.test_api_rules import named
+from tests.contract.test_init import init
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.lab.box import LabBox
+    from drkit.lab.hcloud.serve import StandIn
+
+
+@pytest.fixture(autouse=True)
+def _environment(api: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
+    monkeypatch.setenv("STORAGE_BOX_TOKEN", api.token)
+    monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
+
+
+@pytest.fixture
+def home(api: StandIn, box: LabBox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Serve the sub-account over SFTP on loopback, with the password that the API was given; yield its directory."""
+    if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
+        pytest.skip("sshd needs a mount namespace for a password file of its own")
+    shadow, create = box.directory / "shadow", storage_box.create_account
+    shadow.touch()
+
+    def on_loopback(*arguments: Any) -> storage_box.Account:
+        account = create(*arguments)
+        password = api.project.passwords[account.user]
+        hashed = subprocess.check_output(["openssl", "passwd", "-6", "-stdin"], input=password, text=True)
+        shadow.write_text(f"root:{hashed.strip()}:::::::\n")
+        return replace(account, user="root", host="127.0.0.1")
+
+    monkeypatch.setattr(storage_box, "create_account", on_loopback)
+    monkeypatch.setattr(storage_box, "PORT", box.port)
+    box.stop()
+    options = ["UsePAM no", "PasswordAuthentication yes", "PermitRootLogin yes", "Subsystem sftp internal-sftp"]
+    options.append(f"ForceCommand internal-sftp -d {box.storage}")
+    isolated = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/shadow && exec "$@"', str(shadow)]
+    argv = ["/usr/sbin/sshd", "-D", "-f", str(box.directory / "sshd_config"), *(f"-o{option}" for option in options)]
+    sshd = process.spawn([*isolated, *argv], env=process.clean_environment())
+    yield box.storage
+    process.stop(sshd)
+
+
+def test_init_sets_up_a_storage_box(
+    api: StandIn, box: LabBox, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only Hetzner's host gets the password; append-only keys are added once, and no password or token is stored."""
+    directory, keys = tmp_path / "config", home / ".ssh/authorized_keys"
+    words = ("--kubeconfig", str(tmp_path / "missing"), "--storage-box", "backups")
+    status, output = init(directory, *words)
+    assert status != 0
+    assert "does not offer SHA256:" in output
+    assert not keys.exists()
+
+    monkeypatch.setattr(storage_box, "HOST_KEY", hostkeys.parse(box.known_hosts.read_text())[0].fingerprint)
+    status, output = init(directory, *words)
+    assert status == 0, output
+    assert ["--append-only" in line for line in keys.read_text().splitlines()] == [True, True]
+    vault = load(directory / "drkit.yaml").vaults["cluster"]
+    assert vault.url == f"ssh://root@127.0.0.1:{box.port}/./drkit/cluster"
+    assert hostkeys.pinned(vault.url, vault.ssh)
+    (password,) = api.project.passwords.values()
+    for text in (output, *(path.read_text() for path in directory.iterdir())):
+        assert password not in text
+        assert api.token not in text
+
+    expected = keys.read_text() + "ssh-ed25519 AAAA prune-machine\n"
+    keys.write_text(expected)
+    assert init(directory, *words, "--force")[0] == 0
+    assert keys.read_text() == expected
+
+
+@pytest.mark.parametrize("completed", range(4))
+def test_interrupted_setup_continues(api: StandIn, completed: int) -> None:
+    """After any failed request there is one protected Storage Box, away from the cluster, with one sub-account."""
+    api.project.trouble.faults = [Fault(".*", "POST", cut=True, after=True, passes=completed)]
+    with pytest.raises(ProviderFailed):
+        storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
+    account = storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
+    raw = named(api, "storage_boxes", "backups")
+    assert (raw["location"]["name"], raw["protection"]["delete"], bool(raw["snapshot_plan"])) == ("fsn1", True, True)
+    assert api.project.passwords == {account.user: account.password}
+
+
+def test_existing_storage_box_keeps_its_settings(api: StandIn) -> None:
+    """Each cluster gets a sub-account of its own, and nothing else changes."""
+    raw = storage_boxes.add(api.project)
+    before = dict(raw)
+    for cluster in ("first", "second"):
+        storage_box.create_account(connect(api.token), "backups", cluster, "")
+    assert raw == before
+    assert len({account["home_directory"] for account in api.project.subaccounts[raw["id"]].values()}) == 2
+
+
+def test_usage_errors_order_nothing(api: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The options and the token are checked before the first request."""
+    assert init(tmp_path, "--storage-box", "backups", "--vault", "/srv/vault")[0] == 2
+    monkeypatch.delenv("STORAGE_BOX_TOKEN")
+    assert "STORAGE_BOX_TOKEN" in init(tmp_path, "--storage-box", "backups")[1]
+    assert not api.asked
