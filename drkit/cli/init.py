@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import JsonOption, exits, handled, show_json
+from drkit.cli.common import JsonOption, exits, handled, reporter, show_json
 from drkit.observe.text import printable
 
 if TYPE_CHECKING:
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("init", epilog=exits())(init)
+    app.command("init", epilog=exits(10))(init)
 
 
 @handled
@@ -40,13 +42,22 @@ def init(
     vault: Annotated[
         str, typer.Option("--vault", metavar="URL", help="Below which both vaults are: ssh://… or a directory.")
     ] = "",
+    storage_box: Annotated[
+        str,
+        typer.Option(
+            "--storage-box",
+            metavar="NAME",
+            help="Order this Storage Box (BX11, costs money) unless it exists; add a sub-account, keys and passphrases."
+            " Needs a Read & Write token in $STORAGE_BOX_TOKEN.",
+        ),
+    ] = "",
     make_passphrase: Annotated[
         bool, typer.Option("--make-passphrase", help="Create a passphrase and an SSH key for each vault.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Write over a configuration that is there.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Find cluster, machines, databases and Hetzner project, and write a commented drkit.yaml. Changes nothing else."""
+    """Find cluster, machines, databases and Hetzner project, and write a commented drkit.yaml."""
     from drkit.setup.found import AUTHORIZED_KEYS_FILE, STORAGE_BOX, Login
     from drkit.setup.look import Asked, look
     from drkit.setup.render import render
@@ -55,10 +66,14 @@ def init(
     if not force and to.exists():
         raise refused(to)
     _see_vault(vault)
+    token = _storage_box_token(vault) if storage_box else ""
     login = Login(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
     found = look(Asked(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _full(vault)))
-    write(to, render(found), force=force)
-    credentials = make_credentials(to.parent, vault or STORAGE_BOX) if make_passphrase else {}
+    if storage_box:
+        found, credentials = _set_up_storage_box(found, storage_box, token, to.parent)
+    else:
+        credentials = make_credentials(to.parent, vault or STORAGE_BOX) if make_passphrase else {}
+    write(to, render(found), force=force)  # last, so that a failed run can be repeated without --force
     if as_json:
         show_json(_document(found, to, [path for path, created in credentials.items() if created]))
         return
@@ -69,6 +84,36 @@ def init(
             advice = "add its lines to .ssh/authorized_keys on the vault's host"
         print(printable(f"{'created' if created else 'kept'}: {path}; {advice}"))
     print(f"written: {printable(str(to))}; look through it, then: drkit check --config {printable(str(to))}")
+
+
+def _storage_box_token(vault: str) -> str:
+    from drkit.errors import UsageError
+    from drkit.masking import register
+
+    if vault:
+        raise UsageError("--storage-box and --vault both name the place of the vaults", "use one of them")
+    if not (token := os.environ.get("STORAGE_BOX_TOKEN", "").strip()):
+        raise UsageError(
+            "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
+            "create it in a Hetzner project for backups only: every write token of a project can delete them",
+        )
+    return register(token)
+
+
+def _set_up_storage_box(found: Found, name: str, token: str, directory: Path) -> tuple[Found, dict[Path, bool]]:
+    from drkit.providers.hcloud.storage_box import connect
+    from drkit.setup import storage_box
+    from drkit.setup.found import AUTHORIZED_KEYS_FILE
+    from drkit.setup.write import make_credentials
+
+    with reporter() as progress:
+        api = connect(token, progress, patience=600)
+        account = storage_box.create_account(api, name, found.name, found.project.location if found.project else "")
+        credentials = make_credentials(directory, account.url)
+        storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
+        progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
+    del credentials[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
+    return replace(found, vault=account.url), credentials
 
 
 def _absolute(path: Path | None) -> Path | None:

@@ -123,6 +123,7 @@ def _vaults(address: str) -> Iterator[str]:
             login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
             yield _line(f"    ssh: {{{login}}}", "an append-only key for this vault")
             yield _off("    remote_path: borg-1.4", "Borg's program there; a Storage Box has several")
+            yield _off("    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan")
 
 
 def _signing() -> Iterator[str]:
