@@ -14,15 +14,16 @@ from drkit.points import catalogue, signing
 from drkit.providers import find
 from drkit.providers.hcloud import preflight, storage_box
 from drkit.providers.hcloud.api import Api, understood
-from drkit.providers.wanted import wanted
+from drkit.providers.wanted import CONTROL_PLANE, wanted
 from drkit.restore import sealed
+from drkit.restore.rebuild_choices import take_over
 from drkit.topology import hetzner
 from drkit.vault.configured import vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.config.model import Config, VaultConfig
+    from drkit.config.model import Config, Target, VaultConfig
 
 _SECONDS = 300.0
 
@@ -78,7 +79,7 @@ def _offers(config: Config, name: str, topology: _NewestTopology) -> Seen:
     if not document and not target.servers:
         target = target.model_copy(update={"servers": ["server"]})
     try:
-        needed = wanted(document, target, "check", (), section=section)
+        needed = wanted(document, target, "check", (), section=section, stands_for=_predecessors(document, target))
     except ConfigurationError as error:
         if document:
             raise
@@ -92,6 +93,18 @@ def _offers(config: Config, name: str, topology: _NewestTopology) -> Seen:
         return Seen("\n".join(warnings), warning=True, hint=hint)
     orders = {f"{server.server_type} with {server.image} in {server.location}" for server in needed.servers}
     return Seen(f"can be ordered: {', '.join(sorted(orders))}")
+
+
+def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
+    """Return the old node that each machine of the target replaces, as a restore pairs them."""
+    pairs: dict[str, str] = {}
+    for machines, is_server in ((target.servers, True), (target.agents, False)):
+        old = [node["name"] for node in topology.get("nodes", ()) if (CONTROL_PLANE in node["labels"]) == is_server]
+        if machines and old:
+            pairs.update(
+                take_over([machine if isinstance(machine, str) else machine.name for machine in machines], old)
+            )
+    return pairs
 
 
 def storage_boxes(config: Config) -> list[Look]:

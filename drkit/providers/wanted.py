@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     Raw = Mapping[str, Any]
 
-_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 LAB_BALANCER = "balancer"
 """A lab has one, under this name."""
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
@@ -157,7 +157,7 @@ class _Making:
     def _all_there_were(self) -> list[_Node]:
         found = [
             _Node(
-                str(node["name"]), SERVER if _CONTROL_PLANE in node["labels"] else AGENT, self._server_of(node["name"])
+                str(node["name"]), SERVER if CONTROL_PLANE in node["labels"] else AGENT, self._server_of(node["name"])
             )
             for node in self._kube_nodes
         ]

@@ -151,8 +151,10 @@ def _create(project: Project, collection: str, body: Raw) -> Raw:
         case _ if collection in things.MAKERS:
             made = things.MAKERS[collection](project, body)
             answer: Raw = {COLLECTIONS[collection]: made}
-            if collection in {"firewalls", "placement_groups", "floating_ips"}:
-                answer |= {"actions": []} if collection == "firewalls" else {"action": None}
+            if collection == "firewalls":
+                answer["actions"] = []
+            elif collection in {"placement_groups", "floating_ips"}:
+                answer["action"] = None
             return answer
         case _:
             raise Refused(404, "not_found", f"this stand-in makes no {collection}")

@@ -74,7 +74,7 @@ def back_up(api: StandIn, directory: Path, **vault: Any) -> None:
         document = {
             "cluster": {"kubeconfig": str(kubeconfig(directory, cluster.url)), "token": READER},
             "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}, **vault}},
-            "clusters": {"new": {"provider": "hetzner", "token": WRITER}},
+            "clusters": {"new": {"provider": "hetzner", "token": WRITER, "agents": ["renamed"]}},
         }
         (directory / "drkit.yaml").write_text(json.dumps(document))
         drkit("backup", "cluster", expect=3)  # partial: there is no k3s
