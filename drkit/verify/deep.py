@@ -11,9 +11,12 @@ from drkit.errors import DrkitError, PreflightFailed, RestoreFailed, Verificatio
 from drkit.postgres import load, proof, properties, script
 from drkit.postgres.access import CUSTOM, DIRECTORY, PsycopgSession
 from drkit.postgres.connection import libpq_environment
+from drkit.postgres.session import StatementFailed
 from drkit.restore.directory import unpacked
+from drkit.restore.run import read_globals
 from drkit.restore.stream import feed
 from drkit.sink import Sink
+from drkit.verify import roles
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -29,8 +32,8 @@ if TYPE_CHECKING:
 _BLOCK = 256 * 1024
 
 
-def database(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) -> list[str]:
-    """Restore ``source`` into a new database of ``scratch`` and compare.
+def restore(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) -> list[str]:
+    """Restore ``source`` into ``scratch``, which is untrusted afterwards, and compare.
 
     Returns:
         What is not as it should be, as sentences; empty where everything is.
@@ -41,37 +44,42 @@ def database(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) ->
     """
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
+    try:
+        if roles.is_script(source):
+            return roles.load(read_globals(vault, source), scratch)
+        return _database(vault, source, scratch, task)
+    except (psycopg.Error, StatementFailed) as error:
+        raise VerificationFailed(
+            f"{source.name}: the scratch PostgreSQL failed: {process.tail(str(error))}",
+            "check this machine's free memory and disk space, and the functions that the database's constraints call",
+        ) from error
+
+
+def _database(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) -> list[str]:
     name = f"verify_{source.archive_id[:16]}"
     target = scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _see_extensions(server, source)
         _make_roles(server, source.details["roles"])
         lacks = create(server, name, source.details)
+    pg_restore = scratch.client("pg_restore")
     try:
-        pg_restore = scratch.client("pg_restore")
-        try:
-            archived = _load(vault, source, pg_restore, scratch, name, task)
-        except RestoreFailed as error:
-            if lacks:
-                raise PreflightFailed(
-                    f"{source.name}: the scratch PostgreSQL lacks the original's locale, and without it the dump is not"
-                    f" loaded: {lacks}; {error.message}",
-                    "install the locale (locale-gen), or name an image that has it in postgresql.scratch_image",
-                ) from None
-            raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from None
-        with target.connect() as connection:
-            proof.settle(connection)
-            content = any("checksum" in table for table in source.details["proof"]["tables"].values())
-            found = {**proof.take(PsycopgSession(connection), content=content), **proof.take_sequences(connection)}
-        wrong = proof.differences(source.details["proof"], found)
-        restored = _server_script(scratch, source, name, scratch.client("pg_dump"))
-        return wrong + script.differences(archived, restored)
-    finally:
-        with scratch.dsn("postgres").connect() as server:
-            try:
-                server.execute(f"drop database if exists {name} with (force)")
-            except psycopg.Error:
-                server.execute(f"drop database if exists {name}")
+        archived = _load(vault, source, pg_restore, scratch, name, task)
+    except RestoreFailed as error:
+        if lacks:
+            raise PreflightFailed(
+                f"{source.name}: the scratch PostgreSQL lacks the original's locale, and without it the dump is not"
+                f" loaded: {lacks}; {error.message}",
+                "install the locale (locale-gen), or name an image that has it in postgresql.scratch_image",
+            ) from None
+        raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from None
+    with target.connect() as connection:
+        proof.settle(connection)
+        content = any("checksum" in table for table in source.details["proof"]["tables"].values())
+        found = {**proof.take(PsycopgSession(connection), content=content), **proof.take_sequences(connection)}
+    wrong = proof.differences(source.details["proof"], found)
+    restored = _server_script(scratch, source, name, scratch.client("pg_dump"))
+    return wrong + script.differences(archived, restored)
 
 
 def create(server: psycopg.Connection[tuple[Any, ...]], name: str, details: Mapping[str, Any]) -> str:

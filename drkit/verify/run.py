@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field
-from functools import cache
 from typing import TYPE_CHECKING
 
 from drkit.clock import to_text
@@ -13,14 +12,16 @@ from drkit.errors import DrkitError, NoSuchPoint, RestoreFailed, VerificationFai
 from drkit.points import catalogue as catalogues
 from drkit.points import names, pins, signing, vanished
 from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode, encode_verification
+from drkit.postgres import programs
 from drkit.postgres.scratch import choose
 from drkit.restore.stream import discard, feed
 from drkit.sources.port import MemoryStream
 from drkit.vault.named import not_configured
-from drkit.verify import coverage, deep, inside
+from drkit.verify import coverage, deep, inside, roles
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from drkit.clock import Clock
     from drkit.cluster.kube import Api
@@ -294,26 +295,16 @@ class Verify:
         points = {choice.point.id: choice.point for choice in chosen}
         descriptors = {point.id: self._descriptor(point, out_of_the_vault=True) for point in points.values()}
         used: dict[str, list[SourceEntry]] = {}
-        with ExitStack() as stack:
-
-            @cache
-            def server(major: int) -> Scratch:
-                return stack.enter_context(
-                    choose.server(major, self._config.postgresql, self._config.staging, self._reporter)
-                )
-
-            for choice in sorted(chosen, key=lambda choice: choice.source.kind == "database"):
-                descriptor = descriptors[choice.point.id]
-                if descriptor is not None and (copy := self._restore(choice, descriptor, server, api)):
-                    used.setdefault(choice.point.id, []).append(copy)
+        for choice in sorted(chosen, key=lambda choice: choice.source.kind == "database"):
+            descriptor = descriptors[choice.point.id]
+            if descriptor is not None and (copy := self._restore(choice, descriptor, api)):
+                used.setdefault(choice.point.id, []).append(copy)
         for point in points.values():
             out_of_reach = self._out_of_reach(choice.source for choice in chosen if choice.point.id == point.id)
             if not out_of_reach and len(self.findings.wrong) == self._excused and point.id in used:
                 self._record(point, RESTORED, used[point.id], point.vaults)
 
-    def _restore(
-        self, choice: Chosen, descriptor: Descriptor, server: Callable[[int], Scratch], api: Api | None
-    ) -> SourceEntry | None:
+    def _restore(self, choice: Chosen, descriptor: Descriptor, api: Api | None) -> SourceEntry | None:
         """Restore the first copy of a source that can be read, as ``drkit restore`` would, and return that copy."""
         copies = (
             copy for copy in descriptor.sources if copy.name == choice.source.name and copy.vault in self._checked
@@ -321,20 +312,31 @@ class Verify:
         before = len(self.findings.wrong)
         for copy in choice.point.usable(copies):
             damaged_copies, called = len(self.findings.wrong) - before, descriptor.called(copy)
-            # k3s's own datastore may be a database too.
-            scratch = server(_major(copy)) if "dump_format" in copy.details else None
             with (
+                self._scratch_server(copy, descriptor) as scratch,
                 self._reading(choice.point, copy, called) as wrong,
                 self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {called}") as task,
             ):
                 if scratch is None:
                     wrong.extend(self._look_inside(copy, api, task))
                 else:
-                    wrong.extend(deep.database(self._vaults[copy.vault], copy, scratch, task))
+                    wrong.extend(deep.restore(self._vaults[copy.vault], copy, scratch, task))
             if self._intact.get((copy.vault, copy.archive)) is not False:
                 self._excused += damaged_copies
                 return copy
         return None
+
+    def _scratch_server(self, source: SourceEntry, descriptor: Descriptor) -> AbstractContextManager[Scratch | None]:
+        """Start a server for this source alone, if it needs one: a dump can take its server over."""
+        postgresql = self._config.postgresql
+        if "dump_format" in source.details:  # k3s's own datastore may be a database too
+            major = _major(source)
+        elif roles.is_script(source):
+            majors = [_major(dump) for dump in roles.databases_of(source, descriptor.sources)]
+            major = max(majors or programs.servers(postgresql.bin_dirs), default=roles.DEFAULT_MAJOR)
+        else:
+            return nullcontext()
+        return choose.server(major, postgresql, self._config.staging, self._reporter)
 
     def _look_inside(self, source: SourceEntry, api: Api | None, task: Task) -> Sequence[str]:
         vault = self._vaults[source.vault]

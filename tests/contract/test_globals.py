@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
+    from tests.lab.site import Site
 
 
 @pytest.fixture
@@ -32,6 +33,20 @@ def test_who_may_not_read_passwords_is_told(postgres: LabPostgres, plain: str) -
     assert "passwords" in said
     with GlobalsSource("globals/shop", (postgres.dsn("postgres"),), ()).open() as stream:
         assert "warnings" not in stream.details()
+
+
+def test_deep_verification_loads_the_roles(site: Site, small: str, plain: str) -> None:
+    """A setting that PostgreSQL would refuse in a restore is found. A locale that the scratch server lacks is not."""
+    with site.connect("postgres") as server:
+        server.execute(f"alter role {plain} set work_mem = '1MB'")
+        server.execute(
+            "update pg_db_role_setting set setconfig = '{lc_time=xx_XX,work_mem=plenty}' where setrole = %s::regrole",
+            [plain],
+        )
+    site.write({"shop": small})
+    site.run("backup")
+    ran = site.run("verify", "--deep", expect=13)
+    assert 'the roles cannot be restored: invalid value for parameter "work_mem"' in ran.out
 
 
 def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, database: Callable[..., str]) -> None:

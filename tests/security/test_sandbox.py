@@ -228,6 +228,17 @@ def test_dump_cannot_use_a_shared_ssh_connection(
             master.terminate()
 
 
+def test_dump_cannot_affect_another_database(site: Site, database: Callable[..., str], small: str) -> None:
+    """Each database has its own scratch server; a dump that wrecks its server is one finding."""
+    site.write({"hostile": database(_hostile_table("alter role drkit nologin")), "shop": small})
+    site.run("backup")
+    wrong = {
+        item["what"]: item["wrong"] for item in site.run("verify", "--deep", "--json", expect=13).json()["looked_at"]
+    }
+    assert [what for what in wrong if wrong[what]] == ["database/hostile"]
+    assert wrong["database/shop"] == []
+
+
 def test_refusal_without_a_sandbox(site: Site, small: str) -> None:
     """Without namespaces, Landlock and Docker no dump is loaded, and ``check`` warns beforehand."""
     site.write({"shop": small})
