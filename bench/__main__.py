@@ -11,6 +11,7 @@ import signal
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psycopg
@@ -81,14 +82,15 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument("--quick", action="store_true", help="check that the benchmark works: little data, no lab")
     parser.add_argument("--only", action="append", choices=PARTS, help="this part; may be repeated")
+    parser.add_argument("--baseline", type=Path, metavar="DRKIT", help="compare backups with this drkit executable")
     return parser.parse_args()
 
 
-def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str]) -> dict[str, str]:
+def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str], baseline: Path | None) -> dict[str, str]:
     """All parts; one that fails leaves the others to be measured. Returns the failures."""
     ways: dict[str, Callable[[], None]] = {
         "help": lambda: listings.measure_help(here, book, extent.helps),
-        "backup": lambda: backups.measure(here, book, extent.rounds),
+        "backup": lambda: backups.measure(here, book, extent.rounds, baseline),
         "restore": lambda: restores.measure(here, book, extent.rounds),
         "points": lambda: listings.measure(here, book, extent.rounds, extent.archives),
         "manifests": lambda: exports.measure(here, book, extent.rounds, *extent.objects),
@@ -145,7 +147,7 @@ def main() -> int:
     rows = extent.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
     print(f"making two databases of {rows} rows", flush=True)
     with world(rows, extent.patience) as here:
-        failed = _measure(here, book, extent, parts)
+        failed = _measure(here, book, extent, parts, arguments.baseline)
         figures = [
             *backups.figures(book),
             *restores.figures(book),

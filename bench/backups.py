@@ -10,6 +10,7 @@ from bench.world import DATABASES, size_of_dump, update
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
     from bench.figures import Book
     from bench.tools import Tool
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 FIRST, UNCHANGED, CHANGED = "first run", "unchanged", "1 % changed"
 CREATED = "seconds_to_make_repository"
+_BASELINE, _BASELINE_TARGET = "baseline", 1.05
 _TARGETS = {FIRST: 0.9, UNCHANGED: 0.85, CHANGED: 0.9}
 _OWN_MEMORY_MEGABYTES = 200
 _MEGABYTE = 1_000_000
@@ -27,11 +29,16 @@ def compressions() -> tuple[str, str]:
     return "zstd", default_compression()
 
 
-def measure(world: World, book: Book, rounds: int) -> None:
-    """Every tool in turn, in each state of the data, ``rounds`` times from the beginning."""
+def measure(world: World, book: Book, rounds: int, baseline: Path | None = None) -> None:
+    """Every tool in turn, in each state of the data, ``rounds`` times from the beginning.
+
+    With ``baseline``, compare drkit with that other drkit executable instead of the other tools.
+    """
     drkit, borgmatics = Drkit(world), [Borgmatic(world, compression) for compression in compressions()]
     compared: list[Tool] = [drkit, *borgmatics]
     references: list[Tool] = [DumpAlone(world), *[ByHand(world, compression) for compression in compressions()]]
+    if baseline is not None:
+        compared, references = [drkit, Drkit(world, _BASELINE, baseline.absolute())], []
     least = sizes(world)
     for number in range(1, rounds + 1):
         print(f"backup, round {number} of {rounds}", flush=True)
@@ -43,6 +50,7 @@ def measure(world: World, book: Book, rounds: int) -> None:
         update(world)
         for tool in compared:
             _turn(world, book, tool, CHANGED, least)
+        compared.reverse()  # the first reader after an update also sets PostgreSQL's hint bits
 
 
 def sizes(world: World) -> dict[str, int]:
@@ -65,6 +73,9 @@ def figures(book: Book) -> Sequence[Figure]:
     """Ratios first, then what they are made of."""
     found: list[Figure] = []
     for state, target in _TARGETS.items():
+        found += book.ratio(
+            state, "drkit", _BASELINE, title=f"backup, {state}: drkit / baseline", target=_BASELINE_TARGET
+        )
         for compression in compressions():
             against = f"borgmatic {compression}"
             title = f"backup, {state}: drkit / {against}"

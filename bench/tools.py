@@ -71,6 +71,7 @@ class Drkit:
 
     world: World
     name: str = "drkit"
+    executable: Path = Path(sys.executable).with_name("drkit")  # noqa: RUF009 - paths are immutable
 
     def fresh(self) -> float:
         """Nothing is made apart from the backup."""
@@ -89,7 +90,7 @@ class Drkit:
         file = self.world.home(self.name) / config
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(self._configuration()))  # JSON is YAML
-        argv = [str(Path(sys.executable).parent / "drkit"), *arguments, "--config", str(file)]
+        argv = [str(self.executable), *arguments, "--config", str(file)]
         return Program(argv, self.environment())
 
     def _configuration(self) -> dict[str, Any]:
