@@ -93,6 +93,10 @@ class BorgVault:
         view.places = replace(self.places, cache=directory / "cache", temporary_security=directory / "security")
         return view
 
+    def share_connection(self, other: BorgVault) -> None:
+        """Use the SSH connection of another vault, which must have the same account and key."""
+        self._ssh = other._ssh
+
     def connect_ahead(self) -> None:
         """Let the connection be made while the caller prepares its work."""
         if self._ssh is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from drkit.config import secrets
 from drkit.vault.borg import BorgVault
@@ -47,7 +48,11 @@ def vaults(config: Config, *, pruning: bool = False) -> Named[BorgVault]:
             for name, vault in config.vaults.items()
         }
     )
+    # A Storage Box accepts ten connections, and CronJobs may split a vault into more repositories than that.
+    by_login: dict[tuple[str, str], BorgVault] = {}
     for vault in opened.values():
+        login = (urlsplit(vault.repository.url).netloc, vault.repository.ssh.model_dump_json())
+        vault.share_connection(by_login.setdefault(login, vault))
         clear_dead(vault)
         vault.connect_ahead()
     return opened

@@ -8,12 +8,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.config.model import Config
+from drkit.errors import NoRepository
 from drkit.lab.box import StorageBox, storage_box
+from drkit.points import catalogue
+from drkit.vault.configured import vaults
 from tests.lab.waiting import until
 from tests.storage_box import client, install_key, sftp, ssh
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 
 @pytest.fixture(scope="module")
@@ -65,3 +70,17 @@ def test_the_eleventh_connection_is_closed(account: StorageBox) -> None:
             assert connection.stdout.read(7) == b"content"
         assert sftp(account.key, account.sftp_port, "ls").returncode == 255
     until(lambda: sftp(account.key, account.sftp_port, "ls").returncode == 0, 30)
+
+
+def test_more_vaults_than_connections_are_reachable(
+    account: StorageBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Vaults with the same login share one connection."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("PASSPHRASE", "passphrase of the test")
+    login = {"passphrase": {"env": "PASSPHRASE"}, "ssh": {"key": account.key, "known_hosts": account.known_hosts}}
+    settings = {f"part-{number}": {"url": account.url(f"part-{number}"), **login} for number in range(12)}
+    failed = catalogue.ask(
+        "shop", vaults(Config.model_validate({"cluster": {"vaults": list(settings)}, "vaults": settings}))
+    ).failed
+    assert [type(error) for error in failed.values()] == [NoRepository] * 12
