@@ -72,7 +72,7 @@ def accept(config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *
             record = rollback.Rollback(cluster=cluster, vault=vault.name, at=_cutoff(now, lost), kept=sorted(kept))
             borg_state.skip_used_nonces(vault.places, view.places, repository_id, now)
             try:
-                _store(config, view, record)
+                signed = _store(config, view, record)
             except DrkitError as error:
                 borg_state.adopt(vault.places, view.places, repository_id)
                 error.hint += (
@@ -81,7 +81,7 @@ def accept(config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *
                 )
                 raise
             borg_state.adopt(vault.places, view.places, repository_id)
-            _update_pins(vault, record)
+            _update_pins(vault, record, signed)
     return Outcome(vault=vault.name, newest=max(kept, default=None), lost=lost)
 
 
@@ -101,16 +101,17 @@ def _cutoff(now: datetime, lost: Collection[str]) -> str:
     return to_text(min(max([now, *times]), now + timedelta(minutes=5)))
 
 
-def _store(config: Config, vault: BorgVault, record: Rollback) -> None:
+def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
     signer = signing.existing_signer(config)
     if signer is None:
         raise WrongKey("cannot sign the acceptance: signing key not found", "get it from the escrow: drkit keys open")
     comment = rollback.encode(record, signer)
     with MemoryStream(comment.encode()) as stream:
         vault.store(record.archive, stream, file_name="rollback", comment=comment)
+    return comment
 
 
-def _update_pins(vault: BorgVault, record: Rollback) -> None:
+def _update_pins(vault: BorgVault, record: Rollback, signed: str) -> None:
     """Record the points that came back and forget the lost ones. Other damage stays on record."""
     before = pins.read(vault, record.cluster)
     present = pins.of(record.cluster, catalogue.listing(record.cluster, vault))
@@ -121,5 +122,6 @@ def _update_pins(vault: BorgVault, record: Rollback) -> None:
         archives={**present.archives, **archives},
         comments={**present.comments, **comments},
         removed=[point for point in before.removed if point not in record.kept],
+        rollbacks=[*before.rollbacks, signed],
     )
     pins.write(vault, record.cluster, after)

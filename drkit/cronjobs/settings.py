@@ -205,7 +205,7 @@ def _of_box(of: str, ssh: VaultSsh, needed: Needed, *, prunes: bool) -> dict[str
     if not prunes or ssh.prune_key is None:
         return _ssh(of, ssh, needed, "the box")
     key = needed.file(f"{of}-prune-key", "the private key that opens the box, and may remove what is there")
-    return {"key": key, "known_hosts": needed.file(f"{of}-known-hosts", _HOST_KEYS)}
+    return {"key": key, "prune_key": key, "known_hosts": needed.file(f"{of}-known-hosts", _HOST_KEYS)}
 
 
 def _ssh(of: str, ssh: Ssh | VaultSsh, needed: Needed, opens: str) -> dict[str, Any]:

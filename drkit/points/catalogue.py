@@ -12,11 +12,13 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from drkit import state
+from drkit.config.model import CLUSTER
 from drkit.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.points import acceptance, names, rollback
 from drkit.points import descriptor as descriptors
 from drkit.points.copies import fallback_message
 from drkit.points.point import Point
+from drkit.points.select import group
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -184,10 +186,14 @@ def _with_shrinkage(
 
 def _newest_first(points: Sequence[Point]) -> list[Point]:
     """Sort by date, except that a point ranks below every point that ``follows`` it."""
+    of_cluster = {
+        point.id for point in points if any(group(source.kind) == CLUSTER for source in point.summary.sources)
+    }
     followed_at: dict[str, str] = {}
     for point in sorted(points, key=lambda point: point.summary.created):
         for earlier in point.summary.follows:
-            followed_at.setdefault(earlier, point.summary.created)
+            if not (point.summary.delegated and earlier in of_cluster):
+                followed_at.setdefault(earlier, point.summary.created)
 
     def rank(point: Point) -> tuple[str, bool, str]:
         return followed_at.get(point.id, point.summary.created), point.id not in followed_at, point.id

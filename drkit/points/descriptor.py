@@ -142,6 +142,8 @@ class Summary:
     sha256: str
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
+    delegated: bool = False
+    """Whether it is signed with a delegated key, which has no authority over backups of the cluster."""
 
     @property
     def whole_sources(self) -> tuple[SourceEntry, ...]:
@@ -326,6 +328,7 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         complete=document["complete"],
         sources=tuple(SourceEntry(**entry) for entry in document["sources"]),
         sha256=document["sha256"],
+        delegated=key not in verifier.keys,
         **_review(document),
     )
 

@@ -38,6 +38,8 @@ class Pins:
     """Those that are gone or changed, by name, which the user knows of; and the id that each had."""
     removed: Sequence[str] = ()
     """The points whose part this machine has removed, as the rules of then had it: today's may keep them."""
+    rollbacks: Sequence[str] = ()
+    """The signed records of the rollbacks that the user accepted on this machine."""
 
     def listing(self, vault: str) -> VaultListing:
         """Return the recorded archives as the vault would list them."""

@@ -16,7 +16,7 @@ from drkit.backup import leftovers, opening
 from drkit.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.observe.text import first_lines
 from drkit.points import catalogue as catalogues
-from drkit.points import gone, names, pins, retention, shrinkage, vanished
+from drkit.points import gone, names, pins, retention, rollback, shrinkage, vanished
 from drkit.points.catalogue import VaultListing
 from drkit.providers.hcloud import snapshots
 from drkit.restore.engine import journal
@@ -183,7 +183,7 @@ class Prune:
         asked = catalogues.ask(self._cluster, self._vaults)
         if not asked.listings:
             raise next(iter(asked.failed.values()))
-        found = list(asked.listings)
+        found = [self._without_foreign_rollbacks(listing) for listing in asked.listings]
         for name, error in asked.failed.items():
             vault = self._vaults[name]
             if not isinstance(error, NoRepository):
@@ -192,6 +192,18 @@ class Prune:
                 raise opening.gone(vault, error)
             found.append(VaultListing(name, (), {}))
         return found
+
+    def _without_foreign_rollbacks(self, listing: VaultListing) -> VaultListing:
+        """A prune key means that the machine which signs is not trusted to delete, nor to excuse missing archives."""
+        if self._config.vaults[listing.vault].ssh.prune_key is None:
+            return listing
+        own = pins.read(self._vaults[listing.vault], self._cluster).rollbacks
+        comments = {
+            name: comment
+            for name, comment in listing.comments.items()
+            if comment in own or not rollback.is_record(self._cluster, name)
+        }
+        return replace(listing, comments=comments)
 
     def _with_new_descriptors(
         self, catalogue: Catalogue, known: Mapping[str, Pins]

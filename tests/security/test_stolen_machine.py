@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -145,3 +146,16 @@ def test_snapshot_survives_what_append_only_allows(site: Site, account: StorageB
     site.run("verify", expect=12)
     shutil.copyfile(snapshot / "db/config", account.storage / "db/config")
     site.run("verify", "latest")
+
+
+def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small: str) -> None:
+    """The thief can sign, so the machine with the prune key trusts only rollbacks that were accepted there."""
+    site.write({"shop": small}, vault=", ssh: {prune_key: prune-key}")
+    pruner = replace(site, environment={"XDG_STATE_HOME": str(site.path / "pruner")})
+    point = site.run("backup", "--json").json()["id"]
+    pruner.run("prune")
+    site.borg("delete", "--glob-archives", f"*{point}*")
+    site.run("vault", "accept-rollback", "databases")
+    assert point in pruner.run("prune", expect=13).err
+    pruner.run("vault", "accept-rollback", "databases")
+    pruner.run("prune")

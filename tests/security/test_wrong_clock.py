@@ -7,13 +7,16 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.clock import to_text
+from drkit.config.model import Secret
 from drkit.errors import PreflightFailed
-from drkit.points import names
+from drkit.points import names, signing
 from drkit.points.select import recovery_set
 from drkit.sources.port import MemoryStream
 from tests.security.simulation import Simulation, rows
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from tests.lab.site import Site
 
 DATA = rows(orders=900)
@@ -34,6 +37,17 @@ def test_latest_backup_is_restored_during_and_after_a_clock_jump(simulation: Sim
         assert simulation.nights(DATA, 1) == [_restored(simulation)]
     assert len(simulation.ids()) <= 7 + 4 + 1
     assert simulation.backup(DATA).descriptor.created == to_text(simulation.clock.now())
+
+
+def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulation, tmp_path: Path) -> None:
+    """A thief of the delegated key must not make a point of the cluster rank as older than it is."""
+    newest = simulation.nights({"topology": {}}, 2)[-1]
+    delegated = tmp_path / "delegated.key"
+    delegated.write_text(signing.signer(simulation.config, may_create=False).delegate())
+    simulation.config = simulation.config.model_copy(update={"signing_key": Secret(file=delegated)})
+    simulation.clock.passes(days=-30)
+    assert newest in simulation.backup(DATA).descriptor.follows
+    assert simulation.ids()[0] == newest
 
 
 def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simulation) -> None:
