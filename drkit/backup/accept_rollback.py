@@ -103,8 +103,10 @@ def _cutoff(now: datetime, lost: Collection[str]) -> str:
 
 def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
     signer = signing.existing_signer(config)
-    if signer is None:
-        raise WrongKey("cannot sign the acceptance: signing key not found", "get it from the escrow: drkit keys open")
+    if signer is None or signer.public != signer.issuer:  # a delegated key's record would be ignored
+        raise WrongKey(
+            "cannot sign the acceptance: main signing key not found", "get it from the escrow: drkit keys open"
+        )
     comment = rollback.encode(record, signer)
     with MemoryStream(comment.encode()) as stream:
         vault.store(record.archive, stream, file_name="rollback", comment=comment)

@@ -128,7 +128,9 @@ def test_what_was_deleted_is_seen_and_had_back(scene: Scene) -> None:
     for block in PAGE.blocks:
         scene.type(block.text, last, block.status)
     shutil.rmtree(scene.thief_state)
-    assert scene.archives(point) == there
+    *recovered, record_of_verify = scene.archives(point)
+    assert recovered == there
+    assert ".verified-" in record_of_verify
     assert scene.site.run("prune", "--json").json()["vaults"]["databases"]["removed"] == [older]
     scene.site.run("verify", "--deep")
 
