@@ -110,9 +110,10 @@ class PsqlSession:
         """
         marker = f"drkit-{secrets.token_hex(16)}"
         end = marker.encode()
-        self._bytes_left = math.inf  # tables have any size, and their rows are not kept
         self._send("".join(script(scan.statement, marker) + "\\echo :ROW_COUNT\n" for scan in scans))
         for scan in scans:
+            # Rows are printed only for a checksum. Tables have any size, and their rows are not kept.
+            self._bytes_left = MAX_OUTPUT_BYTES if scan.checksum is None else math.inf
             while not (line := self._raw_line()).startswith(end):
                 scan.add([line + b"\n"])
             self._check_status(line.decode(), marker)

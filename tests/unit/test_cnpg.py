@@ -15,6 +15,7 @@ from drkit.points.changes import compared
 from drkit.points.descriptor import SourceEntry
 from drkit.postgres.psql import PsqlSession, row, script
 from drkit.postgres.session import StatementFailed
+from drkit.postgres.table_scan import Scan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -236,3 +237,11 @@ def test_what_could_not_be_asked_has_not_gone() -> None:
 def test_runs_without_databases_say_nothing_of_them() -> None:
     """Backing up the manifests alone leaves what is known of the databases as it is."""
     assert compared({"database/a/b/x"}, [entry("manifests")]) == ([], frozenset({"database/a/b/x"}))
+
+
+def test_flood_while_counting_rows_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Counting prints no rows, so a pod cannot fill drkit's memory with an endless line."""
+    monkeypatch.setattr("drkit.postgres.psql.MAX_OUTPUT_BYTES", 100)
+    running = Answering(lambda _: "x" * 1000, ends=True)
+    with pytest.raises(StatementFailed, match="more than 100 bytes"):
+        PsqlSession(running, running.cut, running.cut).scan([Scan(statement="copy t to '/dev/null'")])
