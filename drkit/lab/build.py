@@ -12,6 +12,7 @@ from docker.errors import APIError, DockerException, ImageNotFound
 
 from drkit import process
 from drkit.errors import DrkitError, PreflightFailed
+from drkit.lab.packages import debian_mirror
 from drkit.lab.recipes import BASE, REPOSITORY, SUITE, Layer, Recipe
 from drkit.state import cache_dir, exclusive
 from drkit.workspace import workspace
@@ -71,21 +72,22 @@ def _layer_context(root: Path, file: BinaryIO) -> None:
     file.seek(0)
 
 
-def ensure_base(engine: DockerClient, reporter: Reporter) -> None:
-    """See that the image that all others stand on is there.
+def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
+    """Pull or build the base image of all others if it is missing, and return its tag.
 
     Raises:
         PreflightFailed: it can neither be pulled nor built here; the text names what is missing for both.
     """
     with _one_at_a_time("base", reporter):
         if is_here(engine, BASE):
-            return
+            return BASE
         try:
             with reporter.task(f"pulling {_PULLED}"):
                 engine.images.pull(_PULLED).tag(BASE)
         except DockerException as error:
             reporter.note(f"{_PULLED} cannot be pulled ({error}); it is built from Debian's packages instead")
             _bootstrap(engine, reporter)
+    return BASE
 
 
 def is_here(engine: DockerClient, tag: str) -> bool:
@@ -149,7 +151,15 @@ def _bootstrap(engine: DockerClient, reporter: Reporter) -> None:
     with workspace(cache_dir() / "lab") as directory, reporter.task(f"debootstrap of Debian {SUITE}"):
         root = directory / "root"
         # Mounts of its own: what it mounts is gone with it, also when it is killed, and no removal reaches into it.
-        argv = ["unshare", "--mount", "debootstrap", "--variant=minbase", SUITE, str(root), *_mirror()]
+        argv = [
+            "unshare",
+            "--mount",
+            "debootstrap",
+            "--variant=minbase",
+            SUITE,
+            str(root),
+            *filter(None, [debian_mirror()]),
+        ]
         done = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
         if done.status != 0:
             said = done.stdout.decode(errors="replace") + done.stderr
@@ -157,17 +167,6 @@ def _bootstrap(engine: DockerClient, reporter: Reporter) -> None:
         for package in (root / "var/cache/apt/archives").glob("*.deb"):
             package.unlink()
         _import(engine, root)
-
-
-def _mirror() -> list[str]:
-    """The mirror that this machine's own apt uses; debootstrap's default where it is not a Debian."""
-    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
-    try:
-        done = process.run(argv, deadline=30, env=process.clean_environment())
-    except FileNotFoundError:
-        return []
-    found = [line for line in done.stdout.decode().splitlines() if "security" not in line]
-    return found[:1]
 
 
 def _import(engine: DockerClient, root: Path) -> None:

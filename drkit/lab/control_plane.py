@@ -1,6 +1,6 @@
 """A control plane without nodes: etcd, API server and controller manager as processes on loopback, no container.
 
-It is upstream Kubernetes, built for the lab's k3s (``drkit.lab.k3s.build``), and takes every object; nothing runs.
+It is upstream Kubernetes, the same as in the lab (``drkit.lab.packages``), and takes every object; nothing runs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from drkit.clock import SystemClock
 from drkit.cluster.kubeconfig import Access, Credentials
 from drkit.cluster.transport import Transport
 from drkit.errors import DrkitError, KubeUnreachable
-from drkit.lab.k3s import build, recipe
+from drkit.lab import packages
 from drkit.lab.ports import free_port
 
 if TYPE_CHECKING:
@@ -110,20 +110,19 @@ class _Processes:
 
 @contextmanager
 def control_plane(directory: Path) -> Iterator[ControlPlane]:
-    """One of its own, for the time of the body; about three seconds once its program is built.
+    """One of its own, for the time of the body; about three seconds once its programs are cached.
 
     Args:
         directory: an existing one for its files, which hold its keys; the caller removes it.
 
     Raises:
-        PreflightFailed: the program is not built and cannot be.
+        PreflightFailed: the programs cannot be downloaded.
         DrkitError: a component did not start.
     """
-    kubernetes = next(module for module in recipe.modules() if module.name == "kubernetes")
-    program = build.build(lambda _: None, modules=[kubernetes]).programs["kubernetes"]
+    programs = {**packages.kubernetes(), "etcd": packages.etcd()}
     directory.chmod(0o700)
     (directory / "programs").mkdir()
-    for name in recipe.COMPONENTS:
+    for name, program in programs.items():
         (directory / "programs" / name).symlink_to(program)
     ports = free_port(), free_port(), free_port()
     token = _write_credentials(directory)

@@ -127,7 +127,7 @@ def _like_the_others(engine: DockerClient, lab: Topology, reporter: Reporter) ->
             f"none of the nodes of the lab {lab.spec.name} is left, and nothing else has the k3s that they were given",
             "keep one of them, powered off",
         )
-    return ensure_node(engine, None, reporter), []
+    return ensure_node(engine, None, reporter, kine=lab.spec.needs_kine), []
 
 
 def free_address(engine: DockerClient, lab: Topology, *promised: str) -> str:

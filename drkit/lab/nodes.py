@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,10 +10,11 @@ from docker.errors import APIError, ContainerError
 
 from drkit import process
 from drkit.errors import PreflightFailed
-from drkit.lab.build import ensure, ensure_layer
+from drkit.lab.build import ensure, ensure_base, ensure_layer, is_here
 from drkit.lab.engine import LABEL
-from drkit.lab.k3s import build, given
-from drkit.lab.recipes import BASE, Layer, read
+from drkit.lab.k3s import build, given, recipe
+from drkit.lab.parallel import concurrently
+from drkit.lab.recipes import Layer, read
 
 if TYPE_CHECKING:
     from docker import DockerClient
@@ -25,31 +27,52 @@ _SYS_RESOURCE_BIT = 24
 """Of the capabilities' mask (capabilities(7), linux/capability.h)."""
 
 
-def ensure_node(engine: DockerClient, k3s: GivenK3s | None, reporter: Reporter) -> str:
+def ensure_node(engine: DockerClient, k3s: GivenK3s | None, reporter: Reporter, *, kine: bool = False) -> str:
     """See that the image of a node is there, and return its tag.
 
     Args:
         engine: where it shall be.
         k3s: the real one; None for the stand-in.
         reporter: whom the build tells how it goes.
+        kine: whether the stand-in must support the datastores SQLite and PostgreSQL.
 
     Raises:
         PreflightFailed: what was given is no k3s that runs here, or the image cannot be had.
         DrkitError: the build failed.
     """
-    machine = ensure(engine, read("node"), reporter)
     if k3s is None:
-        return ensure_layer(engine, _stand_in(machine, reporter), reporter)
+        return _ensure_stand_in(engine, reporter, kine=kine)
+    machine = ensure(engine, read("node"), reporter)
     tag = ensure_layer(engine, _given(machine, k3s), reporter)
     _check(engine, tag, k3s)
     return tag
 
 
-def _stand_in(machine: str, reporter: Reporter) -> Layer:
-    def lay_out(root: Path) -> None:
-        build.write_node_files(build.build(reporter.note, container_image=BASE), root)
+def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) -> str:
+    """Build in layers, so that a change to the stand-in's code does not copy Kubernetes again."""
 
-    return Layer("k3s-node", machine, build.files_digest(), lay_out)
+    def compiled(module: recipe.Module) -> dict[str, Path]:
+        return build.build(module, reporter.note, partial(ensure_base, engine, reporter))
+
+    def write_addons(root: Path) -> None:
+        build.write_addons(compiled(recipe.ADDONS_MODULE), root)
+
+    def write_kine(root: Path) -> None:
+        build.write_programs(compiled(recipe.KINE_MODULE), root)
+
+    def ensure_kubernetes() -> None:
+        ensure(engine, machine, reporter)
+        ensure_layer(engine, kubernetes, reporter)
+
+    machine = read("node")
+    kubernetes = Layer("kubernetes", machine.tag, recipe.KUBERNETES, build.write_kubernetes)
+    addons = Layer("addons", kubernetes.tag, recipe.digest(recipe.ADDONS_MODULE), write_addons)
+    if not is_here(engine, addons.tag):
+        concurrently(ensure_kubernetes, partial(compiled, recipe.ADDONS_MODULE))
+    tag = ensure_layer(engine, addons, reporter)
+    if kine:
+        tag = ensure_layer(engine, Layer("kine", tag, recipe.digest(recipe.KINE_MODULE), write_kine), reporter)
+    return ensure_layer(engine, Layer("k3s-node", tag, build.files_digest(), build.write_node_files), reporter)
 
 
 def _given(machine: str, k3s: GivenK3s) -> Layer:

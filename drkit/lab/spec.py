@@ -76,6 +76,11 @@ class LabSpec:
         each = f", each node with {' and '.join(bounds)}" if bounds else ""
         return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{each}"
 
+    @property
+    def needs_kine(self) -> bool:
+        """Whether the datastore is an SQL database, which k3s reaches through kine."""
+        return self.datastore is not Datastore.ETCD
+
     def server_names(self) -> tuple[str, ...]:
         """The names of the nodes that run the control plane; the first one founds the cluster."""
         return tuple(f"server-{number}" for number in range(1, self.servers + 1))

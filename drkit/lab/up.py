@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from docker.errors import DockerException
@@ -28,9 +29,11 @@ from drkit.lab.join import join
 from drkit.lab.k3s import build
 from drkit.lab.limits import check_inotify
 from drkit.lab.nodes import ensure_node, more_capabilities
+from drkit.lab.parallel import concurrently
 from drkit.lab.placed import Access, files
 from drkit.lab.recipes import read
 from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, Role
+from drkit.lab.workload import images as workload_images
 from drkit.lab.workload.deploy import deploy
 from drkit.state import exclusive, write_durably
 from drkit.vault.borg_command import identity_of
@@ -92,7 +95,7 @@ def up(
         was_there = _adopt(engine, spec)
         if not was_there:
             check_inotify(spec)
-        images = {name: _image(engine, name, k3s, reporter) for name in topologies.images(spec)}
+        images = ensure_images(engine, spec, k3s, reporter, workload=workload)
         try:
             lab = _converge(engine, spec, images, more_capabilities(k3s), reporter)
             if workload:
@@ -143,8 +146,24 @@ def _adopt(engine: DockerClient, spec: LabSpec) -> bool:
     return True
 
 
-def _image(engine: DockerClient, name: str, k3s: GivenK3s | None, reporter: Reporter) -> str:
-    return ensure_node(engine, k3s, reporter) if name == NODE_IMAGE else ensure(engine, read(name), reporter)
+def ensure_images(
+    engine: DockerClient, spec: LabSpec, k3s: GivenK3s | None, reporter: Reporter, *, workload: bool
+) -> dict[str, str]:
+    """Build all missing images at the same time, and return the containers' image tags by recipe name."""
+    tags: dict[str, str] = {}
+
+    def ensure_one(name: str) -> None:
+        if name == NODE_IMAGE:
+            tags[name] = ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
+        else:
+            tags[name] = ensure(engine, read(name), reporter)
+
+    def ensure_workload() -> None:
+        if workload:
+            workload_images.ensure_all(engine, reporter)
+
+    concurrently(ensure_workload, *(partial(ensure_one, name) for name in topologies.images(spec)))
+    return tags
 
 
 def _converge(

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 MODULE = Module(
     "registry",
     requires=(("github.com/distribution/distribution/v3", "3.0.0"),),
-    package="github.com/distribution/distribution/v3/cmd/registry",
+    packages=("github.com/distribution/distribution/v3/cmd/registry",),
     place=Path(__file__).parent / "modules",
 )
 USER, PASSWORD = "somebody", "pass-word-of-the-test"
@@ -144,7 +144,7 @@ def with_tokens() -> Iterator[Registry]:
 
 @contextmanager
 def _running(directory: Path, auth: dict[str, Any]) -> Iterator[int]:
-    program = build.build(lambda _: None, modules=[MODULE]).programs["registry"]
+    program = build.build(MODULE, lambda _: None)["registry"]
     port = free_port()
     configuration = {
         "version": 0.1,

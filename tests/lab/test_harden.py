@@ -33,7 +33,7 @@ faults: [{fault: upgrade-k3s, on: {node: control-plane}, after: 1s, lasts: 20s}]
 hold: [patches kept]
 """
 K3S = "/usr/local/bin/k3s"
-FIRST, NEXT = "v1.34.4+standin", "v1.34.4+standin2"
+FIRST, NEXT = "v1.34.3+standin", "v1.34.3+standin2"
 DECLARED, PACKAGED = 5, 2
 EXCEEDED, INVALID = 20, 22
 """What a drill ends with where a demand was not met, and where it proves nothing."""

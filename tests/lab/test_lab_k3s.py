@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.lab.engine import LABEL
-from drkit.lab.k3s import build
+from drkit.lab.k3s import build, recipe
 from drkit.lab.recipes import BASE
 from tests.lab.labs import COLD_SECONDS, LabUser, kubectl, ssh
 
@@ -50,7 +50,9 @@ exec {_LIBRARY}/k3s "$@"
 def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The stand-in as one file."""
     directory = tmp_path_factory.mktemp("packed")
-    build.write_node_files(build.build(print, BASE), directory / "root")
+    build.write_kubernetes(directory / "root")
+    build.write_addons(build.build(recipe.ADDONS_MODULE, print, lambda: BASE), directory / "root")
+    build.write_node_files(directory / "root")
     library = directory / "root" / _LIBRARY.lstrip("/")
     shutil.copy(directory / "root/usr/local/bin/k3s", library / "k3s")
     path = directory / "k3s"

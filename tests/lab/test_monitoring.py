@@ -150,7 +150,7 @@ def test_every_panel_has_something_to_show(tmp_path: Path, gateway: str) -> None
 )
 def test_the_dashboard_is_one_by_grafana_s_own_schema(right: str, wrong: str, said: str) -> None:
     """Each field is known there and of its type, and none that is wanted is missing; one that is wrong is seen."""
-    program = build.build(lambda _: None, modules=[SCHEMA]).programs["dashboard"]
+    program = build.build(SCHEMA, lambda _: None)["dashboard"]
     text = DASHBOARD.read_text(encoding="utf-8").replace(right, wrong)
     read = subprocess.run([program], input=text, capture_output=True, text=True, timeout=60, check=False)
     assert (read.returncode == 0) is not bool(said), read.stderr

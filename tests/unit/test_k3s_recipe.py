@@ -9,45 +9,37 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.lab.k3s import images, recipe
-from drkit.lab.k3s.standin import KUBERNETES_VERSION, VERSION
+from drkit.lab.k3s.standin import KUBERNETES_VERSION
+from drkit.lab.k3s.standin.main import version_text
+from drkit.lab.recipes import IMAGES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
-def module(name: str) -> recipe.Module:
-    """The module of that name."""
-    return next(each for each in recipe.modules() if each.name == name)
-
-
-def test_every_part_of_kubernetes_has_its_version() -> None:
-    """Every module that Kubernetes replaces by a directory is replaced by the version that belongs to the release."""
-    text = recipe.go_mod(module("kubernetes"))
-    assert "require k8s.io/kubernetes v1.34.4" in text
-    assert "replace k8s.io/kube-controller-manager => k8s.io/kube-controller-manager v0.34.4" in text
-    assert text.count("replace ") == 31
-
-
-def test_the_versions_that_are_built_are_those_that_are_told() -> None:
-    """The stand-in tells the version of Kubernetes that the recipe builds, and marks it as a stand-in's."""
+def test_reported_versions_are_the_installed_ones() -> None:
+    """The stand-in, the node's Dockerfile and the recipe agree on Kubernetes and etcd."""
     assert f"v{recipe.KUBERNETES}" == KUBERNETES_VERSION
-    command = " ".join(recipe.build_command(module("kubernetes"), "go", "out"))
-    assert f"-X k8s.io/component-base/version.gitVersion={VERSION}" in command
+    assert f"etcd {recipe.ETCD}," in version_text()
+    assert (IMAGES / "node/Dockerfile").read_text(encoding="utf-8").count(f"={recipe.ETCD}-*") == 2
 
 
-@pytest.mark.parametrize("each", recipe.modules(), ids=lambda each: each.name)
-def test_every_module_is_pinned(each: recipe.Module) -> None:
-    """What a module wants is named with its hash in go.sum; a module that wants nothing has its own program."""
-    directory = recipe.MODULES / each.name
-    if each.requires:
-        pinned = (directory / "go.sum").read_text(encoding="utf-8")
-        assert all(f"{path} v{version} h1:" in pinned for path, version in each.requires)
-    assert (directory / "main.go").exists() == (each.package == ".")
+@pytest.mark.parametrize("module", [recipe.ADDONS_MODULE, recipe.KINE_MODULE], ids=lambda module: module.name)
+def test_every_module_is_pinned(module: recipe.Module) -> None:
+    """Each requirement has its hash in go.sum."""
+    pinned = (module.source / "go.sum").read_text(encoding="utf-8")
+    assert all(f"{path} v{version} h1:" in pinned for path, version in module.requires)
 
 
-def test_a_build_is_named_by_what_goes_into_it() -> None:
-    """Two modules, or two versions of one, never share a cached program."""
-    assert len({recipe.digest(each) for each in recipe.modules()}) == len(recipe.modules())
+def test_changed_source_is_compiled_again(tmp_path: Path) -> None:
+    """The cache key covers the sources in subdirectories and the required versions."""
+    source = tmp_path / "module/program/main.go"
+    source.parent.mkdir(parents=True)
+    digests = set()
+    for content, version in (("one", "1.0.0"), ("two", "1.0.0"), ("two", "1.0.1")):
+        source.write_text(content, encoding="utf-8")
+        digests.add(recipe.digest(recipe.Module("module", (("example.org/library", version),), place=tmp_path)))
+    assert len(digests) == 3
 
 
 @pytest.mark.parametrize(

@@ -6,20 +6,20 @@ import os
 import platform
 import shutil
 import subprocess
-import tempfile
 import time
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from drkit import process
 from drkit.errors import PreflightFailed
+from drkit.lab import packages
 from drkit.lab.k3s import images, recipe
 from drkit.state import cache_dir, exclusive
+from drkit.workspace import workspace
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping
 
     Tell = Callable[[str], None]
 
@@ -34,12 +34,15 @@ UNITS = Path(__file__).with_name("units")
 _LABEL = "dev.drkit.lab.build=k3s"
 _TRUSTED = Path("/etc/ssl/certs/ca-certificates.crt")
 _GO_IMAGE = "drkit-lab/go:trixie"
-_GO_VOLUME = "drkit-lab-go"
 _GO_DOCKERFILE = """\
 FROM {base}
 RUN apt-get update && apt-get install --yes --no-install-recommends golang-go ca-certificates && apt-get clean
 """
 _LIBRARY = Path("usr/local/lib/k3s-standin")
+_NODE_ETCD = Path("/opt/etcd/usr/bin")
+"""Where the node's Dockerfile unpacks etcd."""
+_GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC": "400"}
+"""Build static programs, fetch a newer Go if a module needs one, and trade memory for compile time."""
 _ENTRY = """\
 #!/usr/bin/python3
 # drkit's stand-in for k3s.
@@ -65,13 +68,6 @@ sys.exit(main())
 """
 
 
-@dataclass(frozen=True)
-class Built:
-    """The programs, each a static one, by the name of its module."""
-
-    programs: dict[str, Path]
-
-
 def find_go() -> str | None:
     """A Go on this machine that is new enough; None where there is none."""
     for place in _GO_PLACES:
@@ -85,30 +81,33 @@ def find_go() -> str | None:
     return None
 
 
-def build(tell: Tell, container_image: str | None = None, modules: Sequence[recipe.Module] = recipe.modules()) -> Built:
-    """Build whatever is not in the cache yet: a quarter of an hour the first time, nothing after that.
+def build(module: recipe.Module, tell: Tell, base_image: Callable[[], str] | None = None) -> dict[str, Path]:
+    """Return the programs of a Go module by name, compiling them if they are not cached.
 
     Args:
-        tell: gets lines about the progress.
-        container_image: a local Docker image of Debian trixie to build in where this machine's Go is too old or
-            missing; its package ``golang-go`` is installed there.
-        modules: what to build.
+        module: what to build.
+        tell: receives progress messages.
+        base_image: returns a Debian trixie image to build in. It is called only if this machine has no recent Go.
 
     Raises:
-        PreflightFailed: there is no way to build, or the build failed.
+        PreflightFailed: there is no Go to build with, or the build failed.
     """
-    place = _cache()
-    programs = {module.name: place / f"{module.name}-{recipe.digest(module)}" for module in modules}
-    if all(path.exists() for path in programs.values()):
-        return Built(programs)
-    with (
-        exclusive("lab-k3s-build", "building the lab's Kubernetes", _WAIT_SECONDS, _busy, tell, cache_dir()),
-        _builder(tell, container_image) as command,
-    ):
-        for module in modules:
-            if not programs[module.name].exists():
-                _build(module, programs[module.name], command, tell)
-    return Built(programs)
+    programs = {name: _cache() / f"{name}-{recipe.digest(module)}" for name in module.programs}
+    with exclusive(f"lab-go-{module.name}", f"building {module.name}", _WAIT_SECONDS, _busy, tell, cache_dir()):
+        if all(path.exists() for path in programs.values()):
+            return programs
+        started = time.monotonic()
+        tell(f"compiling {', '.join(programs)}: a few minutes, once")
+        with workspace(_cache()) as directory:
+            source = directory / "source"
+            shutil.copytree(module.source, source)
+            (source / "go.mod").write_text(recipe.go_mod(module), encoding="utf-8")
+            (source / "out").mkdir()
+            _run(module, _command(module, source, tell, base_image), source, tell)
+            for name, path in programs.items():
+                (source / "out" / name).replace(path)
+        tell(f"built {module.name} in {time.monotonic() - started:.0f} s")
+    return programs
 
 
 def _cache() -> Path:
@@ -118,41 +117,27 @@ def _cache() -> Path:
 
 
 def _busy(holder: str) -> PreflightFailed:
-    return PreflightFailed(f"{holder} is building the lab's Kubernetes", "Wait until it is done, or end it.")
+    return PreflightFailed(f"{holder} is still compiling the lab's programs", "Wait until it is done, or end it.")
 
 
-@contextmanager
-def _builder(tell: Tell, container_image: str | None) -> Iterator[Callable[[recipe.Module, Path], list[str]]]:
-    """What makes, of a module and the directory of its source, the command that builds it there as ``out``."""
+def _command(module: recipe.Module, source: Path, tell: Tell, base_image: Callable[[], str] | None) -> list[str]:
     go = find_go()
     if go is not None:
-        yield lambda module, source: ["nice", "-n", "10", *recipe.build_command(module, go, str(source / "out"))]
-        return
-    if container_image is None:
+        return recipe.build_command(module, go)
+    if base_image is None:
         raise PreflightFailed(
             f"there is no Go {recipe.GO_NEEDED[0]}.{recipe.GO_NEEDED[1]} or newer on this machine",
             "Install one, or let the lab build in a container: it needs Docker.",
         )
     tell("building in a container: this machine has no Go that is new enough")
-    _docker(
-        ["build", "--network=host", f"--tag={_GO_IMAGE}", f"--label={_LABEL}", "-"], _GO_DOCKERFILE, container_image
-    )
-    _docker(["volume", "create", f"--label={_LABEL}", _GO_VOLUME])
-    try:
-        yield _in_container
-    finally:
-        _docker(["volume", "rm", _GO_VOLUME])
-
-
-def _in_container(module: recipe.Module, source: Path) -> list[str]:
-    """Build in a container that is thrown away; Go's downloads stay in a volume for the next module."""
+    _docker(["build", "--network=host", f"--tag={_GO_IMAGE}", f"--label={_LABEL}", "-"], _GO_DOCKERFILE, base_image())
     # Whom this machine trusts, a company's proxy for one, the container trusts too.
     trust = [f"--volume={_TRUSTED}:{_TRUSTED}:ro"] if _TRUSTED.exists() else []
     return [
         *("docker", "run", "--rm", f"--label={_LABEL}", "--network=host"),
-        *(f"--volume={source}:/source", f"--volume={_GO_VOLUME}:/root", "--workdir=/source", *trust),
-        *("--env=CGO_ENABLED=0", "--env=GOTOOLCHAIN=auto", *(f"--env={name}" for name in _go_variables())),
-        *(_GO_IMAGE, "nice", "-n", "10", *recipe.build_command(module, "go", "/source/out")),
+        *(f"--volume={source}:/source", "--workdir=/source", *trust),
+        *(f"--env={name}" for name in (*_GO_SETTINGS, *_go_variables())),
+        *(_GO_IMAGE, *recipe.build_command(module, "go")),
     ]
 
 
@@ -167,21 +152,6 @@ def _docker(arguments: list[str], dockerfile: str = "", base: str = "") -> None:
         raise PreflightFailed(
             f"docker {arguments[0]} failed: {process.tail(done.stderr)}", "Docker must run, and Debian be reachable."
         )
-
-
-def _build(
-    module: recipe.Module, program: Path, command: Callable[[recipe.Module, Path], list[str]], tell: Tell
-) -> None:
-    started = time.monotonic()
-    tell(f"building {module.name}: {module.minutes}, once")
-    with tempfile.TemporaryDirectory(dir=_cache(), prefix="building-") as directory:
-        source = Path(directory) / "source"
-        shutil.copytree(module.source, source)
-        (source / "go.mod").write_text(recipe.go_mod(module), encoding="utf-8")
-        _run(module, command(module, source), source, tell)
-        (source / "out").chmod(0o755)
-        (source / "out").replace(program)
-    tell(f"built {module.name} in {time.monotonic() - started:.0f} s")
 
 
 def _run(module: recipe.Module, argv: list[str], source: Path, tell: Tell) -> None:
@@ -222,13 +192,12 @@ def _go_variables() -> dict[str, str]:
 def _environment() -> dict[str, str]:
     """What Go needs. It fetches a newer Go where a module asks for one, and builds programs that need no library."""
     own = {name: value for name, value in os.environ.items() if name in {"GOPATH", "GOCACHE", "GOMODCACHE"}}
-    building = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": ""}
-    return {**process.clean_environment(), **own, **_go_variables(), **building}
+    return {**process.clean_environment(), **own, **_go_variables(), **_GO_SETTINGS}
 
 
-def packaged_images(built: Built) -> tuple[images.Image, ...]:
+def packaged_images(addons: Mapping[str, Path]) -> tuple[images.Image, ...]:
     """The images that a lab's cluster cannot do without."""
-    pause = built.programs["pause"]
+    pause = addons["pause"]
     return (
         images.Image(
             "localhost/drkit-lab/pause:1",
@@ -237,12 +206,12 @@ def packaged_images(built: Built) -> tuple[images.Image, ...]:
         ),
         images.Image(
             f"localhost/drkit-lab/coredns:{recipe.COREDNS}",
-            (("/coredns", built.programs["coredns"]),),
+            (("/coredns", addons["coredns"]),),
             ("/coredns",),
         ),
         images.Image(
             f"localhost/drkit-lab/local-path-provisioner:{recipe.LOCAL_PATH}",
-            (("/local-path-provisioner", built.programs["local-path"]),),
+            (("/local-path-provisioner", addons["local-path-provisioner"]),),
             ("/local-path-provisioner",),
         ),
     )
@@ -256,25 +225,36 @@ def program(release: str = "") -> str:
     return _ENTRY.replace("@RELEASE@", release)
 
 
-def write_node_files(built: Built, root: Path) -> None:
-    """Lay out below ``root`` everything that a node's image gets: programs, images, the ``k3s`` command and its units.
+def write_programs(programs: Mapping[str, Path], root: Path) -> None:
+    """Copy programs below ``root`` to where the stand-in looks for them."""
+    directory = root / _LIBRARY / "bin"
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, path in programs.items():
+        shutil.copy2(path, directory / name)
 
-    Copy it to ``/`` of an image, and enable ``k3s`` or ``k3s-agent`` on each node.
-    """
+
+def write_kubernetes(root: Path) -> None:
+    """Write Kubernetes, and links to the node's etcd, below ``root``."""
+    write_programs(packages.kubernetes(), root)
+    for name in packages.ETCD_PROGRAMS:
+        (root / _LIBRARY / "bin" / name).symlink_to(_NODE_ETCD / name)
+
+
+def write_addons(addons: Mapping[str, Path], root: Path) -> None:
+    """Write the network policy controller and the add-ons' images below ``root``."""
+    write_programs({"kube-router": addons["kube-router"]}, root)
+    (root / _LIBRARY / "images").mkdir()
+    for image in packaged_images(addons):
+        name = image.name.rpartition("/")[2].replace(":", "-")
+        images.write(image, root / _LIBRARY / f"images/{name}.tar", platform.machine())
+
+
+def write_node_files(root: Path) -> None:
+    """Write the stand-in's own code, the ``k3s`` command and its units below ``root``."""
     library = root / _LIBRARY
-    for directory in (library / "bin", library / "images", root / "usr/local/bin", root / "etc/systemd/system"):
+    for directory in (root / "usr/local/bin", root / "etc/systemd/system"):
         directory.mkdir(parents=True, exist_ok=True)
     shutil.copytree(_STANDIN, library / "k3s_standin", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copy2(built.programs["kubernetes"], library / "bin/kubernetes")
-    for name in ("kine", "kube-router"):
-        shutil.copy2(built.programs[name], library / "bin" / name)
-    for name in recipe.COMPONENTS:
-        link = library / "bin" / name
-        link.unlink(missing_ok=True)
-        link.symlink_to("kubernetes")
-    for image in packaged_images(built):
-        name = image.name.rpartition("/")[2].replace(":", "-")
-        images.write(image, library / f"images/{name}.tar", platform.machine())
     entry = root / "usr/local/bin/k3s"
     entry.write_text(program(), encoding="utf-8")
     entry.chmod(0o755)
@@ -287,7 +267,6 @@ def write_node_files(built: Built, root: Path) -> None:
 
 def files_digest() -> str:
     """Names what ``write_node_files`` lays out, for the tag of an image that holds it."""
-    parts = [recipe.digest(module) for module in recipe.modules()]
     own = sorted(path for place in (_STANDIN, UNITS) for path in place.rglob("*") if path.suffix != ".pyc")
-    parts += [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in own if path.is_file()]
+    parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in own if path.is_file()]
     return recipe.text_digest([*parts, _ENTRY])

@@ -14,7 +14,6 @@ from drkit.lab.build import ensure_base
 from drkit.lab.k3s import build, images
 from drkit.lab.k3s.given import BINARY_VARIABLE, IMAGES_VARIABLE, given
 from drkit.lab.k3s.recipe import Module
-from drkit.lab.recipes import BASE
 from drkit.observe.progress import PlainReporter
 from tests.contract.k3s import machines as suite
 
@@ -27,14 +26,19 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def machines(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+def machines(
+    docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Machines]:
     """A network without machines, and what they are made of: the lab's node image, with the given k3s or without."""
     reporter = PlainReporter()
     named = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
     k3s = given(*(Path(name) if name else None for name in named))
-    image = node_images.ensure_node(docker_engine, k3s, reporter)
-    ensure_base(docker_engine, reporter)
-    program = build.build(reporter.note, BASE, [Module("probe", (), place=Path(__file__).parent)]).programs["probe"]
+    here = Path(__file__).parent
+    # The tests in shared/ run on etcd, and do not wait for kine to be compiled.
+    kine = any(item.path.parent == here for item in request.session.items)
+    image = node_images.ensure_node(docker_engine, k3s, reporter, kine=kine)
+    probe = Module("probe", (), place=here)
+    program = build.build(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
     archive = tmp_path_factory.mktemp("probe") / "probe.tar"
     images.write(images.Image(suite.PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine())
     with suite.network(docker_engine) as subnet:

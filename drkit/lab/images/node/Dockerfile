@@ -8,6 +8,9 @@ RUN apt-get update \
         containerd runc containernetworking-plugins iptables ipset nftables conntrack socat ethtool \
         iproute2 iputils-ping kmod procps curl e2fsprogs \
         borgbackup postgresql-client-17 python3 python3-cryptography python3-yaml \
+    # etcd for the k3s stand-in. It is unpacked, not installed: a k3s node has no etcd service and no etcdctl on PATH.
+    && cd /tmp && apt-get download 'etcd-server=3.5.16-*' 'etcd-client=3.5.16-*' \
+    && for package in etcd-*.deb; do dpkg-deb --extract "$package" /opt/etcd && rm "$package" || exit; done \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /etc/ssh/ssh_host_*
 COPY sshd.conf /etc/ssh/sshd_config.d/lab.conf

@@ -17,6 +17,6 @@ import os
 
 RELEASE = "K3S_STANDIN_RELEASE"
 """The variable in which the program ``k3s`` of a later release says so."""
-KUBERNETES_VERSION = "v1.34.4"
+KUBERNETES_VERSION = "v1.34.3"
 VERSION = f"{KUBERNETES_VERSION}+standin{os.environ.get(RELEASE, '')}"
 """What the first release's nodes and API server report. k3s would say ``+k3s1``."""

@@ -35,4 +35,5 @@ def test_the_stand_in_says_that_it_is_one(server: Node) -> None:
     version, log = server.ok("k3s", "--version"), server.log()
     assert "drkit's stand-in for k3s, not k3s itself" in version
     assert "drkit's stand-in for k3s" in log
-    assert server.get("node", "srv1")["status"]["nodeInfo"]["kubeletVersion"].endswith("+standin")
+    kubelet = server.get("node", "srv1")["status"]["nodeInfo"]["kubeletVersion"]
+    assert version.startswith(f"k3s version {kubelet}+standin ")

@@ -1,0 +1,58 @@
+// kube-router's network policy controller, which is the part that k3s embeds.
+// The complete program would also compile BGP, the AWS SDK and the Docker client.
+package main
+
+import (
+	"log"
+	"sync"
+
+	"github.com/cloudnativelabs/kube-router/v2/pkg/controllers/netpol"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/healthcheck"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/options"
+	"github.com/spf13/pflag"
+	"k8s.io/client-go/informers"
+	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/tools/clientcmd"
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func main() {
+	config := options.NewKubeRouterConfig()
+	config.AddFlags(pflag.CommandLine)
+	pflag.Parse()
+	client := must(kubernetes.NewForConfig(must(clientcmd.BuildConfigFromFlags("", config.Kubeconfig))))
+
+	never := make(chan struct{})
+	factory := informers.NewSharedInformerFactory(client, 0)
+	pods := factory.Core().V1().Pods().Informer()
+	namespaces := factory.Core().V1().Namespaces().Informer()
+	policies := factory.Networking().V1().NetworkPolicies().Informer()
+	factory.Start(never)
+	factory.WaitForCacheSync(never)
+
+	iptables, ipsets, err := netpol.NewIPTablesHandlers(config)
+	if err != nil {
+		log.Fatal(err)
+	}
+	controller := must(netpol.NewNetworkPolicyController(
+		client, config, pods, policies, namespaces, &sync.Mutex{}, iptables, ipsets))
+	must(pods.AddEventHandler(controller.PodEventHandler))
+	must(namespaces.AddEventHandler(controller.NamespaceEventHandler))
+	must(policies.AddEventHandler(controller.NetworkPolicyEventHandler))
+
+	// The controller blocks unless its heartbeats are received.
+	heartbeats := make(chan *healthcheck.ControllerHeartbeat)
+	go func() {
+		for range heartbeats {
+		}
+	}()
+	var running sync.WaitGroup
+	running.Add(1)
+	controller.Run(heartbeats, never, &running)
+}

@@ -1,0 +1,145 @@
+"""Prebuilt Kubernetes from conda-forge and etcd from Debian, unpacked into drkit's cache. Neither needs root."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit import process
+from drkit.errors import PreflightFailed
+from drkit.lab.k3s.recipe import ETCD, KUBERNETES
+from drkit.lab.recipes import SUITE
+from drkit.state import cache_dir, exclusive
+from drkit.workspace import workspace
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+KUBERNETES_PROGRAMS = (
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+    "kubectl",
+    "kubelet",
+)
+ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")
+
+_DOWNLOAD_SECONDS = 1800.0
+_DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+
+
+def kubernetes() -> dict[str, Path]:
+    """Return the Kubernetes programs for this machine's architecture by name. They need only glibc.
+
+    Raises:
+        PreflightFailed: they are not cached and cannot be downloaded.
+    """
+    return _cached(f"kubernetes-{KUBERNETES}", KUBERNETES_PROGRAMS, _download_kubernetes)
+
+
+def etcd() -> Path:
+    """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
+
+    Raises:
+        PreflightFailed: it is neither installed nor can it be downloaded.
+    """
+    if debian_mirror() is not None:
+        return _cached(f"etcd-{ETCD}", ["etcd"], _download_etcd)["etcd"]
+    installed = shutil.which("etcd")
+    if installed is None:
+        raise PreflightFailed(
+            "etcd not found, and apt has no Debian mirror to download it from", "install etcd 3.5 or newer on PATH"
+        )
+    return Path(installed)
+
+
+def debian_mirror() -> str | None:
+    """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
+    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
+    try:
+        done = process.run(argv, deadline=30)
+    except FileNotFoundError:
+        return None
+    return next((line for line in done.stdout.decode().splitlines() if "security" not in line), None)
+
+
+def _cached(name: str, programs: Sequence[str], download: Callable[[Path], Path]) -> dict[str, Path]:
+    """Download once. Only complete programs are moved into the cache, so an interrupted run leaves no broken one."""
+    directory = cache_dir() / "packages" / name
+    paths = {program: directory / program for program in programs}
+
+    def busy(holder: str) -> PreflightFailed:
+        return PreflightFailed(f"{name} is still being downloaded by {holder}", "wait for that process, or stop it")
+
+    with exclusive(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache_dir()):
+        if not all(path.exists() for path in paths.values()):
+            with workspace(directory.parent) as scratch:
+                unpacked = download(scratch)
+                directory.mkdir(exist_ok=True)
+                for program, path in paths.items():
+                    (unpacked / program).chmod(0o755)
+                    (unpacked / program).replace(path)
+    return paths
+
+
+def _download_kubernetes(scratch: Path) -> Path:
+    try:
+        import rattler  # noqa: PLC0415 - part of the extra "lab", and needed only once
+    except ModuleNotFoundError as error:
+        raise PreflightFailed(
+            "the lab needs the Python package py-rattler", "run make setup, or in the checkout: pip install '.[lab]'"
+        ) from error
+
+    async def install() -> None:
+        records = await rattler.solve(
+            ["conda-forge"],
+            [f"kubernetes-{part} =={KUBERNETES}" for part in ("server", "node", "client")],
+            gateway=rattler.Gateway(cache_dir=scratch / "index"),
+            virtual_packages=rattler.VirtualPackage.detect(),
+        )
+        await rattler.install(
+            records, scratch / "prefix", cache_dir=scratch / "cache", execute_link_scripts=False, show_progress=False
+        )
+
+    try:
+        asyncio.run(install())
+    except Exception as error:  # rattler's errors have no common base class
+        raise PreflightFailed(
+            f"cannot download Kubernetes {KUBERNETES} from conda-forge: {error}",
+            "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",
+        ) from error
+    return scratch / "prefix/bin"
+
+
+def _download_etcd(scratch: Path) -> Path:
+    """Run apt with its own state, so that it verifies a package of the lab's suite and leaves the system alone."""
+    sources = scratch / "sources.list"
+    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {SUITE} main\n", encoding="utf-8")
+    (scratch / "lists/partial").mkdir(parents=True)
+    options = {
+        "Dir::Etc::SourceList": sources,
+        "Dir::Etc::SourceParts": os.devnull,
+        "Dir::State::Lists": scratch / "lists",
+        "Dir::Cache": scratch,
+        "Acquire::Languages": "none",
+    }
+    apt = ["env", f"--chdir={scratch}", "apt-get", *(f"--option={name}={value}" for name, value in options.items())]
+    _run_for_etcd([*apt, "update", "--error-on=any"])
+    _run_for_etcd([*apt, "download", f"etcd-server={ETCD}-*"])
+    (package,) = scratch.glob("*.deb")
+    _run_for_etcd(["dpkg-deb", "--extract", str(package), str(scratch / "root")])
+    return scratch / "root/usr/bin"
+
+
+def _run_for_etcd(argv: list[str]) -> None:
+    proxies = {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
+    done = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
+    if done.status != 0:
+        raise PreflightFailed(
+            f"cannot download etcd {ETCD} from Debian {SUITE}: {process.tail(done.stderr)}",
+            "check that apt-get update works and that debian-archive-keyring is up to date",
+        )
