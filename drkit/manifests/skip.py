@@ -25,6 +25,7 @@ KINDS: Final[Mapping[tuple[str, str], str]] = {
     ("k3s.cattle.io", "addons"): "kept by k3s from the files in server/manifests",
     ("k3s.cattle.io", "etcdsnapshotfiles"): "kept by k3s from the files that there are",
     ("networking.k8s.io", "ipaddresses"): "kept by the API server from the services",
+    ("postgresql.cnpg.io", "backups"): "a one-time request; CloudNativePG would run it again",
     ("resource.k8s.io", "resourceslices"): "kept by the drivers on the nodes",
     ("storage.k8s.io", "csinodes"): "kept by the kubelets",
     ("storage.k8s.io", "csistoragecapacities"): "kept by the drivers",
@@ -80,6 +81,8 @@ def _is_one_of(value: Any, known: Collection[str]) -> bool:
 def _secret(obj: Object, metadata: Mapping[str, Any]) -> str:
     if _is_one_of(obj.get("type"), _TOKENS):
         return "a token of this cluster"
+    if _mapping(metadata, "labels").get("cert-manager.io/next-private-key") == "true":
+        return "temporary key of a certificate request; cert-manager generates a new one"
     if metadata.get("namespace") == _KUBE_SYSTEM:
         name = str(metadata.get("name"))
         if name.endswith(_OF_A_NODE):

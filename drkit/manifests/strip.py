@@ -19,7 +19,7 @@ _METADATA: Final = frozenset(
         *("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields", "selfLink"),
         *("deletionTimestamp", "deletionGracePeriodSeconds"),
         # An owner's uid is another one in the new cluster, and what names an owner that is not there is collected as
-        # garbage. Who owns an object sets this again.
+        # garbage. drkit.restore.objects.owners restores the references once the owners exist.
         "ownerReferences",
     }
 )

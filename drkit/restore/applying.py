@@ -15,16 +15,23 @@ from drkit.restore.cnpg import cluster as clusters
 from drkit.restore.cnpg.remade import remake
 from drkit.restore.engine.action import Action
 from drkit.restore.etcd import cluster, scrub
-from drkit.restore.objects import awaited
+from drkit.restore.objects import awaited, owners
 from drkit.restore.objects.apply import apply
 from drkit.restore.objects.prove import prove
 from drkit.restore.patches import apply_patches
 from drkit.restore.sealed_objects import is_of_postgres
-from drkit.restore.waking import READY_SECONDS, databases_of, hosts_of_databases, postgres_cluster, volume_claims
-from drkit.restore.wanted import MANIFESTS
+from drkit.restore.waking import (
+    READY_SECONDS,
+    databases_of,
+    everything,
+    hosts_of_databases,
+    postgres_cluster,
+    volume_claims,
+)
+from drkit.restore.wanted import ETCD, MANIFESTS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from drkit.cluster.kube import Api, Object
     from drkit.restore.engine.action import Call
@@ -39,6 +46,8 @@ _COMPLETE_SECONDS = 60.0
 """How long what operators and k3s make again may take to be there."""
 _OPERATORS_SECONDS = 120.0
 """How long operators may take until they run. They had the time of the databases' restore before that."""
+_OWNERS_SECONDS = 20.0
+"""How long a running operator may take to generate an object that owns a restored one."""
 _LOOK_SECONDS = 2.0
 _SHOWN = 20
 
@@ -62,6 +71,7 @@ class Applying:
         return {
             rebuild_plan.APPLY: Action(self._apply),
             rebuild_plan.POSTGRES: Action(self._postgres),
+            rebuild_plan.OWNERS: Action(self._owners),
             rebuild_plan.PATCHES: Action(self._patch),
             rebuild_plan.OBJECTS: Action(self._compare),
         }
@@ -82,6 +92,8 @@ class Applying:
         for sentence in self._sealed.mentions()[:_SHOWN]:
             call.warn(sentence)
         done = apply(api, self._sealed.gathered(), transform)
+        # Early, before operators find their Secrets unowned. Later steps report the owners that are still missing.
+        owners.restore(api, self._dependents(of_postgres=False), seconds=0)
         for note in done.taken_over:
             call.note(f"{note.name}: fields are drkit's now: {note.why}")
         for note in done.replaced:
@@ -110,6 +122,24 @@ class Applying:
                 api.apply(path, holds.hold(pooler), dry_run=False)
         return {"primary": primary.pod}
 
+    def _dependents(self, *, of_postgres: bool) -> list[owners.Dependent]:
+        return [found for found in self._sealed.dependents() if found.has_owner(scrub.CLUSTERS) == of_postgres]
+
+    def _owners(self, call: Call) -> None:
+        """Give CloudNativePG's Clusters their Secrets back, now that the databases are loaded.
+
+        As soon as it owns the pooler's Secret, operator 1.25 creates ``public.user_search`` in every database. Any
+        earlier, that would collide with the same function in the dumps.
+        """
+        api = self._new.api(call)
+        if self._means.plan.mode == ETCD:
+            dependents = owners.annotated(scrub.SECRETS, everything(api, scrub.SECRETS.path))
+        elif self._fresh:
+            dependents = self._dependents(of_postgres=True)
+        else:
+            dependents = self._sealed.dependents()  # a partial restore has no later step
+        _restore_owners(api, dependents, call)
+
     def _patch(self, call: Call) -> dict[str, Any]:
         return {"patched": apply_patches(self._new.api(call), self._means.config.patches)}
 
@@ -137,7 +167,10 @@ class Applying:
         if different:
             call.warn(f"not as they were sealed: {few(different, _SHOWN)}")
         counts = {each.kind: each.found for each in found.kinds if each.sealed}
-        return {"equal": found.equal, "nodes": names, "objects": counts, "operators": self._operators(api, call)}
+        operators = self._operators(api, call)
+        if self._fresh:
+            _restore_owners(api, self._dependents(of_postgres=False), call)
+        return {"equal": found.equal, "nodes": names, "objects": counts, "operators": operators}
 
     def _operators(self, api: Api, call: Call) -> list[str]:
         """Wait for those that were sealed; the names of those that run."""
@@ -191,6 +224,14 @@ class Labelled:
             return admitted
         metadata = admitted["metadata"]
         return {**admitted, "metadata": {**metadata, "labels": {**(metadata.get("labels") or {}), **self._labels}}}
+
+
+def _restore_owners(api: Api, dependents: Sequence[owners.Dependent], call: Call) -> None:
+    if unresolved := owners.restore(api, dependents, seconds=_OWNERS_SECONDS):
+        call.warn(
+            f"owner references not restored: {few(unresolved, _SHOWN)}; operators may ignore these objects"
+            " until you add the owner to their metadata.ownerReferences"
+        )
 
 
 def _record(api: Api, restore: str) -> None:

@@ -38,6 +38,7 @@ KINDS: Final = {
     rebuild_plan.FILL: DATA,
     rebuild_plan.FILLED: PROOF,
     rebuild_plan.FENCE: TRAFFIC,
+    rebuild_plan.OWNERS: OBJECTS,
     rebuild_plan.RELEASE: OBJECTS,
     rebuild_plan.PATCHES: OBJECTS,
     rebuild_plan.OBJECTS: PROOF,

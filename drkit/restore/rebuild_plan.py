@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 NETWORK, MAKE, MARK, K3S, FILES = "network", "server", "mark", "k3s", "files"
 DATASTORE, WAKE, SCRUB, START, JOIN, LABELS = "datastore", "wake", "scrub", "start", "join", "labels"
 REACH, APPLY, POSTGRES, FENCE, RELEASE = "reach", "apply", "postgres", "fence", "release"
-FILL, FILLED = "fill", "see-filled"
+FILL, FILLED, OWNERS = "fill", "see-filled", "owners"
 PATCHES, OBJECTS, BALANCER, HEALTH, DNS = "patches", "objects", "balancer", "health", "dns"
 IN_POD = "pod-"
 """Before the names of a database's actions where it is in a CloudNativePG cluster: another function does the same."""
@@ -43,9 +43,13 @@ class _Making:
         # Names are free only when those who have them are off.
         fenced = self._fence(()) if wanted.replace else ()
         ready = (self._add(REACH, "see that the cluster answers"),) if wanted.mode == PARTS else self._cluster(fenced)
-        if wanted.mode != ETCD and wanted.manifests is not None:
+        applies = wanted.mode != ETCD and wanted.manifests is not None
+        if applies:
             ready = (self._apply(ready),)
         proven = (*self._databases(ready), *self._volumes(ready))
+        if applies or (wanted.mode == ETCD and wanted.clusters):
+            title = "restore owner references, so that operators recognise their objects"
+            proven = (self._add(OWNERS, title, (*ready, *proven)),)
         if wanted.mode != PARTS:
             self._traffic(ready, proven, fenced)
         return tuple(self._steps)

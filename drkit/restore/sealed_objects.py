@@ -5,17 +5,19 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
+from drkit.cluster import fields
 from drkit.errors import PreflightFailed
-from drkit.manifests import read
+from drkit.manifests import read, skip
 from drkit.restore import database_users, holds, volume_users
 from drkit.restore.etcd import scrub
 from drkit.restore.objects import parts, rename
 from drkit.restore.objects.gather import gather
+from drkit.restore.objects.owners import Dependent
 from drkit.restore.quarantine import Quarantine, backup_secrets
 from drkit.restore.stream import Whole
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
     from contextlib import ExitStack
     from typing import Any
 
@@ -57,6 +59,7 @@ class SealedObjects:
         self._lock = threading.Lock()
         self._gathered: Gathered | None = None
         self._quarantine: Quarantine | None = None
+        self._dependents: dict[tuple[Resource, str, str], Dependent] = {}
 
     @property
     def source(self) -> SourceEntry:
@@ -82,9 +85,26 @@ class SealedObjects:
             return self._gathered
 
     def _wished(self, whole: Whole) -> Iterator[Found]:
-        found = read.wished(read.objects(whole.read, self.source.details))
+        found = read.wished(self._record_owners(read.objects(whole.read, self.source.details)))
         chosen = parts.select(found, self._parts) if self._parts else found
         return rename.renamed(chosen, self.namespaces) if self.namespaces else chosen
+
+    def _record_owners(self, found: Iterable[Found]) -> Iterator[Found]:
+        for kind, obj in found:
+            references = fields.items(obj, "metadata", "ownerReferences")
+            old, name = fields.namespace(obj), fields.name(obj)
+            namespace = self.namespaces.get(old, old)
+            replaced = old == namespace and old in self.namespaces.values()
+            if references and not replaced and not skip.reason(obj, kind):
+                self._dependents[kind, namespace, name] = Dependent(
+                    kind=kind, namespace=namespace, name=name, references=references, renamed=namespace != old
+                )
+            yield kind, obj
+
+    def dependents(self) -> list[Dependent]:
+        """Return the objects to restore that had owner references. Raises what ``gathered`` does."""
+        keys = [(entry.kind, entry.namespace, entry.name) for entry in self.gathered().entries]
+        return [self._dependents[key] for key in keys if key in self._dependents]
 
     def of(self, *kinds: Resource) -> list[Object]:
         """All objects of some kinds."""

@@ -154,7 +154,7 @@ def test_parts_of_a_cluster_are_planned(owner: Owner) -> None:
     plan = owner.plan("--to", "new-cluster", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][:3] == ["reach", "pod-roles", "pod-create"]
     plan = owner.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
-    assert [step["id"] for step in plan["steps"]] == ["reach", "objects apply"]
+    assert [step["id"] for step in plan["steps"]] == ["reach", "objects apply", "owners"]
     assert plan["steps"][1]["details"]["parts"] == ["docfast/Deployment/web"]
 
 

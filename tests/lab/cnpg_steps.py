@@ -19,9 +19,12 @@ from drkit.points.select import recovery_set
 from drkit.restore import databases, remains, target
 from drkit.restore.cnpg import cluster as clusters
 from drkit.restore.cnpg.primary import InPrimary
+from drkit.restore.cnpg.removal import SECRETS
 from drkit.restore.databases import Origin
+from drkit.restore.objects import owners
 from drkit.restore.stream import feed
 from drkit.restore.target import Place
+from drkit.restore.waking import everything
 from drkit.sources.cluster import connect
 
 if TYPE_CHECKING:
@@ -76,6 +79,10 @@ class Steps:
         feed(self._vault(source), source, blocks.append)
         at = InPrimary(self.kube, self.cluster, "postgres", remains.application(self.restore))
         return databases.make_roles(at, b"".join(blocks).decode(), None)
+
+    def owners(self) -> Any:
+        """Give the new Cluster its Secrets."""
+        return owners.restore(self.kube, owners.annotated(SECRETS, everything(self.kube, SECRETS.path)), seconds=20)
 
     def whole(self, database: str) -> Any:
         """Everything that concerns one database."""

@@ -154,6 +154,7 @@ def test_killed_in_each_step_it_comes_back(restoring: Restoring, lab_user: LabUs
     for name in ("docfast_staging", ODD, OLD):
         assert restoring.take("whole", name) == []
     assert not restoring.works("pg_restore")
+    assert restoring.take("owners") == []
 
     assert secrets(lab) == kept
     password = base64.b64decode(kept[f"{NAME}-app"]["password"]).decode()

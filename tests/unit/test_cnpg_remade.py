@@ -291,9 +291,10 @@ def test_nothing_is_deleted_before_its_secrets_are_safe() -> None:
         ("delete", "persistentvolumeclaims"),
         ("patch", "persistentvolumeclaims"),
     ]
+    former = {"drkit.dev/former-owners": json.dumps([OWNER])}
     assert [each.content for each in todo[4:6]] == [
-        {"metadata": {"ownerReferences": None}},
-        {"metadata": {"ownerReferences": [{"kind": "Other", "name": "x"}]}},
+        {"metadata": {"annotations": former, "ownerReferences": None}},
+        {"metadata": {"annotations": former, "ownerReferences": [{"kind": "Other", "name": "x"}]}},
     ]
     assert all(each.uid for each in todo if each.verb == "delete")
 

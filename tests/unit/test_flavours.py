@@ -131,7 +131,7 @@ def test_canal_with_the_packaged_parts_disabled(mode: str) -> None:
     server = private("mgr", 2, config, files={canal: "kind: DaemonSet\n", f"{MANIFESTS_DIRECTORY}/coredns.yaml": "x"})
     agent = private("w1", 3, "server: https://10.0.0.2:6443\n", agent=True)
     found = restored([server, agent], topology([server, agent], networks=[NETWORK]), mode=mode)
-    assert found.steps == (ONE_SERVER if mode == ETCD else [*FRESH, "objects apply"])
+    assert found.steps == (ONE_SERVER if mode == ETCD else [*FRESH, "objects apply", "owners"])
     assert found.text("mgr", CONFIG) == config
     assert found.text("mgr", canal) == "kind: DaemonSet\n"
     assert found.rewritten["mgr"].files[f"{canal}.skip"].content == kept.HELD

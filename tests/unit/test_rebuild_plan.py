@@ -241,6 +241,7 @@ def test_the_reference_cluster_with_its_old_identity() -> None:
             for name in ("docfast", "docfast_staging")
             for action in ("create", "load", "analyze", "prove", "publish", "settings")
         ),
+        "owners",
         "fence",
         "release",
         "objects",
@@ -259,6 +260,14 @@ def test_the_reference_cluster_with_a_fresh_identity() -> None:
     assert "labels" in done["objects apply"]
     assert "objects apply" in done["postgres postgres/main-db"]
     assert next(step for step in steps if step.id == "files k3s-mgr").details["fresh_identity"] is True
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_owners_are_restored_between_load_and_release(mode: str) -> None:
+    """Operator 1.25 writes into every database once it owns the pooler's Secret; released poolers need that done."""
+    done = before(rebuild_plan.steps(reference(mode)))
+    assert {"publish postgres/main-db/docfast", "publish postgres/main-db/docfast_staging"} <= done["owners"]
+    assert "owners" in done["release"]
 
 
 def test_parts_touch_no_machine() -> None:

@@ -1,7 +1,8 @@
 """What belongs to a Cluster whose volumes are lost, and how it goes without what is needed going with it. Pure.
 
 Kubernetes collects what an object owns when that is deleted (https://kubernetes.io/docs/concepts/architecture/
-garbage-collection/): a Cluster owns its secrets, the applications' password among them. They are disowned first.
+garbage-collection/): a Cluster owns its secrets, the applications' password among them. They are disowned first,
+and keep a note of their owner: the new Cluster gets them back (``drkit.restore.objects.owners``).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
 from drkit.cluster.kube import Resource
 from drkit.restore.cnpg.remade import RESTORE, Remade
+from drkit.restore.objects.owners import FORMER_OWNERS
 from drkit.restore.operations import Operation
 
 if TYPE_CHECKING:
@@ -199,7 +201,8 @@ def _disowned(cluster: PostgresCluster, secrets: Iterable[Object]) -> Iterator[O
         owners = each["metadata"].get("ownerReferences") or []
         others = [owner for owner in owners if not _is_owner(owner, cluster)]
         if others != owners:
-            patch = {"metadata": {"ownerReferences": others or None}}
+            former = json.dumps([owner for owner in owners if owner not in others])
+            patch = {"metadata": {"ownerReferences": others or None, "annotations": {FORMER_OWNERS: former}}}
             yield Operation("patch", SECRETS.object_path(*_key(each)), f"Secret {'/'.join(_key(each))}", patch)
 
 

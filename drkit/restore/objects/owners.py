@@ -1,0 +1,152 @@
+"""Restore owner references, by which operators recognise the objects that they generated.
+
+A restored owner has a new UID, and the garbage collector deletes objects that refer to a missing UID. So objects are
+applied without references and get them back once their owners exist. Without this, CloudNativePG ignores a pooler
+(internal/controller/cluster_status.go, ``getPgbouncerIntegrationStatus``), and other operators stop updating their
+Secrets or deleting them with the owner.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from drkit import process
+from drkit.cluster import fields
+from drkit.cluster.kube import get_if_there
+from drkit.errors import KubeRefused
+from drkit.restore.objects import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.cluster.kube import Api, Object, Resource
+
+FORMER_OWNERS: Final = "drkit.dev/former-owners"
+"""Annotation with the references that a restore removed from a live object, as JSON, while it recreates the owner."""
+_POLL_SECONDS: Final = 1.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Dependent:
+    """An object and the owner references that it had.
+
+    Attributes:
+        renamed: whether its namespace has a new name. A cluster-scoped owner did not generate such a copy.
+    """
+
+    kind: Resource
+    namespace: str
+    name: str
+    references: Sequence[Object]
+    renamed: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.kind.kind} {'/'.join(filter(None, (self.namespace, self.name)))}"
+
+    def has_owner(self, kind: Resource) -> bool:
+        """Return whether one of the owners is of this kind."""
+        return any(_group_kind(reference) == (kind.group, kind.kind) for reference in self.references)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Problem:
+    reason: str
+    transient: bool
+
+
+def annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
+    """Return the objects that carry ``FORMER_OWNERS``."""
+    found = []
+    for obj in objects:
+        try:
+            references = fields.items(json.loads(fields.text(obj, "metadata", "annotations", FORMER_OWNERS)))
+        except ValueError:
+            continue
+        found.append(
+            Dependent(kind=kind, namespace=fields.namespace(obj), name=fields.name(obj), references=references)
+        )
+    return found
+
+
+def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> list[str]:
+    """Add the missing references, and return the objects that are left without one, each with the reason.
+
+    Safe to repeat. References that an object has already are kept.
+
+    Args:
+        api: the target cluster.
+        dependents: the objects; those that do not exist are skipped.
+        seconds: how long to wait for owners that an operator generates, and for transient refusals to end.
+
+    Raises:
+        KubeUnreachable: the API server does not answer.
+    """
+    if not dependents:
+        return []
+    kinds = {(kind.group, kind.kind): kind for kind in api.discover().resources}
+    deadline, unresolved = time.monotonic() + seconds, []
+    while dependents:
+        pending = []
+        for dependent in dependents:
+            try:
+                problem = _restore_one(api, kinds, dependent)
+            except KubeRefused as error:
+                problem = _Problem(reason=refusal.text(error), transient=refusal.passes(error))
+            except ValueError:
+                problem = _Problem(reason="invalid name", transient=False)
+            if problem and problem.transient and time.monotonic() < deadline:
+                pending.append(dependent)
+            elif problem:
+                unresolved.append(f"{dependent} ({problem.reason})")
+        if pending:
+            process.pause(_POLL_SECONDS)
+        dependents = pending
+    return unresolved
+
+
+def _restore_one(api: Api, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
+    path = dependent.kind.object_path(dependent.namespace, dependent.name)
+    live = get_if_there(api, path)
+    if live is None:
+        return None
+    current = fields.items(live, "metadata", "ownerReferences")
+    added, problem = [], None
+    for reference in dependent.references:
+        group, kind_name = _group_kind(reference)
+        kind, name = kinds.get((group, kind_name)), fields.text(reference, "name")
+        if _is_superseded(reference, current) or (kind and dependent.renamed and not kind.namespaced):
+            continue
+        if kind and (uid := _uid(api, kind, dependent.namespace, name)):
+            added.append({**reference, "uid": uid})
+        else:
+            # Only custom resources are worth waiting for: a finished Job or a lost Pod does not come back.
+            problem = _Problem(reason=f"{kind_name} {name} not found", transient=kind is not None and "." in group)
+    change: Object = {"ownerReferences": [*current, *added]} if added else {}
+    if not problem and FORMER_OWNERS in fields.mapping(live, "metadata", "annotations"):
+        change["annotations"] = {FORMER_OWNERS: None}
+    if change:
+        # A merge patch replaces the list, so it must not overwrite a reference that was added meanwhile.
+        api.patch(path, {"metadata": {**change, "resourceVersion": live["metadata"].get("resourceVersion")}})
+    return problem
+
+
+def _uid(api: Api, kind: Resource, namespace: str, name: str) -> str:
+    owner = get_if_there(api, kind.object_path(namespace if kind.namespaced else "", name))
+    return "" if fields.at(owner, "metadata", "deletionTimestamp") else fields.text(owner, "metadata", "uid")
+
+
+def _is_superseded(reference: Object, current: Iterable[Object]) -> bool:
+    """Return whether the object has this owner already, or another controller: it can have only one."""
+    for other in current:
+        if _group_kind(other) == _group_kind(reference) and other.get("name") == fields.text(reference, "name"):
+            return True
+        if other.get("controller") and fields.at(reference, "controller"):
+            return True
+    return False
+
+
+def _group_kind(reference: Object) -> tuple[str, str]:
+    return fields.text(reference, "apiVersion").rpartition("/")[0], fields.text(reference, "kind")
