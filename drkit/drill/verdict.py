@@ -23,7 +23,8 @@ DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER = (
     "reconnection",
     "not explained",
 )
-PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER)
+REPLICATION = "synchronous replication"
+PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION)
 """What the seconds of an outage went into; ``rescheduling``: until a pod that was lost is ready on another node."""
 
 

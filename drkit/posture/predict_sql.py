@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from drkit.drill.values import SQL_WRITE
-from drkit.drill.verdict import DETECTION, ENDPOINTS, PROMOTION, RECONNECTION
+from drkit.drill.verdict import DETECTION, ENDPOINTS, PROMOTION, RECONNECTION, REPLICATION
 from drkit.posture import windows
 from drkit.posture.paths import (
     DRAINED,
@@ -53,7 +53,7 @@ def paths(settings: Settings, target: Target, failure: Failure) -> list[Path]:
     else:
         found += _replicas(settings, database, target.route, failure)
     if target.kind == SQL_WRITE:
-        found += _synchronous(settings, database, failure)
+        found += _synchronous(settings, database, through, failure)
     return found
 
 
@@ -139,20 +139,39 @@ def _replicas(settings: Settings, database: Database, route: str, failure: Failu
     return [Path(((DETECTION, lost), (ENDPOINTS, windows.REMOVAL)), share)]
 
 
-def _synchronous(settings: Settings, database: Database, failure: Failure) -> list[Path]:
-    """Commits that wait for a replica on the node that is lost.
+def commits_wait(database: Database, lost: int) -> bool:
+    """Return whether commits wait for one of ``lost`` dead instances, as long as Kubernetes counts these as ready."""
+    standbys, replicas = database.standbys, database.instances - 1
+    listed = replicas if standbys.listed is None else min(replicas, standbys.listed)
+    dead = min(lost, listed)
+    return bool(database.synchronous and dead) and listed - dead + standbys.external < standbys.number
 
-    CloudNativePG has commits wait for instances that are ready, and one is until its node counts as lost: with two
-    instances nothing is written before that, the new primary's commits included, which wait for the old one. With
-    ``required`` they wait until it is back (CloudNativePG: docs/src/replication.md, "Data Durability").
+
+def commits_block(database: Database, lost: int) -> bool:
+    """Return whether commits wait until one of ``lost`` dead instances is back."""
+    surviving = max(0, database.instances - 1 - lost) + database.standbys.external
+    return database.synchronous == "required" and surviving < database.standbys.number
+
+
+def _synchronous(settings: Settings, database: Database, pooler: Pooler | None, failure: Failure) -> list[Path]:
+    """Return the time in which commits wait for a standby on the failed node.
+
+    CloudNativePG lists every instance whose pod is ready as a standby, and a pod is ready until its node counts as
+    lost. So a newly promoted primary waits for the dead one (pkg/postgres/replication/explicit.go).
     """
-    if not database.synchronous or database.instances > _PAIR or failure.kind not in {NODE_DOWN, NODE_ISOLATED}:
+    if failure.kind == POD_DELETED and failure.pod_of == str(database) and commits_block(database, 1):
+        return [Path(((PROMOTION, windows.DELETED), (REPLICATION, windows.START)))]
+    count = database.nodes.count(failure.node)
+    if failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED} or count in {0, len(database.nodes)}:
         return []
-    if failure.node not in database.nodes or set(database.nodes) == {failure.node}:
-        return []
+    waits = failure.kind != DRAINED and commits_wait(database, count)
     lost = windows.noticed(settings, failure.node)
-    if database.synchronous == "required" or lost is None:
+    if commits_block(database, count) or (waits and lost is None):
         return [until_undone(failure.lasts, windows.REBOOT)]
+    if not waits or lost is None:
+        return []
     if settings.operator is not None and settings.operator.stand_in:
-        return [] if failure.node == database.primary else [Path(((DETECTION, _STAND_IN_SYNCHRONOUS),))]
-    return [Path(((DETECTION, lost), (RECONNECTION, windows.STATUS + windows.UPDATED)))]
+        return [] if failure.node == database.primary else [Path(((REPLICATION, _STAND_IN_SYNCHRONOUS),))]
+    # PgBouncer pauses after a login that failed for lack of slots.
+    again = windows.BACKLOG + Span(0, pooler.login_retry.value if pooler else 0)
+    return [Path(((REPLICATION, lost + windows.STANDBY_REMOVED), (RECONNECTION, again)))]

@@ -114,6 +114,21 @@ class Operator:
     eviction: Setting
 
 
+@dataclass(frozen=True, kw_only=True)
+class Standbys:
+    """What CloudNativePG writes into ``synchronous_standby_names``.
+
+    Attributes:
+        number: how many standbys a commit waits for.
+        listed: how many of the cluster's instances are candidates at most; None for all.
+        external: how many candidates are outside the cluster.
+    """
+
+    number: int = 1
+    listed: int | None = None
+    external: int = 0
+
+
 @dataclass(frozen=True)
 class Database:
     """A cluster of PostgreSQL.
@@ -140,6 +155,7 @@ class Database:
     lease: Setting | None = None
     lease_retry: Setting | None = None
     synchronous: str = ""
+    standbys: Standbys = Standbys()
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"

@@ -6,7 +6,7 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from drkit.posture.span import Span, longer, shorter
+from drkit.posture.span import Span, shorter
 
 if TYPE_CHECKING:
     from drkit.posture.settings import Check, Database, NodeLoss, Operator, ProbeTimes, Settings, Workload
@@ -39,9 +39,13 @@ _MANAGER: Final = Span(13, 17.4)
 STATUS: Final = Span(0, 1)
 """From what an operator watches until it looks after it."""
 
-UPDATED: Final = Span(0, 4)
-"""From a replica that is not ready until commits wait for it no longer: the operator changes the configuration, and
-each instance reloads it."""
+STANDBY_REMOVED: Final = STATUS + Span(0, 2) + Span(0, 4)
+"""From a standby that is not ready until commits no longer wait for it: the operator notices, tries for 2 s to reach
+the instance, and updates the Cluster's status; the primary then reloads its configuration."""
+
+BACKLOG: Final = Span(0, 2)
+"""Until the waiting sessions have ended and freed their connection slots. An estimate: with operator 1.25.1 and a grace
+period of 50 s, writes resumed 59 to 64 s after the node was lost."""
 
 
 def node_lost(loss: NodeLoss) -> Span:
@@ -150,11 +154,9 @@ def primary_lost(settings: Settings, database: Database, node: str) -> Span | No
     if operator is not None:
         seen = _by_operator(operator, node, lost, asked)
     if database.lease is not None and database.lease_retry is not None:
-        expiry = Span(
-            max(0.0, database.lease.value - database.lease_retry.value),
-            database.lease.value + 1.2 * database.lease_retry.value,
-        )
-        seen = longer(seen, expiry)
+        # Since 1.30 the chosen replica must see the Lease unchanged for its full duration, and only starts to look once
+        # it is chosen (internal/cmd/manager/instance/run/lease/runnable.go, tryTakeOver).
+        seen += Span(database.lease.value, database.lease.value + database.lease_retry.value)
     return seen + Span(database.failover_delay.value, database.failover_delay.value)
 
 

@@ -160,6 +160,13 @@ CASES = [
         instance_missing,
     ),
     Case("postgres-asynchronous", (DB,), cluster(postgresql={})),
+    Case("postgres-writes-stall", (DB,), told(["server"])),
+    Case(
+        "postgres-operator-version",
+        (f"Deployment cnpg-system/{OPERATOR}",),
+        container(OPERATOR, image="ghcr.io/cloudnative-pg/cloudnative-pg:1.31.0"),
+    ),
+    Case("postgres-barman-in-tree", (DB,), cluster(backup={"barmanObjectStore": {"destinationPath": "s3://a"}})),
     Case("postgres-writes-block", (DB,), cluster(postgresql={"synchronous": {"method": "any", "number": 1}})),
     Case(
         "postgres-isolated-primary",

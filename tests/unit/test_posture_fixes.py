@@ -43,6 +43,8 @@ NO_PATCH: Final = {
     "etcd-across-clouds": _MADE_ANEW,
     "postgres-instance-missing": _FOUND,
     "postgres-isolated-primary": "an operator that is too old is upgraded by what installed it; the check has a patch",
+    "postgres-operator-version": "the tool that installed the operator changes its version",
+    "postgres-barman-in-tree": "the plugin has to be installed first",
     "postgres-replication-lag": _FOUND,
     "backup-through-pooler": "the connection string is a secret, which no audit reads out",
     "local-data-alone": _MADE_ANEW,
@@ -66,6 +68,7 @@ WORDS_ALONE: Final = {
     "etcd-across-clouds": "the page says which members to move",
     "local-data-alone": "how data is replicated is the application's own",
     "network-nearly-full": "the second network is the rebuild's",
+    "postgres-barman-in-tree": "the migration takes several steps: the page names them",
     "servers-in-one-place": "a server is made anew in its new place: the page says how",
     "version-skew": "the page says in which order",
 }

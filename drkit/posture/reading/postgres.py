@@ -13,7 +13,7 @@ from drkit.cluster import fields as look
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
 from drkit.config.times import length
 from drkit.posture.reading.workloads import replicas, stays
-from drkit.posture.settings import Database, Operator, Pooler, Setting
+from drkit.posture.settings import Database, Operator, Pooler, Setting, Standbys
 from drkit.posture.snapshot import nodes_of
 
 if TYPE_CHECKING:
@@ -130,17 +130,30 @@ def _database(snapshot: Snapshot, cluster: Object, *, leased: bool, stand_in: bo
         lease=lease,
         lease_retry=retry,
         synchronous=synchronous(cluster),
+        standbys=_standbys(cluster),
+    )
+
+
+def _standbys(cluster: Object) -> Standbys:
+    """Read them as CloudNativePG does (pkg/postgres/replication: explicit.go, legacy.go)."""
+    given = look.mapping(cluster, "spec", "postgresql", "synchronous")
+    legacy = max(look.whole(cluster, "spec", key) for key in ("minSyncReplicas", "maxSyncReplicas"))
+    listed = look.number(given, "maxStandbyNamesFromCluster")
+    return Standbys(
+        number=look.whole(given, "number") or legacy,
+        listed=None if listed is None else int(listed),
+        external=len(look.items(given, "standbyNamesPre")) + len(look.items(given, "standbyNamesPost")),
     )
 
 
 def synchronous(cluster: Object) -> str:
     """Whether a commit waits for a replica, and what becomes of it without one; see ``Database``.
 
-    ``minSyncReplicas`` is the older way to say it, and gives way where replicas are lacking.
+    ``minSyncReplicas`` and ``maxSyncReplicas`` are the older settings; they give way if replicas are missing.
     """
     if look.number(cluster, "spec", "postgresql", "synchronous", "number"):
         return look.text(cluster, "spec", "postgresql", "synchronous", "dataDurability") or "required"
-    return "preferred" if look.number(cluster, "spec", "minSyncReplicas") else ""
+    return "preferred" if _standbys(cluster).number else ""
 
 
 def instances(snapshot: Snapshot, cluster: Object) -> list[Object]:

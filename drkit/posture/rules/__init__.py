@@ -19,6 +19,7 @@ from drkit.posture.rules import (
     replicas,
     secrets,
     storage,
+    synchronous,
     timing,
 )
 from drkit.posture.rules.rule import SEVERITIES, Finding, Rule, Seen
@@ -37,6 +38,7 @@ RULES: Final[tuple[Rule, ...]] = (
     *patches.RULES,
     *balancer.RULES,
     *postgres.RULES,
+    *synchronous.RULES,
     *storage.RULES,
     *network.RULES,
     *certificates.RULES,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster import fields as look
 from drkit.posture.reading.postgres import instances, operator_deployment, operator_version, synchronous
-from drkit.posture.rules.rule import CNPG, HIGH, MEDIUM, Finding, Fix, Rule, Seen, applied, command, page
+from drkit.posture.rules.rule import CNPG, HIGH, LOW, MEDIUM, Finding, Fix, Rule, Seen, applied, command, page
 from drkit.posture.snapshot import BACKUPS, REPLICATION
 
 if TYPE_CHECKING:
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 _RUNBOOK: Final = page("postgres")
-_PAIR: Final = 2
+_OLDEST, _NEWEST = (1, 25), (1, 30)
+"""The operator's releases that drkit supports."""
 _ISOLATING: Final = (1, 27, 0)
 """Since then the primary checks whether it is cut off (CloudNativePG: docs/src/instance_manager.md)."""
 _LATE: Final = 10.0
@@ -72,14 +73,30 @@ def _asynchronous(seen: Seen) -> Iterator[Finding]:
             )
 
 
-def _blocking(seen: Seen) -> Iterator[Finding]:
-    for what, count, cluster in _clusters(seen):
-        if count <= _PAIR and synchronous(cluster) == "required":
+def _unsupported(seen: Seen) -> Iterator[Finding]:
+    version, operator = operator_version(seen.snapshot), operator_deployment(seen.snapshot)
+    if operator is not None and version is not None and not _OLDEST <= version[:2] <= _NEWEST:
+        found, oldest, newest = (".".join(map(str, numbers)) for numbers in (version, _OLDEST, _NEWEST))
+        yield Finding(
+            f"Deployment {look.namespace(operator)}/{look.name(operator)}",
+            f"CloudNativePG {found} runs here and drkit supports {oldest} to {newest}: a restore may fail",
+            Fix(
+                "use a supported version, or rehearse a restore with this one",
+                commands=("drkit restore --to <target> --rehearsal 4h",),
+            ),
+            lasting=True,
+        )
+
+
+def _barman_in_tree(seen: Seen) -> Iterator[Finding]:
+    for what, _, cluster in _clusters(seen):
+        places = [look.at(cluster, "spec", "backup"), *look.items(cluster, "spec", "externalClusters")]
+        if any(look.mapping(place, "barmanObjectStore") for place in places):
             yield Finding(
                 what,
-                f"with {count} instances commits require a replica: the loss of either node stops all writes",
-                _fix(cluster, "run 3 instances, or let durability be preferred", {"instances": 3}),
-                lasting=True,
+                "it uses barmanObjectStore, which CloudNativePG has announced to remove in 1.31",
+                Fix("migrate to the Barman Cloud plugin (operator 1.26 or later) before you upgrade to 1.31"),
+                data="CloudNativePG's own backups and WAL archive, from that upgrade on",
             )
 
 
@@ -192,7 +209,8 @@ RULES: Final = (
     Rule("postgres-instances-on-one-node", HIGH, "All instances of PostgreSQL are on one node", _RUNBOOK, _pods),
     Rule("postgres-instance-missing", HIGH, "A PostgreSQL instance is not ready", _RUNBOOK, _missing),
     Rule("postgres-asynchronous", MEDIUM, "Commits wait for no replica", _RUNBOOK, _asynchronous),
-    Rule("postgres-writes-block", MEDIUM, "The loss of a replica stops writes", _RUNBOOK, _blocking),
+    Rule("postgres-operator-version", LOW, "The version of CloudNativePG is not supported", _RUNBOOK, _unsupported),
+    Rule("postgres-barman-in-tree", LOW, "A Cluster uses the deprecated barmanObjectStore", _RUNBOOK, _barman_in_tree),
     Rule("postgres-isolated-primary", MEDIUM, "A primary that is cut off goes on committing", _RUNBOOK, _isolated),
     Rule("postgres-replication-lag", HIGH, "A replica is far behind", _RUNBOOK, _lag, (REPLICATION,)),
     Rule("backup-through-pooler", HIGH, "A backup goes through a pooler", _RUNBOOK, _pooled, (BACKUPS,)),

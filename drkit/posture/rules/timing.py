@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _RUNBOOK: Final = page("timing")
 _PATIENT: Final = 60.0
 """Seconds: who tolerates a lost node for longer was not asked."""
-_SLOW_GRACE: Final = 30.0
+SLOW_GRACE: Final = 30.0
 _SLOW_READINESS: Final = 20.0
 _LOST: Final = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
@@ -31,7 +31,7 @@ def _pairs(seen: Seen, *kinds: str) -> Iterator[tuple[Running, Workload]]:
 
 def _grace(seen: Seen) -> Iterator[Finding]:
     loss = seen.settings.loss
-    if loss.grace.value > _SLOW_GRACE:
+    if loss.grace.value > SLOW_GRACE:
         found = windows.node_lost(loss)
         yield Finding(
             "kube-controller-manager",
