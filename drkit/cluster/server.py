@@ -97,6 +97,15 @@ class InPod:
             running.finish()
         return Globals(b"".join(blocks), passwords=True)
 
+    def poll(self, query: str) -> AbstractContextManager[Execution]:
+        """Print a query's result once a second, and an empty line whenever it fails.
+
+        Each query has a connection of its own: an open session would delay the server's smart shutdown.
+        """
+        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1; done'
+        argv = self._called("sh", "-c", loop, "poll", query, options="-c search_path=")
+        return self._execute(watched(argv), stdin=True)
+
     @property
     def doors(self) -> tuple[str, ...]:
         """What every server has."""

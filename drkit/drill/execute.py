@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit import __version__
 from drkit.clock import to_text_with_milliseconds
@@ -36,7 +36,7 @@ from drkit.errors import DrkitError, PreflightFailed
 from drkit.points import catalogue as catalogues
 from drkit.points.gone import backed_up
 from drkit.points.signing import verifier
-from drkit.posture.expect import expected
+from drkit.posture.expect import Expected, expected
 from drkit.restore.engine.run import at_work
 from drkit.vault.configured import vaults
 
@@ -91,7 +91,7 @@ class Planned:
     prepared: tuple[Prepared, ...]
     wholeness: look.Wholeness
     refusals: tuple[Refusal, ...]
-    predicted: Mapping[str, Any]
+    predicted: Expected
     patched: Mapping[int, str]
 
 
@@ -209,14 +209,14 @@ class Executor:
     def _patched(self, drill: Drill) -> Patched:
         return Patched(self._site.kube, self._config.patches, drill)
 
-    def _predicted(self, drill: Drill) -> Mapping[str, Any]:
+    def _predicted(self, drill: Drill) -> Expected:
         """A drill is no worse for a prediction that cannot be made."""
         try:
             servers = [self._site.nodes[name] for name in self._site.servers]
             return expected(self._site.kube, servers, self._config, drill)
         except DrkitError as error:
             self._reporter.warn(f"nothing is predicted: {error.message}")
-            return {}
+            return Expected()
 
     def _catalogue(self) -> Catalogue:
         config = self._config
@@ -276,7 +276,8 @@ class Executor:
             self._site.name,
             lab=self._site.in_lab,
             stand_ins=stand_ins(planned.found),
-            predicted=planned.predicted,
+            predicted=planned.predicted.windows,
+            paths=planned.predicted.paths,
         )
 
     def _parts(self, planned: Planned, passwords: Mapping[str, str], holding: Holding) -> Parts:
@@ -288,9 +289,18 @@ class Executor:
             *self._site.ways(planned.prepared),
         )
         every = _LAB_SECONDS if self._site.in_lab else _ASK_SECONDS
+        probed = {probe.options.get("cluster") for probe in planned.drill.probes}
+        instances = [
+            (str(cluster), InPod(self._site.kube, cluster.namespace, pod, "postgres"))
+            for cluster in planned.snapshot.postgres
+            if str(cluster) in probed
+            for pod in cluster.instances
+        ]
         return Parts(
             planned.faults,
-            Measuring(planned.drill.probes, known, self._site.apis, self._targets, every, lambda: holding.lost),
+            Measuring(
+                planned.drill.probes, known, self._site.apis, self._targets, every, lambda: holding.lost, instances
+            ),
             planned.wholeness.problems,
             planned.wholeness.nodes,
             lambda recorder: chain(

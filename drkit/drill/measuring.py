@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from drkit.drill.asking import askings
 from drkit.drill.probes import prober
 from drkit.drill.probes.ways import Ways
+from drkit.drill.watch import wait_events
 from drkit.drill.watch.watcher import Watcher
 from drkit.errors import ClusterBusy, ProberFailed
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from drkit.cluster.kube import Watching
+    from drkit.cluster.server import InPod
     from drkit.drill.asking import Known
     from drkit.drill.probes.prober import Prober
     from drkit.drill.record import Recorder
@@ -55,6 +57,7 @@ class Measuring:
         targets: how the load balancer finds its targets, where it can be asked.
         every: seconds from one question to the load balancer to the next.
         lost: who has taken the cluster's Lease from this drill; empty while nobody has.
+        instances: the PostgreSQL servers whose wait events are recorded, each with its cluster's name.
     """
 
     probes: Sequence[Probe]
@@ -63,6 +66,7 @@ class Measuring:
     targets: Callable[[], Iterable[TargetHealth]] | None
     every: float
     lost: Callable[[], str]
+    instances: Sequence[tuple[str, InPod]]
 
     @contextmanager
     def __call__(self, recorder: Recorder) -> Iterator[Seen]:
@@ -74,6 +78,7 @@ class Measuring:
         """
         with ExitStack() as stack:
             watcher = stack.enter_context(Watcher(recorder, self.apis, self.targets, self.every))
+            stack.enter_context(wait_events.sampling(recorder, self.instances))
             ways = stack.enter_context(Ways())
             asked = askings(self.probes, self.known, ways)
             asking = stack.enter_context(prober.start(recorder.path, recorder.start, asked, ways))

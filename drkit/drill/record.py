@@ -52,6 +52,7 @@ class Begin(Entry):
         lab: whether the cluster is a lab.
         stand_ins: parts of the cluster that are not the real ones: their windows prove nothing of the real ones.
         predicted: what was predicted from the settings beforehand, by the probe's name: ``Prediction.as_json()``.
+        paths: what each probe's requests pass through, by the probe's name: ``RequestPath.as_json()``.
     """
 
     kind: ClassVar[str] = "begin"
@@ -64,6 +65,7 @@ class Begin(Entry):
     stand_ins: tuple[str, ...] = ()
     predicted: Mapping[str, Any] = field(default_factory=dict)
     format: int = FORMAT
+    paths: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -173,6 +175,10 @@ FAILING_OVER, NEW_PRIMARY = "failing-over", "promoted"
 """A cluster of PostgreSQL: its operator wants another primary; it has another one."""
 CLUSTER_PHASE = "cluster-phase"
 """Its operator has another word for how it is, which is in ``more``."""
+WAIT_ENDED = "wait-ended"
+"""Sessions of a PostgreSQL cluster waited. ``more`` has the ``instance``, the wait ``event`` and the ``seconds``."""
+PROBES, APPLICATIONS = "probes", "applications"
+"""Whose sessions they were: ``clients`` in ``more``."""
 TARGET_HEALTHY, TARGET_UNHEALTHY = "target-healthy", "target-unhealthy"
 API_LOST, API_BACK = "api-lost", "api-back"
 """Whoever watches the cluster was cut off from its API, and is no longer: what happened between was seen late."""

@@ -48,7 +48,7 @@ class Plan:
         """For scripts."""
         return {
             "drill": self.planned.drill.as_json(),
-            "predicted": dict(self.planned.predicted),
+            "predicted": dict(self.planned.predicted.windows),
             "refusals": [asdict(each) for each in self.planned.refusals],
         }
 
@@ -65,7 +65,7 @@ class Plan:
                 each.where,
                 duration(each.every),
                 "watched" if each.window is None else duration(each.window),
-                _likely(self.planned.predicted.get(each.name)),
+                _likely(self.planned.predicted.windows.get(each.name)),
             ]
             for each in drill.probes
         ]

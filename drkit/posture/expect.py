@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.clock import SystemClock
 from drkit.posture import collect, lab, servers
 from drkit.posture.predict import for_drill
 from drkit.posture.reading import settings
+from drkit.posture.trace import trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,8 +20,16 @@ if TYPE_CHECKING:
     from drkit.drill.values import Drill
 
 
-def expected(api: Api, hosts: Iterable[Node], config: Config, drill: Drill) -> dict[str, Any]:
-    """Predict the windows of a drill's probes, by their names: ``Begin.predicted``.
+@dataclass(frozen=True, kw_only=True)
+class Expected:
+    """``Begin.predicted`` and ``Begin.paths``, each by the name of the probe."""
+
+    windows: dict[str, Any] = field(default_factory=dict)
+    paths: dict[str, Any] = field(default_factory=dict)
+
+
+def expected(api: Api, hosts: Iterable[Node], config: Config, drill: Drill) -> Expected:
+    """Predict the windows of a drill's probes, and trace their requests.
 
     Args:
         api: the cluster's.
@@ -32,4 +42,6 @@ def expected(api: Api, hosts: Iterable[Node], config: Config, drill: Drill) -> d
         PreflightFailed: the lab's load balancer cannot be asked.
     """
     snapshot = collect.with_named(collect.with_provider(collect.objects(api, SystemClock().now()), config), api)
-    return for_drill(settings(servers.with_words(snapshot, hosts), lab.checks(config)), drill)
+    found = settings(servers.with_words(snapshot, hosts), lab.checks(config))
+    paths = {probe.name: trace(snapshot, found, drill, probe).as_json() for probe in drill.probes}
+    return Expected(windows=for_drill(found, drill), paths=paths)

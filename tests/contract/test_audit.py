@@ -88,7 +88,7 @@ def test_a_drill_begins_with_what_is_expected_of_it(site: ClusterSite) -> None:
     page = Probe("page", "http", "", 0.2, 2.0, 15.0, options={"url": "https://docfast.example/"})
     fault = Injection("power-off", "k3s-w1", 1.0, 60.0)
     drill = Drill("worker-down", "", 5.0, (page,), (fault,), 5, 60.0)
-    found = expected(connect(site.api.access), (), site.config, drill)
+    found = expected(connect(site.api.access), (), site.config, drill).windows
     assert set(found) == {"page"}
     # Half of the questions go lost for up to 57 s, and chance may end an outage before.
     assert (found["page"]["seconds"], found["page"]["error"]) == (28.5, 28.5)
@@ -114,7 +114,8 @@ def test_pages_are_expected_to_fail_with_the_database_that_a_secret_names(site: 
     page = Probe("page", "http", "", 0.2, 2.0, 15.0, options={"url": "https://docfast.example/"})
     fault = Injection("delete-pod", "postgres/main-db-1", 1.0, 60.0)
     drill = Drill("primary-pod-killed", "", 5.0, (page,), (fault,), 5, 60.0)
-    assert expected(connect(site.api.access), (), site.config, drill)["page"]["seconds"] > 0
+    assert expected(connect(site.api.access), (), site.config, drill).windows["page"]["seconds"] > 0
+    assert expected(connect(site.api.access), (), site.config, drill).paths["page"]["databases"] == ["postgres/main-db"]
 
 
 def _drilled(run: str, cluster: str, predicted: float, outcome: str = "kept") -> None:

@@ -48,12 +48,12 @@ def rescheduled(drill: Drill, seen: Sequence[Sight], faults: Faults) -> list[Sig
     if first is None:
         return []
     targets = {each.target for each in drill.injections}
-    hit = {_workload(each.event) for each in seen if _about_pod(each) and {each.node, each.event.who} & targets}
+    hit = {workload_of(each.event) for each in seen if _about_pod(each) and {each.node, each.event.who} & targets}
     made = {_pod(each.event) for each in seen if each.what == POD_CREATED and each.at >= first}
     found: dict[str, Sight] = {}
     for each in seen:
         new = each.what == POD_READY and each.at >= first and _pod(each.event) in made
-        if new and _workload(each.event) in hit and each.node not in targets:
+        if new and workload_of(each.event) in hit and each.node not in targets:
             found.setdefault(_pod(each.event), each)
     return list(found.values())
 
@@ -110,7 +110,7 @@ def _pod(event: Event) -> str:
     return str(event.more.get("uid") or event.who)
 
 
-def _workload(event: Event) -> str:
+def workload_of(event: Event) -> str:
     """``namespace/Deployment/docfast`` where the event says it; else by how pods are named."""
     namespace, _, name = event.who.rpartition("/")
     owner = event.more.get("owner") or _GENERATED.sub("", name)

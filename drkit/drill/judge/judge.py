@@ -20,6 +20,7 @@ from drkit.drill.judge.soundness import of_run, of_series, shown
 from drkit.drill.judge.way import beside_it, reached
 from drkit.drill.judge.windows import window
 from drkit.drill.record import AFTER, BACKUP_ENDED
+from drkit.drill.request_path import from_record
 from drkit.drill.values import CONTROL, CONTROL_PROBE, from_json, series_name
 from drkit.drill.verdict import INVALID, Verdict, of_stand_ins
 
@@ -125,7 +126,9 @@ def _series(
         pace = Pace(which.probe.every, drill.needed, usual, which.probe.window or math.inf)
         found = outages([each for each in reached(which, questions) if each.at > since], pace, unasked)
         findings += beside_it(which, questions, found)
-        found = [replace(each, parts=why.parts(each, which.probe)) for each in found]
+        path = from_record(collected.begin.paths, which.probe)
+        failed = [request for request in reached(which, questions) if not request.ok]
+        found = [replace(each, parts=why.parts(each, which.probe, path, failed)) for each in found]
         predicted = None if which.session else collected.begin.predicted.get(which.probe.name)
         made.append(series(which, questions, found, unasked, predicted))
         findings += window(which.name, made[-1])

@@ -1,57 +1,62 @@
-"""Where the seconds of an outage went: along the path that ended it. Pure.
+"""Split an outage into the causes that its seconds went into. Pure.
 
-What has to happen until a service answers again happens side by side: a load balancer finds a target dead by itself
-while the cluster waits for a node's grace period. What took longest is what the outage lasted for, so what happened
-last before it ended is looked at, and what that had waited for:
+Recovery steps run side by side, so the last one before the outage ended is the one that it waited for. An event counts
+only if it lies on the probe's own path and can produce the errors that the probe got (``evidence``). Before it comes
+what it had to wait for:
 
-- a load balancer's own check waits for nothing;
-- endpoints go, and pods are rescheduled, after the loss was noticed (node not ready or tainted, pod not ready); only
-  those of services that lead to what was asked, or tell its name;
-- a promotion comes after the operator wanted one, or else after the loss was noticed; of a database's endpoints only
-  those that changed after the promotion had to be waited for;
-- where the fault was undone after all of that, nothing had taken over before.
+- a load balancer's check waits for nothing;
+- endpoints are removed, and pods rescheduled, after the loss was detected;
+- a promotion follows the operator's decision; a database's endpoints and its waiting commits follow the promotion;
+- if the fault was reverted after all of these, nothing took over before.
 
-From there to the success that ended it is reconnection. What nothing shows is not explained: there stands what the
-questions said that failed.
+A short time from there to the first success is reconnection. All other time is "not explained", with the errors.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from drkit.drill import record
+from drkit.drill.judge import evidence
 from drkit.drill.judge.happened import promotions, rescheduled
-from drkit.drill.values import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
-from drkit.drill.verdict import BALANCER, DETECTION, ENDPOINTS, OTHER, PROMOTION, RECONNECTION, RESCHEDULING, Part
+from drkit.drill.values import SQL_READ, SQL_WRITE
+from drkit.drill.verdict import (
+    BALANCER,
+    DETECTION,
+    ENDPOINTS,
+    OTHER,
+    PROMOTION,
+    RECONNECTION,
+    REPLICATION,
+    RESCHEDULING,
+    Part,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from collections.abc import Set as AbstractSet
 
+    from drkit.drill.judge.collected import Question
     from drkit.drill.judge.faults import Faults
     from drkit.drill.judge.sights import Sight
+    from drkit.drill.request_path import RequestPath
     from drkit.drill.values import Drill, Probe
     from drkit.drill.verdict import Outage
 
-_PATHS = {
-    HTTP: (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION),
-    TCP: (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION),
-    SQL_READ: (ENDPOINTS, RESCHEDULING, PROMOTION),
-    SQL_WRITE: (ENDPOINTS, RESCHEDULING, PROMOTION),
-    KUBE_API: (BALANCER, ENDPOINTS),
-    DNS: (ENDPOINTS, RESCHEDULING),
-}
-"""What a probe of each kind may have waited for."""
 _SQL = frozenset({SQL_READ, SQL_WRITE})
 _TAINTS = ("not-ready", "unreachable")
 _STATUS_SECONDS, _WATCH_SECONDS = 1.0, 0.5
 """A new primary answers before the cluster's status names it: by so much a promotion may be seen after the success.
 Other changes have their effect while this machine is still being told of them."""
-_API = "default/kubernetes"
-_DNS = "kube-system/kube-dns"
-_READING = ("-r", "-ro")
-"""How the names of CloudNativePG's services end that lead to replicas too: no page waits for them."""
+_SAMPLE_SECONDS = 3.0
+"""How far the sampled begin and end of a wait may be off."""
+_ERROR_SECONDS = 5.0
+"""The errors of this many seconds before an event must fit it."""
+_RECONNECT_SECONDS, _POOLED_SECONDS = 15.0, 32.0
+"""The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
 
 _Step = tuple[str, float, str]
 """A part's name, when it ended, and what shows it."""
@@ -73,65 +78,109 @@ class Explained:
     ends: dict[str, Sequence[Sight]]
     faults: Faults
 
-    def parts(self, outage: Outage, probe: Probe) -> tuple[Part, ...]:
-        """Where the seconds of an outage of that probe went: from its begin to its end, without gaps."""
+    def parts(self, outage: Outage, probe: Probe, path: RequestPath, failed: Sequence[Question]) -> tuple[Part, ...]:
+        """Return the parts of an outage, without gaps. ``failed`` are the probe's failed requests, in order."""
         end = round(outage.first_failure + outage.seconds, 6) if outage.first_success is None else outage.first_success
         if end <= outage.first_failure:
             return ()
-        steps = list(self._steps(outage.first_failure, end, probe))
-        said = f"; questions said: {outage.said}" if outage.said else ""
-        if outage.first_success is None:
-            steps.append((OTHER, end, f"it did not end{said}"))
-        elif not steps or steps[-1][0] == DETECTION:
-            steps.append((OTHER, end, f"nothing that was seen shows what ended it{said}"))
+        search = _Search(events=self, outage=outage, end=end, kind=probe.kind, path=path, failed=failed)
+        return tuple(_contiguous(outage.first_failure, end, list(search.steps())))
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Search:
+    """The search for the causes of one outage."""
+
+    events: Explained
+    outage: Outage
+    end: float
+    kind: str
+    path: RequestPath
+    failed: Sequence[Question]
+
+    def steps(self) -> Iterator[_Step]:
+        begin = self.outage.first_failure
+        name, sight = max(self._candidates(), key=lambda found: found[1].at, default=(OTHER, None))
+        reverted = max((at for at in self.events.faults.undoing if begin < at < self.end), default=None)
+        reconnects = False
+        if reverted is not None and (sight is None or reverted > sight.at):
+            yield OTHER, reverted, "nothing took over before the fault was undone"
+            reconnects = evidence.supports(self._errors(reverted, self.end), RECONNECTION)
+        elif sight is not None:
+            yield from self._waited(sight) if name == REPLICATION else self._up_to(name, sight)
+            reconnects = self._reconnects(name, sight.at, self.end)
+        if self.outage.first_success is None:
+            yield OTHER, self.end, f"it did not end{self._quoted}"
+        elif reconnects:
+            yield RECONNECTION, self.end, "until the first of the successes in a row"
         else:
-            steps.append((RECONNECTION, end, "until the first of the successes in a row"))
-        return tuple(_contiguous(outage.first_failure, end, steps))
+            yield OTHER, self.end, f"nothing that was seen shows what ended it{self._quoted}"
 
-    def _steps(self, begin: float, end: float, probe: Probe) -> Iterator[_Step]:
-        last: tuple[float, str, Sight] | None = None
-        for name in _PATHS.get(probe.kind, ()):
-            slack = _STATUS_SECONDS if name == PROMOTION and probe.kind in _SQL else _WATCH_SECONDS
-            sight = _latest([each for each in self.ends[name] if _concerns(each, probe)], begin, end + slack)
-            if sight is not None and (last is None or sight.at > last[0]):
-                last = sight.at, name, sight
-        undone = max((each for each in self.faults.undoing if begin < each < end), default=None)
-        if undone is not None and (last is None or undone > last[0]):
-            yield OTHER, undone, "nothing took over before the fault was undone"
-            return
-        if last is None:
-            noticed = self._first_noticed(begin, end)
-            if noticed is not None:
-                yield DETECTION, noticed.at, noticed.why
-            return
-        at, name, sight = last
-        yield from self._before(begin, at, name, probe.kind)
-        yield name, at, sight.why
+    @property
+    def _quoted(self) -> str:
+        return f"; errors: {self.outage.said}" if self.outage.said else ""
 
-    def _before(self, begin: float, at: float, name: str, kind: str) -> Iterator[_Step]:
-        """What had to come before what happened last."""
-        if name == BALANCER:
-            return
-        promoted = _latest(self.ends[PROMOTION], begin, at) if name == ENDPOINTS and kind in _SQL else None
+    def _candidates(self) -> Iterator[tuple[str, Sight]]:
+        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
+            slack = _STATUS_SECONDS if name == PROMOTION and self.kind in _SQL else _WATCH_SECONDS
+            if sight := self._latest(name, self.end + slack):
+                yield name, sight
+        for wait in self._on_path(self.events.ends[REPLICATION]):
+            overlaps = evidence.began(wait) < self.end and wait.at > self.outage.first_failure
+            outlasts = self.outage.first_success is not None and wait.at > self.end + _SAMPLE_SECONDS
+            if overlaps and not outlasts:
+                errors = self._errors(evidence.began(wait), wait.at)
+                if evidence.supports(errors, REPLICATION) and evidence.holds_up(wait, self.kind, self.path, errors):
+                    yield REPLICATION, wait
+
+    def _latest(self, name: str, until: float) -> Sight | None:
+        for sight in reversed(self._on_path(self.events.ends[name])):
+            within = self.outage.first_failure < sight.at <= until
+            if within and evidence.supports(self._errors(sight.at - _ERROR_SECONDS, sight.at), name):
+                return sight
+        return None
+
+    def _up_to(self, name: str, sight: Sight) -> Iterator[_Step]:
+        promoted = self._latest(PROMOTION, sight.at) if name == ENDPOINTS and self.kind in _SQL else None
         if promoted is not None:
-            yield from self._before(begin, promoted.at, PROMOTION, kind)
-            yield PROMOTION, promoted.at, promoted.why
-            return
-        noticed = _latest(self.wanted, self._since(begin), at) if name == PROMOTION else None
-        noticed = noticed or self._first_noticed(begin, at)
-        if noticed is not None:
-            yield DETECTION, noticed.at, noticed.why
-        else:
-            yield OTHER, at, f"nothing shows when the loss was noticed that {name} came after"
+            yield from self._up_to(PROMOTION, promoted)
+        elif name != BALANCER:
+            yield self._detected(name, sight.at)
+        yield name, sight.at, sight.why
 
-    def _first_noticed(self, begin: float, end: float) -> Sight | None:
-        since = self._since(begin)
-        return next((each for each in self.noticed if since <= each.at < end), None)
+    def _detected(self, name: str, at: float) -> _Step:
+        # The loss may be detected before the first request fails.
+        sent = self.events.faults.before(self.outage.first_failure)
+        since = self.outage.first_failure if sent is None else sent
+        decisions = self._on_path(self.events.wanted)[::-1] if name == PROMOTION else []
+        for sight in (*decisions, *self._on_path(self.events.noticed)):
+            if since <= sight.at <= at:
+                return DETECTION, sight.at, sight.why
+        return OTHER, at, f"nothing shows when the loss was noticed that {name} came after"
 
-    def _since(self, begin: float) -> float:
-        """When the fault was sent that an outage is of: the loss may be noticed before the first question fails."""
-        sent = self.faults.before(begin)
-        return begin if sent is None else sent
+    def _waited(self, wait: Sight) -> Iterator[_Step]:
+        began, more = evidence.began(wait), wait.event.more
+        promoted = self._latest(PROMOTION, began + _SAMPLE_SECONDS)
+        if promoted is not None:
+            yield from self._up_to(PROMOTION, promoted)
+        if promoted is not None and self._reconnects(PROMOTION, promoted.at, began):
+            yield RECONNECTION, began, "until the first request reached the new primary"
+        elif began - self.outage.first_failure > _SAMPLE_SECONDS:
+            yield OTHER, began, f"no session was seen waiting yet{self._quoted}"
+        name = REPLICATION if more.get("event") == evidence.SYNC_REP else OTHER
+        yield name, wait.at, f"sessions on {more.get('instance')} waited for {more.get('event')}{self._quoted}"
+
+    def _reconnects(self, cause: str, since: float, until: float) -> bool:
+        longest = _POOLED_SECONDS if self.path.pooled else _RECONNECT_SECONDS
+        return until - since <= longest and evidence.supports(self._errors(since, until), cause)
+
+    def _on_path(self, sights: Sequence[Sight]) -> list[Sight]:
+        return [sight for sight in sights if evidence.on_path(sight, self.path)]
+
+    def _errors(self, since: float, until: float) -> list[str]:
+        bounds = max(since, self.outage.first_failure), min(until, self.end)
+        first, last = (bisect_left(self.failed, at, key=attrgetter("due")) for at in bounds)
+        return [request.said for request in self.failed[first:last]]
 
 
 def explained(drill: Drill, seen: Sequence[Sight], faults: Faults) -> Explained:
@@ -151,39 +200,19 @@ def explained(drill: Drill, seen: Sequence[Sight], faults: Faults) -> Explained:
             ENDPOINTS: [each for each in seen if each.what == record.ENDPOINT_REMOVED],
             RESCHEDULING: rescheduled(drill, seen, faults),
             PROMOTION: promotions(seen, faults),
+            REPLICATION: evidence.waits_on_primaries(seen),
         },
         faults=faults,
     )
 
 
-def _concerns(sight: Sight, probe: Probe) -> bool:
-    """Whether a probe may have waited for it: of endpoints, whether their service leads to what it asks."""
-    if sight.what != record.ENDPOINT_REMOVED:
-        return True
-    service = sight.event.who
-    match probe.kind:
-        case "kube-api":
-            return service == _API
-        case "dns":
-            return service == _DNS
-        case "sql-read" | "sql-write":
-            namespace = probe.options.get("cluster", service).partition("/")[0]
-            return service == _DNS or service.partition("/")[0] == namespace
-        case _:
-            return service != _API and not service.endswith(_READING)
-
-
 def _notices(sight: Sight, targets: AbstractSet[str]) -> bool:
     if sight.what == record.NODE_TAINTED:
         taint = str(sight.event.more.get("taint", ""))
-        return not taint or any(each in taint for each in _TAINTS)
+        return sight.event.who in targets and (not taint or any(each in taint for each in _TAINTS))
     if sight.what in {record.POD_NOT_READY, record.POD_DELETED, record.POD_GONE}:  # pods come and go all the time
         return bool({sight.node, sight.event.who} & targets)
-    return sight.what == record.NODE_NOT_READY
-
-
-def _latest(seen: Sequence[Sight], begin: float, end: float) -> Sight | None:
-    return next((each for each in reversed(seen) if begin < each.at <= end), None)
+    return sight.what == record.NODE_NOT_READY and sight.event.who in targets
 
 
 def _contiguous(begin: float, end: float, steps: Sequence[_Step]) -> Iterator[Part]:

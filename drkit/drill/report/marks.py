@@ -22,6 +22,7 @@ _WORDS = {
     record.API_BACK: (RECOVERY, "API back", "times API back"),
     record.NODE_READY: (RECOVERY, "ready", "nodes ready"),
     record.TARGET_HEALTHY: (RECOVERY, "healthy", "targets healthy"),
+    record.WAIT_ENDED: (RECOVERY, "wait ended", "waits ended"),
     record.NODE_TAINTED: (TROUBLE, "tainted", "nodes tainted"),
     record.ENDPOINT_REMOVED: (TROUBLE, "endpoint removed", "endpoints removed"),
     record.ENDPOINT_ADDED: (RECOVERY, "endpoint added", "endpoints added"),

@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from drkit.drill import record
 from drkit.drill.record import Asked, Begin, End, Entry, Event, Phase, Rows, Steady, Used
-from drkit.drill.values import CONTROL_PROBE, SQL_READ, SQL_WRITE, Drill, Injection, Probe
+from drkit.drill.request_path import API_SERVICE, RequestPath
+from drkit.drill.values import CONTROL_PROBE, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Drill, Injection, Probe
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,6 +36,22 @@ OLD_SERVER, NEW_SERVER = "10.42.1.5", "10.42.2.7"
 WORKER = "k3s-w1"
 LATENCY = 0.02
 """Seconds until a question that succeeds has its answer."""
+_APP, _DNS, _DATABASE = ("docfast/docfast",), ("kube-system/coredns",), ("postgres/main-db",)
+_SQL = RequestPath(
+    services=("postgres/main-db-pooler", "postgres/main-db-rw"),
+    workloads=("postgres/main-db-pooler", *_DATABASE),
+    databases=_DATABASE,
+    pooled=True,
+)
+PATHS = {
+    HTTP: RequestPath(ports=("443",), services=_APP, workloads=_APP, lost=_APP, databases=_DATABASE),
+    TCP: RequestPath(ports=("443",)),
+    DNS: RequestPath(services=("kube-system/kube-dns",), workloads=_DNS, lost=_DNS),
+    KUBE_API: RequestPath(services=(API_SERVICE,)),
+    SQL_READ: _SQL,
+    SQL_WRITE: _SQL,
+}
+"""The path of each kind of probe. The application and CoreDNS have one pod each."""
 
 
 @dataclass
@@ -190,6 +207,7 @@ class Story:
             lab=True,
             stand_ins=self.stand_ins,
             predicted=self.predicted,
+            paths={probe.name: PATHS[probe.kind].as_json() for probe in self.probes if probe.kind in PATHS},
         )
         control = [
             self._question(CONTROL_PROBE, number, (), session=False)

@@ -121,14 +121,15 @@ def test_a_page_waits_for_a_promotion_only_where_that_came_last() -> None:
     assert _parts(drill, HTTP) == [(DETECTION, 3.0), (PROMOTION, 5.0), (RECONNECTION, 2.0)]
 
 
-@pytest.mark.parametrize("kind", [HTTP, DNS])
-def test_an_application_without_a_second_replica_waits_until_it_runs_elsewhere(kind: str) -> None:
+@pytest.mark.parametrize(("kind", "name"), [(HTTP, SERVICE), (DNS, "kube-system/coredns")])
+def test_an_application_without_a_second_replica_waits_until_it_runs_elsewhere(kind: str, name: str) -> None:
     """From when the loss was noticed until a pod of it is ready on another node."""
     drill = story().event(4.0, NODE_NOT_READY, WORKER)
-    drill.event(4.1, POD_NOT_READY, "docfast/docfast-1", node=WORKER, owner="Deployment/docfast")
+    owner = f"Deployment/{name.partition('/')[2]}"
+    drill.event(4.1, POD_NOT_READY, f"{name}-1", node=WORKER, owner=owner)
     drill.event(4.2, ENDPOINT_REMOVED, SERVICE)
     for after, what in ((7.0, POD_CREATED), (9.0, POD_READY)):
-        drill.event(after, what, "docfast/docfast-2", node="k3s-w2", owner="Deployment/docfast")
+        drill.event(after, what, f"{name}-2", node="k3s-w2", owner=owner)
     assert _parts(drill, kind) == [(DETECTION, 4.0), (RESCHEDULING, 5.0), (RECONNECTION, 1.0)]
 
 
@@ -167,9 +168,9 @@ def test_an_outage_that_nothing_explains_is_not_explained() -> None:
     assert _parts(story().event(0.0, TARGET_UNHEALTHY, f"{WORKER}:443"), HTTP) == [(OTHER, 10.0)]
 
 
-def test_a_loss_that_was_noticed_explains_the_time_until_then() -> None:
-    """The rest stays open where nothing shows what ended the outage."""
-    assert _parts(story().event(4.0, NODE_NOT_READY, WORKER), HTTP) == [(DETECTION, 4.0), (OTHER, 6.0)]
+def test_detection_alone_explains_nothing() -> None:
+    """Without a recovery step on the probe's path, nothing shows that the probe waited for the detection."""
+    assert _parts(story().event(4.0, NODE_NOT_READY, WORKER), HTTP) == [(OTHER, 10.0)]
 
 
 def test_an_outage_that_did_not_end_has_no_reconnection() -> None:

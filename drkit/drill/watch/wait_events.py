@@ -1,0 +1,104 @@
+"""Record what PostgreSQL sessions wait for during a drill, from ``pg_stat_activity`` on every instance.
+
+A probe that times out cannot tell a dead server from one whose commits wait for a standby; the server can. The sampler
+connects as superuser, so it gets a reserved slot when clients have used up the others.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import threading
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from drkit.cluster import fields
+from drkit.drill import record
+from drkit.drill.probes.ledger import DATABASE
+from drkit.drill.watch.changes import Change
+from drkit.drill.watch.telling import Teller
+from drkit.errors import DrkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from drkit.cluster.server import InPod
+
+_SILENCE_SECONDS: Final = 10.0
+"""A node that loses its power closes no connection."""
+_RETRY_SECONDS: Final = 3.0
+_STOP_SECONDS: Final = 0.2
+_LARGEST_SAMPLE: Final = 64 * 1024
+# Applications may run long queries at any time, so only their waits for a standby count.
+_QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
+ select case when datname = '{DATABASE}' then '{record.PROBES}' else '{record.APPLICATIONS}' end as clients,
+  wait_event_type || ':' || wait_event as event, extract(epoch from max(now() - query_start)) as seconds
+ from pg_stat_activity
+ where backend_type = 'client backend' and state = 'active' and query_start < now() - interval '1 second'
+  and wait_event_type <> 'Client' and (datname = '{DATABASE}' or wait_event = 'SyncRep')
+ group by 1, 2) waits"""  # noqa: S608 - constants
+
+
+@contextmanager
+def sampling(recorder: record.Recorder, instances: Iterable[tuple[str, InPod]]) -> Iterator[None]:
+    """Record the waits on these instances, each given with its cluster's name, until the block ends."""
+    stop = threading.Event()
+    threads = [
+        threading.Thread(target=_Sampler(recorder, cluster, server, stop).run, name=f"waits {server.pod}", daemon=True)
+        for cluster, server in instances
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join(_RETRY_SECONDS)
+
+
+class _Sampler:
+    def __init__(self, recorder: record.Recorder, cluster: str, server: InPod, stop: threading.Event) -> None:
+        self._teller, self._cluster, self._server, self._stop = Teller(recorder), cluster, server, stop
+        self._began: dict[tuple[str, str], float] = {}
+        self._sampled = False
+
+    def run(self) -> None:
+        while not self._stop.is_set():
+            try:
+                with self._server.poll(_QUERY) as running:
+                    try:
+                        for line in self._lines(running.fileno()):
+                            self._sampled = True
+                            self._update(json.loads(line or b"[]"))
+                    finally:
+                        self._update([])
+            except (DrkitError, OSError, ValueError) as error:
+                # Later failures are the fault's doing.
+                if not self._sampled and not self._stop.is_set():
+                    self._teller.trouble(f"the wait events of {self._server.address}", str(error))
+            self._stop.wait(_RETRY_SECONDS)
+
+    def _lines(self, descriptor: int) -> Iterator[bytes]:
+        poller, rest, heard = select.poll(), b"", time.monotonic()
+        poller.register(descriptor, select.POLLIN)
+        while not self._stop.is_set() and time.monotonic() - heard < _SILENCE_SECONDS:
+            if poller.poll(_STOP_SECONDS * 1000):
+                block, heard = os.read(descriptor, _LARGEST_SAMPLE), time.monotonic()
+                if not block or len(rest) > _LARGEST_SAMPLE:
+                    return
+                *lines, rest = (rest + block).split(b"\n")
+                yield from lines
+
+    def _update(self, sample: object) -> None:
+        now, current = time.monotonic(), {}
+        for row in fields.items(sample):
+            key = fields.text(row, "clients"), fields.text(row, "event")
+            current[key] = self._began.get(key, now - (fields.number(row, "seconds") or 0))
+        for (clients, event), began in self._began.items():
+            if (clients, event) not in current:
+                more = {"instance": self._server.pod, "clients": clients, "event": event}
+                self._teller.tell([Change(record.WAIT_ENDED, self._cluster, {**more, "seconds": f"{now - began:.3f}"})])
+        self._began = current
