@@ -128,8 +128,8 @@ class Applying:
     def _owners(self, call: Call) -> None:
         """Give CloudNativePG's Clusters their Secrets back, now that the databases are loaded.
 
-        As soon as it owns the pooler's Secret, operator 1.25 creates ``public.user_search`` in every database. Any
-        earlier, that would collide with the same function in the dumps.
+        As soon as it owns the pooler's Secret, an operator before 1.28 creates ``public.user_search`` in every
+        database. Any earlier, that would collide with the same function in the dumps.
         """
         api = self._new.api(call)
         if self._means.plan.mode == ETCD:
