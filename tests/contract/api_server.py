@@ -14,12 +14,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
+import yaml
+
 from drkit.checks import rights
 from drkit.cluster import discovery
 from drkit.cluster.kube import Resource
 from drkit.cluster.kubeconfig import Access, Credentials
 from tests.contract import api_rights
 from tests.contract.api_objects import APPLY, JSON, MemoryObjects, failure, key_of
+from tests.kubernetes_schemas import violations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -80,6 +83,8 @@ class MemoryApi(MemoryObjects):
         """Connections over which changes are told now."""
         self.on_request: Callable[[str], None] = lambda _: None
         self.url = ""
+        self.violations: list[str] = []
+        """How request bodies violated Kubernetes' schemas. ``memory_api`` fails the test if there are any."""
 
     @property
     def access(self) -> Access:
@@ -100,6 +105,8 @@ class MemoryApi(MemoryObjects):
 
     def answer(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> tuple[int, str, Any]:
         """Status, content type and document."""
+        if body:
+            self._validate(method, urlsplit(target).path, body)
         if urlsplit(target).path == rights.PATH and method == "POST":
             review = json.loads(body)
             allowed = self._may(api_rights.reviewed(review["spec"]))
@@ -108,6 +115,15 @@ class MemoryApi(MemoryObjects):
         if not self._may(wanted):
             return 403, JSON, failure(403, f"the user of the test cannot {wanted}")
         return self._allowed(method, target, headers, body)
+
+    def _validate(self, method: str, path: str, body: bytes) -> None:
+        match = _OBJECT.fullmatch(path)
+        served = next((kind for kind in self.resources if match and kind.path == f"{match[1]}/{match[3]}"), None)
+        document = yaml.load(body, yaml.CSafeLoader)
+        if served is not None:
+            document = {"apiVersion": served.api_version, "kind": served.kind, **document}
+        if "kind" in document:
+            self.violations += violations(document, partial=method == "PATCH")
 
     def _allowed(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> tuple[int, str, Any]:
         accept = headers.get("Accept", "")
@@ -352,3 +368,4 @@ def memory_api() -> Iterator[MemoryApi]:
         server.shutdown()
         server.server_close()
         thread.join()
+    assert not api.violations, api.violations

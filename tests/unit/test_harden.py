@@ -35,14 +35,23 @@ BUDGETS = resource("poddisruptionbudgets", "PodDisruptionBudget", "policy")
 CHART_CONFIGS = resource("helmchartconfigs", "HelmChartConfig", "helm.cattle.io")
 POOLERS = resource("poolers", "Pooler", "postgresql.cnpg.io")
 HEAD = "vaults:\n  databases: {url: vault, passphrase: {env: BORG}}\npatches:\n"
-GOOD = "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b}, spec: {replicas: 0x3, x: null}}\n"
+GOOD = (
+    "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b},"
+    " spec: {replicas: 0x3, paused: null}}\n"
+)
 README = Path(__file__).parents[2] / "README.md"
 
 
 def deployment(namespace: str, name: str, **spec: Any) -> Object:
     """One, as the API has it."""
     template = {"spec": {"containers": [{"name": name, "image": f"{name}:1"}]}}
-    metadata = {"namespace": namespace, "name": name, "uid": name, "generation": 3, "managedFields": [{"a": 1}]}
+    metadata = {
+        "namespace": namespace,
+        "name": name,
+        "uid": name,
+        "generation": 3,
+        "managedFields": [{"manager": "k3s"}],
+    }
     status = {"replicas": 1}
     return {
         "apiVersion": "apps/v1",
@@ -268,7 +277,7 @@ def test_complaints_name_line_and_column(tmp_path: Path) -> None:
         "apiVersion": "apps/v1",
         "kind": "Deployment",
         "metadata": {"namespace": "a", "name": "b"},
-        "spec": {"replicas": 3, "x": None},
+        "spec": {"replicas": 3, "paused": None},
     }
     wrong = "- kind: Deployment\n  metadata: {}\n  take_over: 7\n- chart: traefik\n  value: {}\n"
     file.write_text(f"{HEAD}{GOOD}{wrong}", encoding="utf-8")
