@@ -197,13 +197,19 @@ def explained(drill: Drill, seen: Sequence[Sight], faults: Faults) -> Explained:
         wanted=[each for each in seen if each.what == record.FAILING_OVER],
         ends={
             BALANCER: [each for each in seen if each.what == record.TARGET_UNHEALTHY],
-            ENDPOINTS: [each for each in seen if each.what == record.ENDPOINT_REMOVED],
+            ENDPOINTS: [each for each in seen if each.what == record.ENDPOINT_REMOVED and _was_hit(each, targets)],
             RESCHEDULING: rescheduled(drill, seen, faults),
             PROMOTION: promotions(seen, faults),
             REPLICATION: evidence.waits_on_primaries(seen),
         },
         faults=faults,
     )
+
+
+def _was_hit(endpoint: Sight, targets: AbstractSet[str]) -> bool:
+    pod = f"{endpoint.event.who.partition('/')[0]}/{endpoint.event.more.get('pod')}"
+    # The endpoints of API servers name no node.
+    return not endpoint.node or endpoint.node in targets or pod in targets
 
 
 def _notices(sight: Sight, targets: AbstractSet[str]) -> bool:

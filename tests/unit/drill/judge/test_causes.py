@@ -108,3 +108,10 @@ def test_another_wait_event_is_quoted() -> None:
     drill = waiting(node_lost(), 0, 61, event="Lock:relation").event(55, record.ENDPOINT_REMOVED, "postgres/main-db-rw")
     (part,) = explain(drill, SQL_WRITE)
     assert (part.name, "Lock:relation" in part.why) == (OTHER, True)
+
+
+def test_only_the_removal_of_an_endpoint_that_was_hit_ends_an_outage() -> None:
+    """A pod on an unaffected node that leaves its Service is no recovery from the fault."""
+    for node, first in ((WORKER, (DETECTION, 50)), ("k3s-w2", (OTHER, 61))):
+        drill = node_lost().event(60, record.ENDPOINT_REMOVED, "docfast/docfast", pod="docfast-1", node=node)
+        assert seconds(explain(drill, HTTP))[0] == first
