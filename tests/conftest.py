@@ -34,6 +34,11 @@ _numbers = itertools.count(1)
 _OURS = re.compile(r"test-(\d+)(-.*)?")
 
 
+def pytest_configure() -> None:
+    """Run every lab on the stand-ins, so that no result depends on whether a container registry is reachable."""
+    os.environ["DRKIT_LAB_REGISTRY"] = "none"
+
+
 @pytest.hookimpl(tryfirst=True)  # xdist reads the marks in this same hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Deal the tests to processes so that what is dear is made once: those of a file stay together, and of the lab.

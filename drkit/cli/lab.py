@@ -42,7 +42,7 @@ def up(
         typer.Option(
             "--k3s",
             envvar=BINARY_VARIABLE,
-            help="The real k3s, a binary of its releases, for the nodes to run. Without it they run a stand-in.",
+            help="A k3s release binary for the nodes to run. Default: the image rancher/k3s, or else a stand-in.",
         ),
     ] = None,
     k3s_images: Annotated[
@@ -64,7 +64,11 @@ def up(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Bring a lab up, or back up after a reboot. What it needs is pulled or built the first time."""
+    """Bring a lab up, or back up after a reboot. What it needs is pulled or built the first time.
+
+    A new lab runs k3s, CloudNativePG and Traefik if their images can be pulled, and stand-ins otherwise. Set
+    DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
+    """
     real = given(k3s, k3s_images)
     spec = LabSpec(name, servers, agents, datastore, "" if real is None else real.digest, memory, disk)
 

@@ -59,6 +59,11 @@ class LabFiles:
         """The host keys of the nodes and of the box."""
         return self.directory / "known_hosts"
 
+    @property
+    def was_ready(self) -> bool:
+        """Whether the cluster has ever been ready, and so may hold the user's data."""
+        return self.kubeconfig.exists() or self.config.exists()
+
     def key(self, name: str) -> Path:
         """A private key: of the nodes' root, or of the box's accounts."""
         return self.directory / name

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from drkit import process
+from drkit.errors import DrkitError
 from drkit.lab import cluster, containers, inside
 from drkit.lab.topology import Role
 from drkit.state import write_durably
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Reporter
 
 _READY_SECONDS = 300.0
+_DNS_SECONDS = 180.0
+_MOST_RESTARTS = 2
 RUNNING = "running"
 """What the engine says of a container that runs."""
 
@@ -34,25 +37,58 @@ def join(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Reporte
         DrkitError: it did not come to that; the message has what the cluster said last.
     """
     first = engine.containers.get(lab.the(Role.SERVER).name)
-
-    def are_ready(nodes: Sequence[Container]) -> None:
-        for node in nodes:
-            _enable(engine, node)
-        names = {node.member for node in nodes}
-        containers.wait(
-            f"{', '.join(sorted(names))} Ready",
-            lambda: names <= set(_ready_nodes(engine, first, nodes)),
-            _READY_SECONDS,
-            lambda: process.tail(_kubectl(first, "get", "nodes", "-o", "wide")[1]),
-            containers.ASK_SECONDS,
-        )
-
+    on_trial = lab.spec.k3s_image is not None and not files.was_ready
     with reporter.task("starting the cluster"):
         # One server after the other: etcd takes in one new member at a time (its learner limit).
-        for server in lab.by_role(Role.SERVER):
-            are_ready([server])
-        are_ready(lab.by_role(Role.AGENT))
+        for nodes in (*([server] for server in lab.by_role(Role.SERVER)), lab.by_role(Role.AGENT)):
+            _start_nodes(engine, first, nodes, fail_fast=on_trial)
+        if on_trial:
+            _wait_for_dns(first)
     write_durably(files.kubeconfig, cluster.reachable(containers.fetch(first, cluster.KUBECONFIG), lab))
+
+
+def _start_nodes(
+    engine: DockerClient, server: docker.models.containers.Container, nodes: Sequence[Container], *, fail_fast: bool
+) -> None:
+    names = {node.member for node in nodes}
+
+    def are_ready() -> bool:
+        if fail_fast:
+            for node in nodes:
+                _check_restarts(engine, node)
+        return names <= set(_ready_nodes(engine, server, nodes))
+
+    def explain() -> str:
+        listed = process.tail(_kubectl(server, "get", "nodes", "-o", "wide")[1])
+        return "\n".join([listed, *(_log(engine, node) for node in nodes)])
+
+    for node in nodes:
+        _enable(engine, node)
+    containers.wait(f"{', '.join(sorted(names))} Ready", are_ready, _READY_SECONDS, explain, containers.ASK_SECONDS)
+
+
+def _check_restarts(engine: DockerClient, node: Container) -> None:
+    show = ("systemctl", "show", "--property=NRestarts", "--value", cluster.unit(node))
+    status, restarts = inside.run_in(engine.containers.get(node.name), *show)
+    if status == 0 and int(restarts) > _MOST_RESTARTS:
+        raise DrkitError(f"k3s keeps exiting on {node.member}\n{_log(engine, node)}")
+
+
+def _log(engine: DockerClient, node: Container) -> str:
+    argv = ("journalctl", f"--unit={cluster.unit(node)}", f"--lines={process.TAIL_LINES}", "--no-pager")
+    return process.tail(inside.run_in(engine.containers.get(node.name), *argv)[1])
+
+
+def _wait_for_dns(server: docker.models.containers.Container) -> None:
+    """Prove that pods run: nodes also become Ready if they cannot pull images or create containers."""
+    available = ("wait", "-n", "kube-system", "deployment/coredns", "--for=condition=Available", "--timeout=5s")
+    containers.wait(
+        "CoreDNS did not start",
+        lambda: _kubectl(server, *available)[0] == 0,
+        _DNS_SECONDS,
+        lambda: process.tail(_kubectl(server, "events", "-n", "kube-system", "--types=Warning")[1]),
+        containers.ASK_SECONDS,
+    )
 
 
 def _enable(engine: DockerClient, node: Container) -> None:

@@ -14,7 +14,7 @@ from drkit.lab import cluster, containers
 from drkit.lab.engine import LABEL
 from drkit.lab.join import RUNNING
 from drkit.lab.limits import check_inotify
-from drkit.lab.nodes import ensure_node
+from drkit.lab.nodes import ensure_lab_node, more_capabilities
 from drkit.lab.placed import Placed
 from drkit.lab.spec import LabSpec
 from drkit.lab.topology import SPARE, SSH_PORT, Role, beside, full_name
@@ -122,12 +122,12 @@ def _like_the_others(engine: DockerClient, lab: Topology, reporter: Reporter) ->
         if container is not None:
             added = {each.removeprefix("CAP_") for each in container.attrs["HostConfig"]["CapAdd"] or ()}
             return container.attrs["Config"]["Image"], sorted(added - set(node.capabilities))
-    if lab.spec.k3s:
+    if lab.spec.k3s and lab.spec.k3s_image is None:
         raise PreflightFailed(
             f"none of the nodes of the lab {lab.spec.name} is left, and nothing else has the k3s that they were given",
             "keep one of them, powered off",
         )
-    return ensure_node(engine, None, reporter, kine=lab.spec.needs_kine), []
+    return ensure_lab_node(engine, lab.spec, None, reporter), list(more_capabilities(lab.spec.k3s_image))
 
 
 def free_address(engine: DockerClient, lab: Topology, *promised: str) -> str:

@@ -14,17 +14,34 @@ from drkit.lab.build import ensure, ensure_base, ensure_layer, is_here
 from drkit.lab.engine import LABEL
 from drkit.lab.k3s import build, given, recipe
 from drkit.lab.parallel import concurrently
-from drkit.lab.recipes import Layer, read
+from drkit.lab.recipes import File, Layer, Recipe, read
 
 if TYPE_CHECKING:
     from docker import DockerClient
 
     from drkit.lab.k3s.given import GivenK3s
+    from drkit.lab.spec import LabSpec
     from drkit.observe.progress import Reporter
 
 _INIT = Path("/proc/1/status")
 _SYS_RESOURCE_BIT = 24
 """Of the capabilities' mask (capabilities(7), linux/capability.h)."""
+
+
+def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: GivenK3s | None, reporter: Reporter) -> str:
+    """Return the node image of a lab, building it if it is missing. Raise what ``ensure_node`` does."""
+    if spec.k3s_image is not None:
+        return _ensure_released(engine, spec.k3s_image, reporter)
+    return ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
+
+
+def _ensure_released(engine: DockerClient, image: str, reporter: Reporter) -> str:
+    machine = ensure(engine, read("node"), reporter)
+    write = partial(given.write_support_files, build.UNITS)
+    base = ensure_layer(engine, Layer("k3s-support", machine, given.files_digest(None, build.UNITS), write), reporter)
+    template = read("released-k3s-node", base)
+    files = tuple(File(file.name, file.content.replace(b"@K3S_IMAGE@", image.encode())) for file in template.files)
+    return ensure(engine, Recipe(template.name, base, files), reporter)
 
 
 def ensure_node(engine: DockerClient, k3s: GivenK3s | None, reporter: Reporter, *, kine: bool = False) -> str:
@@ -99,7 +116,7 @@ def _check(engine: DockerClient, tag: str, k3s: GivenK3s) -> None:
         )
 
 
-def more_capabilities(k3s: GivenK3s | None) -> tuple[str, ...]:
+def more_capabilities(k3s: GivenK3s | str | None) -> tuple[str, ...]:
     """What a node needs beyond a topology's: the real k3s sets scores of its own for the kernel's out-of-memory killer.
 
     The stand-in tells its containerd not to; k3s before March 2026 cannot be told.

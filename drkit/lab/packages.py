@@ -38,7 +38,13 @@ def kubernetes() -> dict[str, Path]:
     Raises:
         PreflightFailed: they are not cached and cannot be downloaded.
     """
-    return _cached(f"kubernetes-{KUBERNETES}", KUBERNETES_PROGRAMS, _download_kubernetes)
+    specs = [f"kubernetes-{part} =={KUBERNETES}" for part in ("server", "node", "client")]
+    return from_conda_forge(f"kubernetes-{KUBERNETES}", specs, KUBERNETES_PROGRAMS)
+
+
+def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
+    """Return self-contained programs of conda-forge's packages, cached as ``name``. Raise what ``kubernetes`` does."""
+    return _cached(name, programs, lambda scratch: _download_conda(name, specs, scratch))
 
 
 def etcd() -> Path:
@@ -86,7 +92,7 @@ def _cached(name: str, programs: Sequence[str], download: Callable[[Path], Path]
     return paths
 
 
-def _download_kubernetes(scratch: Path) -> Path:
+def _download_conda(name: str, specs: Sequence[str], scratch: Path) -> Path:
     try:
         import rattler  # noqa: PLC0415 - part of the extra "lab", and needed only once
     except ModuleNotFoundError as error:
@@ -97,7 +103,7 @@ def _download_kubernetes(scratch: Path) -> Path:
     async def install() -> None:
         records = await rattler.solve(
             ["conda-forge"],
-            [f"kubernetes-{part} =={KUBERNETES}" for part in ("server", "node", "client")],
+            specs,
             gateway=rattler.Gateway(cache_dir=scratch / "index"),
             virtual_packages=rattler.VirtualPackage.detect(),
         )
@@ -109,7 +115,7 @@ def _download_kubernetes(scratch: Path) -> Path:
         asyncio.run(install())
     except Exception as error:  # rattler's errors have no common base class
         raise PreflightFailed(
-            f"cannot download Kubernetes {KUBERNETES} from conda-forge: {error}",
+            f"cannot download {name} from conda-forge: {error}",
             "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",
         ) from error
     return scratch / "prefix/bin"

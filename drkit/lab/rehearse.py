@@ -67,7 +67,7 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
     sites = [_Site(each.host(lab.zone), lab.the(Role.DNS).address) for each in SITES]
     with reporter.task("writing documents"):
         documents = {site.host: site.fill(DOCUMENTS) for site in sites}
-    archive = images.archive(sorted(image_names(engine, reporter)))
+    archive = images.archive(sorted(image_names(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
     with serving_lab(engine, spec.name, token, reporter, images=archive) as api:
         commands = _Commands(files, api)

@@ -31,7 +31,7 @@ class LabSpec:
         servers: how many nodes with the control plane.
         agents: how many without it.
         datastore: where the cluster keeps its objects.
-        k3s: names the real k3s that was given; empty where the nodes run the stand-in.
+        k3s: the digest of a k3s binary that was given, or the name of a pulled image; empty for the stand-in.
         memory: GiB that each node has; 0 for as much as this machine has.
         disk: GiB that k3s's directory of each node has; 0 for as much as this machine has.
 
@@ -71,10 +71,17 @@ class LabSpec:
 
     def __str__(self) -> str:
         k3s = f"the k3s {self.k3s} that was given" if self.k3s else "the stand-in for k3s"
+        if self.k3s_image:
+            k3s = self.k3s_image
         bounds = [f"{self.memory} GiB of memory"] if self.memory else []
         bounds += [f"a disk of {self.disk} GiB"] if self.disk else []
         each = f", each node with {' and '.join(bounds)}" if bounds else ""
         return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{each}"
+
+    @property
+    def k3s_image(self) -> str | None:
+        """The image that the nodes' k3s comes from, if it was pulled."""
+        return self.k3s if "/" in self.k3s else None
 
     @property
     def needs_kine(self) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,7 +14,7 @@ from drkit import process
 from drkit.backup import leftovers
 from drkit.config.load import load
 from drkit.errors import ConfigurationError, DrkitError, TargetNotEmpty
-from drkit.lab import balancer, containers, inside
+from drkit.lab import balancer, containers, inside, releases
 from drkit.lab import topology as topologies
 from drkit.lab.build import ensure
 from drkit.lab.files import (
@@ -28,7 +30,7 @@ from drkit.lab.files import (
 from drkit.lab.join import join
 from drkit.lab.k3s import build
 from drkit.lab.limits import check_inotify
-from drkit.lab.nodes import ensure_node, more_capabilities
+from drkit.lab.nodes import ensure_lab_node, more_capabilities
 from drkit.lab.parallel import concurrently
 from drkit.lab.placed import Access, files
 from drkit.lab.recipes import read
@@ -81,7 +83,9 @@ def held(lab: str, doing: str, reporter: Reporter) -> Iterator[None]:
 def up(
     engine: DockerClient, spec: LabSpec, reporter: Reporter, *, k3s: GivenK3s | None = None, workload: bool = False
 ) -> Topology:
-    """See that the lab is there and runs, with the real k3s and the sample workload where they are asked for.
+    """See that the lab is there and runs, with the sample workload where that is asked for.
+
+    A new lab runs ``k3s`` if it is given, else the release from a registry, else the stand-in. It keeps that choice.
 
     A lab that was not there before is removed again when the run is interrupted; one that was is left as it is, and so
     is one that could not be finished: the next run goes on with it.
@@ -92,22 +96,40 @@ def up(
         DrkitError: a container did not come up; the end of its log is in the message.
     """
     with held(spec.name, "drkit lab up", reporter):
-        was_there = _adopt(engine, spec)
-        if not was_there:
+        existing = _adopt(engine, spec)
+        if existing is None:
             check_inotify(spec)
-        images = ensure_images(engine, spec, k3s, reporter, workload=workload)
+            spec = replace(spec, k3s=spec.k3s or releases.pull(engine, releases.K3S, reporter) or "")
         try:
-            lab = _converge(engine, spec, images, more_capabilities(k3s), reporter)
+            lab = _start_cluster(engine, existing or spec, k3s, reporter, workload=workload)
             if workload:
                 deploy(engine, lab, files_of(spec.name), reporter)
             process.see_interrupt()
         except KeyboardInterrupt:
             process.forget_interrupt()
-            if not was_there:
+            if existing is None:
                 reporter.note(f"interrupted: removing the lab {spec.name} again")
                 _remove(engine, spec.name)
             raise
         return lab
+
+
+def _start_cluster(
+    engine: DockerClient, spec: LabSpec, k3s: GivenK3s | None, reporter: Reporter, *, workload: bool
+) -> Topology:
+    """Start the cluster. If a pulled k3s has never become ready, start over with the stand-in."""
+    images = _ensure_images(engine, spec, k3s, reporter, workload=workload)
+    try:
+        return _converge(engine, spec, images, more_capabilities(k3s or spec.k3s_image), reporter)
+    except (DrkitError, DockerException) as error:
+        if spec.k3s_image is None or files_of(spec.name).was_ready:
+            raise
+        reporter.warn(
+            f"{spec.k3s_image} did not become ready: {error}\n"
+            f"continuing with the stand-in for k3s; {releases.REGISTRY_VARIABLE}=none skips this attempt"
+        )
+    _remove(engine, spec.name)
+    return _start_cluster(engine, replace(spec, k3s=""), None, reporter, workload=workload)
 
 
 def down(engine: DockerClient, lab: str, reporter: Reporter) -> int:
@@ -130,23 +152,23 @@ def _forget_box(mine: LabFiles) -> None:
             leftovers.forget(identity_of(vault.url))
 
 
-def _adopt(engine: DockerClient, spec: LabSpec) -> bool:
-    """Whether the lab, or some of it, is there to go on with."""
+def _adopt(engine: DockerClient, spec: LabSpec) -> LabSpec | None:
+    """Return the spec of the existing lab to go on with, or None if there is none."""
     found = containers.find(engine, spec.name)
     if found is None:
         # Nothing can be made of containers whose network is gone, nor of their keys.
         _remove(engine, spec.name)
-        return False
+        return None
     other = f"drkit lab down --name {spec.name}, or another --name"
-    if found.spec != spec:
+    if found.spec != replace(spec, k3s=spec.k3s or found.spec.k3s_image or ""):
         raise TargetNotEmpty(f"the lab {spec.name} is there, with {found.spec}", other)
     directory = containers.directory_of(engine, spec.name)
     if directory != files_of(spec.name).directory:
         raise TargetNotEmpty(f"the lab {spec.name} belongs to somebody else: its keys are in {directory}", other)
-    return True
+    return found.spec
 
 
-def ensure_images(
+def _ensure_images(
     engine: DockerClient, spec: LabSpec, k3s: GivenK3s | None, reporter: Reporter, *, workload: bool
 ) -> dict[str, str]:
     """Build all missing images at the same time, and return the containers' image tags by recipe name."""
@@ -154,7 +176,7 @@ def ensure_images(
 
     def ensure_one(name: str) -> None:
         if name == NODE_IMAGE:
-            tags[name] = ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
+            tags[name] = ensure_lab_node(engine, spec, k3s, reporter)
         else:
             tags[name] = ensure(engine, read(name), reporter)
 
@@ -176,12 +198,17 @@ def _converge(
     mine = files_of(spec.name)
     lab = containers.find(engine, spec.name) or containers.make_network(engine, spec, mine.directory)
     mine.make()
+
+    def start(container: Container) -> None:
+        if containers.get(engine, container.name) is None:
+            more = node_capabilities if container.role.is_node else ()
+            containers.make(engine, lab, container, images[container.role.image], more)
+        _start(engine, lab, container, _access(mine))
+
     with reporter.task(f"starting the lab {spec.name}: {len(lab.containers)} containers on {lab.subnet}"):
-        for container in lab.containers:
-            if containers.get(engine, container.name) is None:
-                more = node_capabilities if container.role.is_node else ()
-                containers.make(engine, lab, container, images[container.role.image], more)
-            _start(engine, lab, container, _access(mine))
+        # The pool waits for its threads after Ctrl-C, so that no container appears after the lab was removed.
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(start, lab.containers))
         # They boot side by side; to wait for one after the other takes no longer.
         keys = [_booted(engine, container) for container in lab.containers]
     write_durably(mine.known_hosts, "".join(keys))

@@ -77,20 +77,29 @@ def is_stand_in(version: str) -> bool:
 
 def write_node_files(k3s: GivenK3s, units: Path, root: Path) -> None:
     """Lay out below ``root`` what a node's image gets: k3s, its images and its units, and nothing of the stand-in's."""
+    write_support_files(units, root)
+    shutil.copyfile(k3s.binary, root / BINARY)
+    (root / BINARY).chmod(0o755)
+    if k3s.images is not None:
+        shutil.copyfile(k3s.images, root / IMAGES / k3s.images.name)
+
+
+def write_support_files(units: Path, root: Path) -> None:
+    """Write below ``root`` what a node needs around any real k3s: units, ``kubectl`` and containerd's settings."""
     command, drop_in = root / BINARY, root / _CONTAINERD
     for directory in (command.parent, drop_in.parent, root / IMAGES, root / SYSTEMD):
         directory.mkdir(parents=True, exist_ok=True)
-    shutil.copyfile(k3s.binary, command)
-    command.chmod(0o755)
     command.with_name("kubectl").symlink_to("k3s")
-    if k3s.images is not None:
-        shutil.copyfile(k3s.images, root / IMAGES / k3s.images.name)
     drop_in.write_text(_DROP_IN, encoding="utf-8")
     for unit in units.iterdir():
         shutil.copyfile(unit, root / SYSTEMD / unit.name)
 
 
-def files_digest(k3s: GivenK3s, units: Path) -> str:
-    """Names what ``write_node_files`` lays out."""
-    parts = [k3s.digest, _DROP_IN, *(unit.read_text(encoding="utf-8") for unit in sorted(units.iterdir()))]
+def files_digest(k3s: GivenK3s | None, units: Path) -> str:
+    """Return a digest of what ``write_node_files`` writes, or without ``k3s`` of the support files alone."""
+    parts = [
+        k3s.digest if k3s else "",
+        _DROP_IN,
+        *(unit.read_text(encoding="utf-8") for unit in sorted(units.iterdir())),
+    ]
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
 from importlib import resources
@@ -18,9 +19,9 @@ from drkit.lab import balancer, containers, inside, traffic
 from drkit.lab.files import TOKEN
 from drkit.lab.placed import Placed
 from drkit.lab.topology import Role
-from drkit.lab.workload import health, images, manifests, real
+from drkit.lab.workload import components, health, images, manifests, real
 from drkit.lab.workload.certificate import self_signed
-from drkit.lab.workload.images import CNPG
+from drkit.lab.workload.images import CNPG, INGRESS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,18 +53,21 @@ def deploy(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Repor
         raise PreflightFailed(
             f"the lab {lab.spec.name} has one node; two of everything need two", "--agents 2, or --servers 3"
         )
-    given = real.given()
+    chosen = components.choose(engine, files, reporter)
+    given = chosen.operator
     server = _Server(engine.containers.get(lab.the(Role.SERVER).name))
     listed = server.kubectl("get", "deployments", "-n", health.OPERATOR_NAMESPACE, "-o", "name")
     real.check_the_same([line.rpartition("/")[2] for line in listed.split()], given)
     found = images.ensure_all(engine, reporter)
-    wanted = _needed(engine, found, given)
-    images.give(engine, [node.name for node in manifests.workers(lab)], wanted, reporter)
+    wanted = _needed(engine, found, chosen)
+    components.record(files, chosen)
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        prepared = pool.submit(_prepare, server, lab, given)
+        images.give(engine, [node.name for node in manifests.workers(lab)], wanted, reporter)
+        prepared.result()
     with reporter.task("deploying the sample workload"):
-        _prepare(server, lab)
-        server.apply("definitions", manifests.definitions() if given is None else _own_definitions())
         server.apply("operator", manifests.operator(found) if given is None else given.manifest)
-        _apply_objects(server, lab, manifests.objects(lab, found, files.secret(TOKEN)), given)
+        _apply_objects(server, lab, manifests.objects(lab, found, files.secret(TOKEN), traefik=chosen.traefik), given)
         containers.wait(
             "the sample workload did not become healthy",
             lambda: not problems(server.container),
@@ -76,17 +80,20 @@ def deploy(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Repor
     _publish(engine, lab)
 
 
-def image_names(engine: DockerClient, reporter: Reporter) -> list[str]:
+def image_names(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
     """The names of all images that the workload's pods run, which are there afterwards; raises what ``deploy`` does."""
-    return _needed(engine, images.ensure_all(engine, reporter), real.given())
+    return _needed(engine, images.ensure_all(engine, reporter), components.choose(engine, files, reporter))
 
 
-def _needed(engine: DockerClient, found: Mapping[str, str], given: real.RealOperator | None) -> list[str]:
-    wanted = [name for key, name in found.items() if given is None or key != CNPG]
-    if given is not None:
-        _check_image(engine, given.image)
-        wanted.append(given.image)
-    return wanted
+def _needed(engine: DockerClient, found: Mapping[str, str], chosen: components.Components) -> list[str]:
+    wanted = dict(found)
+    if chosen.operator is not None:
+        wanted[CNPG] = chosen.operator.image
+    if chosen.traefik is not None:
+        wanted[INGRESS] = chosen.traefik
+    for image in wanted.values():
+        _check_image(engine, image)
+    return list(wanted.values())
 
 
 class _Server:
@@ -137,13 +144,14 @@ def _own_definitions() -> str:
     return (resources.files(__package__) / "manifests/30-definitions.yaml").read_text(encoding="utf-8")
 
 
-def _prepare(server: _Server, lab: Topology) -> None:
-    """What the reference cluster's owner has set by hand: the taint, and CoreDNS's patch."""
+def _prepare(server: _Server, lab: Topology, given: real.RealOperator | None) -> None:
+    """Apply what needs none of the workload's images: the taint, CoreDNS's patch and the resource definitions."""
     workers = {node.member for node in manifests.workers(lab)}
     for node in lab.by_role(Role.SERVER):
         if node.member not in workers:
             server.kubectl("taint", "node", node.member, _TAINT, "--overwrite")
     server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", manifests.coredns_patch())
+    server.apply("definitions", manifests.definitions() if given is None else _own_definitions())
 
 
 def _admitted(server: _Server, text: str) -> bool:
@@ -158,8 +166,8 @@ def _admitted(server: _Server, text: str) -> bool:
 
 
 def _apply_objects(server: _Server, lab: Topology, text: str, given: real.RealOperator | None) -> None:
-    for definition in ("clusters.postgresql.cnpg.io", "poolers.postgresql.cnpg.io", "templates.docfast.dev"):
-        server.kubectl("wait", "--for=condition=Established", "--timeout=60s", f"crd/{definition}")
+    definitions = ("clusters.postgresql.cnpg.io", "poolers.postgresql.cnpg.io", "templates.docfast.dev")
+    server.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", *definitions)
     if given is not None:
         # Its webhooks refuse everything until it runs.
         server.kubectl("rollout", "status", "-n", health.OPERATOR_NAMESPACE, "deployment", "--timeout=120s")

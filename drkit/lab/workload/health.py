@@ -20,6 +20,7 @@ KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
 DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
 OPERATOR_NAMESPACE = "cnpg-system"
 INGRESS = (DAEMON_SET, "kube-system", "ingress-stand-in")
+TRAEFIK = (DAEMON_SET, "kube-system", "traefik")
 
 
 def problems(listed: Iterable[Object], now: datetime) -> list[str]:
@@ -31,10 +32,11 @@ def problems(listed: Iterable[Object], now: datetime) -> list[str]:
     """
     found = {(fields.text(each, "kind"), fields.namespace(each), fields.name(each)): each for each in listed}
     operators = [key for key in found if key[:2] == (DEPLOYMENT, OPERATOR_NAMESPACE)]
-    wanted = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, INGRESS, (CLUSTER, "postgres", "main-db")]
+    ingress = TRAEFIK if TRAEFIK in found else INGRESS
+    wanted = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, ingress, (CLUSTER, "postgres", "main-db")]
     said = [] if operators else ["there is no operator for PostgreSQL"]
     said += [f"{key[0]} {key[1]}/{key[2]} is not there" for key in wanted if key not in found]
-    if INGRESS in found and not fields.whole(found[INGRESS], "status", "desiredNumberScheduled"):
+    if ingress in found and not fields.whole(found[ingress], "status", "desiredNumberScheduled"):
         said.append("the ingress was given to no node yet")
     there = {kind: [found[key] for key in wanted if key[0] == kind and key in found] for kind in whole.KINDS}
     return [*said, *map(str, whole.problems(there, now))]

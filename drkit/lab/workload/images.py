@@ -97,7 +97,7 @@ def archive(names: Sequence[str]) -> Path:
             for old in place.glob("workload-*.tar*"):
                 old.unlink()
             temporary = path.with_suffix(".tar.new")
-            _run(["docker", "save", "--output", str(temporary), *names])
+            _run(["docker", "save", "--output", str(temporary), *names], "docker save")
             temporary.replace(path)
     return path
 
@@ -107,16 +107,18 @@ def _busy(holder: str) -> DrkitError:
 
 
 def _import(node: str, archive: Path) -> None:
-    inside = "/var/lib/lab/workload-images.tar"
-    _run(["docker", "cp", str(archive), f"{node}:{inside}"])
-    _run(["docker", "exec", node, "sh", "-c", f"k3s ctr images import {inside}; s=$?; rm -f {inside}; exit $s"])
+    # Streamed: a copy on the node would write and read half a gigabyte once more.
+    _run(
+        ["sh", "-c", 'exec docker exec -i "$1" k3s ctr images import - <"$2"', "sh", node, str(archive)],
+        f"importing images on {node}",
+    )
 
 
-def _run(argv: list[str]) -> None:
+def _run(argv: list[str], action: str) -> None:
     done = process.run(argv, deadline=_TRANSFER_SECONDS, env=_environment())
     if done.status != 0:
         said = done.stdout.decode(errors="replace") + done.stderr
-        raise DrkitError(f"{' '.join(argv[:2])} failed\n{process.tail(said)}")
+        raise DrkitError(f"{action} failed\n{process.tail(said)}")
 
 
 def _environment() -> Mapping[str, str]:

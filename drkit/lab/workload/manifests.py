@@ -76,16 +76,18 @@ def operator(images: Mapping[str, str]) -> str:
     return _filled((_CNPG / "operator.yaml").read_text(encoding="utf-8"), {"CNPG": images[CNPG]})
 
 
-def objects(lab: Topology, images: Mapping[str, str], token: str) -> str:
-    """Everything else."""
+def objects(lab: Topology, images: Mapping[str, str], token: str, *, traefik: str | None = None) -> str:
+    """Return all other objects. With the image ``traefik``, Traefik replaces the ingress stand-in."""
+    ingress = "20-traefik.yaml" if traefik else "20-ingress.yaml"
     common = {
         "POSTGRESQL": images[POSTGRES],
-        "INGRESS": images[INGRESS],
+        "INGRESS": traefik or images[INGRESS],
+        "INGRESS_CLASS": "traefik" if traefik else "ingress-stand-in",
         "APP": images[APP],
         "PASSWORD": password(token),
         "NODES": str(lab.subnet),
     }
-    parts = [_filled(_joined(_DIRECTORY / "10-postgres.yaml", _DIRECTORY / "20-ingress.yaml"), common)]
+    parts = [_filled(_joined(_DIRECTORY / "10-postgres.yaml", _DIRECTORY / ingress), common)]
     template = (_DIRECTORY / "40-docfast.yaml").read_text(encoding="utf-8")
     for site in SITES:
         own = {

@@ -94,7 +94,7 @@ metadata:
   name: "@NAME@"
   namespace: "@NAME@"
 spec:
-  ingressClassName: ingress-stand-in
+  ingressClassName: "@INGRESS_CLASS@"
   tls:
     - {hosts: ["@HOST@"], secretName: certificate}
   rules:
