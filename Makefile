@@ -29,7 +29,7 @@ drill: setup ## the lab's PostgreSQL primary is killed, and the drill says how l
 # Most tests of the lab wait for nodes to boot or to be missed: side by side they take as long as the longest.
 PYTEST := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup
 
-test: setup ## run all tests but disasters and drills (PYTEST_ARGS="-k name" to choose); the first time they build Kubernetes, a quarter of an hour
+test: setup ## run all tests but disasters and drills (PYTEST_ARGS="-k name" to choose); the first time they build the lab's images
 	@if tools/engine; then \
 		$(PYTEST) -m 'not disaster and not drill' $(PYTEST_ARGS); \
 	else \

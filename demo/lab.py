@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 
     from demo.stage import Left
     from demo.terminal import Terminal
+
+_LAB_SETTINGS = re.compile(r"DRKIT_LAB_\w+|SSL_CERT_\w+|GOPROXY|\w+_(proxy|PROXY)")
+"""The variables that choose what a lab runs and how it is downloaded."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +89,7 @@ class Lab:
         if arguments[0] == "lab":
             # What was built once is kept for the next lab; it is the machine's and not the demonstration's.
             env["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
+            env.update({name: value for name, value in os.environ.items() if _LAB_SETTINGS.fullmatch(name)})
         return env
 
 

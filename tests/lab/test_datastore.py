@@ -91,15 +91,29 @@ class TestLabNode(NodeSuite):
         return over_ssh(trio["nodes"][0]["address"], ssh["user"], ssh["key"], ssh["known_hosts"], 22)
 
 
+_COUNT_KEYS = """
+set -e
+PATH=/usr/local/lib/k3s-standin/bin:$PATH
+cd "$(mktemp -d)"
+trap 'kill -9 $!; wait; rm -r "$PWD"' EXIT
+etcdutl snapshot restore /tmp/copied >&2
+etcd --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 --listen-peer-urls unix://peer:0 >&2 &
+etcdctl --endpoints unix://client:0 --command-timeout 40s get "" --from-key --limit 1 --keys-only --rev "$1" -w json
+"""
+"""Count the keys at a revision in a restored copy. Before etcd 3.6, etcdutl's ``totalKey`` counts old revisions too."""
+
+
 def etcdutl(node: SshNode, snapshot: bytes) -> dict[str, Any]:
     """What etcd's own program says of a snapshot."""
     script = 'cat >/tmp/copied && exec "$@" snapshot status /tmp/copied --write-out json'
     argv = ["sh", "-c", script, "sh", "/usr/local/lib/k3s-standin/bin/etcdutl"]
     done = node.run(argv, stdin=snapshot, deadline=60)
     assert done.status == 0, done.stderr
-    shell(node, "rm /tmp/copied")
     said: dict[str, Any] = json.loads(done.stdout)
-    return said
+    counted = node.run(["sh", "-c", _COUNT_KEYS, "sh", str(said["revision"])], deadline=90)
+    assert counted.status == 0, counted.stderr
+    shell(node, "rm /tmp/copied")
+    return {**said, "totalKey": json.loads(counted.stdout)["count"]}
 
 
 def test_a_snapshot_is_what_etcd_says_of_it(trio: Lab, first: SshNode) -> None:

@@ -53,7 +53,7 @@ def test_changed_source_is_compiled_again(tmp_path: Path) -> None:
     ],
 )
 def test_an_old_go_is_not_used(said: str, enough: bool) -> None:
-    """A Go that cannot build Kubernetes is told from one that can."""
+    """A Go that cannot build the add-ons is told from one that can."""
     assert recipe.new_enough(said) is enough
 
 

@@ -1,0 +1,200 @@
+"""A lab runs the releases that a registry serves, and falls back to the stand-ins.
+
+The registry is on loopback. It serves the stand-ins under the names of k3s and CloudNativePG, and the real Traefik.
+"""
+
+from __future__ import annotations
+
+import platform
+import shutil
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.errors import DrkitError, UsageError
+from drkit.lab import join, machines, packages, releases, up
+from drkit.lab.build import ensure, ensure_base, ensure_layer
+from drkit.lab.files import files_of
+from drkit.lab.k3s import build, recipe
+from drkit.lab.k3s import images as archives
+from drkit.lab.recipes import File, Layer, Recipe
+from drkit.lab.spec import LabSpec
+from drkit.lab.status import status
+from drkit.lab.workload import components, images, manifests, real
+from drkit.observe.progress import PlainReporter
+from tests.lab.image_mirror import Mirror, serving
+from tests.lab.labs import COLD_SECONDS, LabUser, kubectl, ssh
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from docker import DockerClient
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+REPORTER = PlainReporter()
+_MULTICALL = """\
+#!/bin/sh
+# The stand-in as /bin/k3s of rancher/k3s: one program that is also called as kubectl and ctr.
+ln -sT "${0%/*}/root/usr/local/lib/k3s-standin" /usr/local/lib/k3s-standin 2>/dev/null
+[ "${0##*/}" = k3s ] || set -- "${0##*/}" "$@"
+PATH=/usr/sbin:/usr/bin exec "${0%/*}/root/usr/local/bin/k3s" "$@"
+"""
+
+
+@pytest.fixture
+def mirror(docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mirror]:
+    """Return an empty registry that labs pull from."""
+    with serving(docker_engine, tmp_path / "mirror") as running:
+        monkeypatch.setenv(releases.REGISTRY_VARIABLE, running.address)
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+        monkeypatch.setattr(components, "MANIFEST_URL", f"http://{running.address}/cnpg.yaml")
+        for variable in (real.MANIFEST_VARIABLE, real.IMAGE_VARIABLE):
+            monkeypatch.delenv(variable, raising=False)
+        yield running
+
+
+@pytest.fixture
+def spec(mirror: Mirror, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[LabSpec]:
+    """Return a lab of one node; remove it afterwards, with the node images that it caused."""
+    repository = "drkit-lab/released-k3s-node"
+    before = set(docker_engine.images.list(repository))
+    wanted = LabSpec(f"{lab_user.prefix}-releases", agents=0)
+    yield wanted
+    up.down(docker_engine, wanted.name, REPORTER)
+    for image in set(docker_engine.images.list(repository)) - before:
+        image.remove(force=True)
+
+
+def serve_failing_program(mirror: Mirror, release: releases.Release, directory: Path) -> None:
+    """Serve an image whose /bin/k3s exits at once."""
+    program = directory / "k3s"
+    program.write_text(f"#!/bin/sh\n# {directory}\necho 'failed to find memory cgroup' >&2\nexit 1\n", encoding="utf-8")
+    image = archives.Image("unused", (("/bin/k3s", program),), ("/bin/k3s",))
+    archives.write(image, directory / "image.tar", platform.machine())
+    mirror.add_archive(release, directory / "image.tar")
+
+
+def serve_k3s(mirror: Mirror, engine: DockerClient) -> None:
+    """Serve the stand-in with the layout of rancher/k3s: everything is in /bin."""
+
+    def write(root: Path) -> None:
+        build.write_kubernetes(root / "bin/root")
+        addons = build.build(recipe.ADDONS_MODULE, print, lambda: ensure_base(engine, REPORTER))
+        build.write_addons(addons, root / "bin/root")
+        build.write_node_files(root / "bin/root")
+        (root / "bin/k3s").write_text(_MULTICALL, encoding="utf-8")
+        (root / "bin/k3s").chmod(0o755)
+        for name in ("kubectl", "ctr"):
+            (root / "bin" / name).symlink_to("k3s")
+
+    image = ensure_layer(engine, Layer("test-k3s", "scratch", mirror.address, write), REPORTER)
+    mirror.references.append(image)
+    mirror.add_image(releases.K3S, image)
+
+
+def serve_operator(mirror: Mirror, engine: DockerClient) -> None:
+    """Serve the operator's stand-in and its manifest under the release's names."""
+    mirror.add_image(releases.CNPG, images.ensure_all(engine, REPORTER)[images.CNPG])
+    operator = manifests.operator({images.CNPG: releases.CNPG.reference()})
+    manifest = f"{manifests.definitions()}\n---\n{operator.replace(real.STAND_IN, 'cnpg-controller-manager')}"
+    mirror.add_file("/cnpg.yaml", manifest.encode())
+
+
+def serve_traefik(mirror: Mirror, engine: DockerClient) -> None:
+    """Serve conda-forge's build of the pinned Traefik."""
+    version = releases.TRAEFIK.tag.removeprefix("v")
+
+    def write(root: Path) -> None:
+        programs = packages.from_conda_forge(f"traefik-{version}", [f"traefik =={version}"], ["traefik"])
+        shutil.copy(programs["traefik"], root)
+
+    base = ensure_layer(engine, Layer("test-traefik", ensure_base(engine, REPORTER), version, write), REPORTER)
+    dockerfile = File("Dockerfile", b'ARG BASE\nFROM ${BASE}\nENTRYPOINT ["/traefik"]\n')
+    mirror.add_image(releases.TRAEFIK, ensure(engine, Recipe("test-traefik", base, (dockerfile,)), REPORTER))
+
+
+def test_pull_is_skipped_when_switched_off(
+    mirror: Mirror, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """``none`` selects the stand-ins without an attempt, and a URL is refused instead of being tried."""
+    monkeypatch.setenv(releases.REGISTRY_VARIABLE, "none")
+    assert releases.pull(docker_engine, releases.K3S, REPORTER) is None
+    assert not capsys.readouterr().err
+    monkeypatch.setenv(releases.REGISTRY_VARIABLE, f"http://{mirror.address}")
+    with pytest.raises(UsageError):
+        releases.pull(docker_engine, releases.K3S, REPORTER)
+
+
+def test_pull_failure_is_reported(
+    mirror: Mirror, docker_engine: DockerClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A missing image and a download that fails halfway both select the stand-in."""
+    assert releases.pull(docker_engine, releases.K3S, REPORTER) is None
+    serve_failing_program(mirror, releases.K3S, tmp_path)
+    next(file for path, file in mirror.files.items() if "/blobs/" in path).write_bytes(b"corrupt")
+    assert releases.pull(docker_engine, releases.K3S, REPORTER) is None
+    assert capsys.readouterr().err.count(f"using the stand-in for k3s: cannot pull {mirror.address}/rancher/k3s") == 2
+
+
+@pytest.mark.parametrize("manifest", [None, b"<html>log in to the proxy</html>"], ids=["missing", "not a manifest"])
+def test_pull_of_the_operator_needs_its_manifest(
+    mirror: Mirror, docker_engine: DockerClient, tmp_path: Path, manifest: bytes | None
+) -> None:
+    """Without its manifest the operator falls back to the stand-in, and Traefik is not affected."""
+    for release in (releases.CNPG, releases.TRAEFIK):
+        serve_failing_program(mirror, release, tmp_path)
+    if manifest:
+        mirror.add_file("/cnpg.yaml", manifest)
+    chosen = components.choose(docker_engine, files_of("lab"), REPORTER)
+    assert chosen == components.Components(operator=None, traefik=releases.TRAEFIK.reference(mirror.address))
+    assert "/cnpg.yaml" in mirror.requests
+
+
+def test_failing_k3s_is_replaced_by_the_stand_in(
+    mirror: Mirror, spec: LabSpec, lab_user: LabUser, tmp_path: Path
+) -> None:
+    """The user gets k3s's own error and a working lab, and the next ``up`` does not try again."""
+    serve_failing_program(mirror, releases.K3S, tmp_path)
+    ran = lab_user.run("up", "--agents", "0", "--json", name=spec.name)
+    assert "failed to find memory cgroup" in ran.err
+    assert "continuing with the stand-in" in ran.err
+    assert (ran.json()["state"], ran.json()["k3s"]["kind"]) == ("up", "stand-in")
+    mirror.requests.clear()
+    lab_user.run("up", "--agents", "0", name=spec.name)
+    assert mirror.requests == []
+
+
+def test_lab_runs_and_keeps_the_releases(
+    mirror: Mirror, spec: LabSpec, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pulled images serve the workload, and stay when the registry, k3s or every node is lost."""
+    for serve in (serve_k3s, serve_operator, serve_traefik):
+        serve(mirror, docker_engine)
+    spec = replace(spec, agents=1)
+    up.up(docker_engine, spec, REPORTER, workload=True)
+    mirror.files.clear()
+    lab = up.up(docker_engine, spec, REPORTER, workload=True)
+
+    found = status(docker_engine, spec.name)
+    assert found["workload"]["problems"] == []
+    assert lab.spec.k3s_image == releases.K3S.reference(mirror.address)
+    assert ssh(found, "agent-1", "pgrep -f '/opt/k3s/bin/.*k3s [a]gent'").status == 0
+    running = kubectl(found, "get", "pods", "-A", "-o", "jsonpath={..image}").out
+    assert releases.CNPG.reference(mirror.address) in running
+    assert releases.TRAEFIK.reference(mirror.address) in running
+    assert "stand-in" not in running
+
+    # A lab that has been ready holds data: it is not replaced when k3s fails later.
+    ssh(found, "agent-1", "chmod -x /usr/local/bin/k3s && systemctl stop k3s-agent")
+    monkeypatch.setattr(join, "_READY_SECONDS", 0.0)
+    with pytest.raises(DrkitError, match="agent-1 Ready"):
+        up.up(docker_engine, spec, REPORTER)
+    assert kubectl(found, "get", "namespace", "docfast").status == 0
+
+    node_image = docker_engine.containers.get(lab.nodes[0].name).image
+    for node in lab.nodes:
+        docker_engine.containers.get(node.name).remove(force=True)
+    assert machines.make(docker_engine, lab, machines.Fresh("new", "new", ()), REPORTER).image == node_image
