@@ -163,7 +163,7 @@ class Lane:
         """Drill in a new lab while it is good, and there is something to be measured in one of its shape."""
         pair: Pair | None = first
         shape = _shape(first)
-        env = {**os.environ, "XDG_STATE_HOME": str(self._state)}
+        env = {"DRKIT_LAB_REGISTRY": "none", **os.environ, "XDG_STATE_HOME": str(self._state)}
         try:
             config = self._ready(shape, env)
             self.plan.begin()

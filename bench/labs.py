@@ -33,4 +33,5 @@ def lab(world: World, *options: str) -> Iterator[dict[str, Any]]:
 def environment(world: World) -> dict[str, str]:
     """Who brings labs up. What a lab is built of is the user's, so that it is built once."""
     kept = {key: os.environ[key] for key in ("HOME", "XDG_CACHE_HOME", "PATH") if key in os.environ}
-    return {**kept, "XDG_STATE_HOME": str(world.directory / "lab-state")}
+    # The stand-ins, so that results are comparable with and without a container registry.
+    return {**kept, "DRKIT_LAB_REGISTRY": "none", "XDG_STATE_HOME": str(world.directory / "lab-state")}

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 _READY_SECONDS = 300.0
 _DNS_SECONDS = 180.0
 _MOST_RESTARTS = 2
+_KUBELET_PORT = 10250
 RUNNING = "running"
 """What the engine says of a container that runs."""
 
@@ -56,6 +57,9 @@ def _start_nodes(
         if fail_fast:
             for node in nodes:
                 _check_restarts(engine, node)
+        # Each kubectl call takes processor time from the starting nodes; a connection attempt does not.
+        if not all(containers.answers(node.address, _KUBELET_PORT) for node in nodes):
+            return False
         return names <= set(_ready_nodes(engine, server, nodes))
 
     def explain() -> str:

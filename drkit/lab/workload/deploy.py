@@ -6,6 +6,7 @@ import base64
 import http.client
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from importlib import resources
@@ -14,6 +15,10 @@ from typing import TYPE_CHECKING, Any
 from docker.errors import ImageNotFound
 
 from drkit import process
+from drkit.clock import SystemClock
+from drkit.cluster import kubeconfig
+from drkit.cluster.api import HttpApi
+from drkit.cluster.transport import Transport
 from drkit.errors import DrkitError, PreflightFailed
 from drkit.lab import balancer, containers, inside, traffic
 from drkit.lab.files import TOKEN
@@ -68,16 +73,32 @@ def deploy(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Repor
     with reporter.task("deploying the sample workload"):
         server.apply("operator", manifests.operator(found) if given is None else given.manifest)
         _apply_objects(server, lab, manifests.objects(lab, found, files.secret(TOKEN), traefik=chosen.traefik), given)
-        containers.wait(
-            "the sample workload did not become healthy",
-            lambda: not problems(server.container),
-            _HEALTHY_SECONDS,
-            lambda: "\n".join(problems(server.container)),
-            containers.ASK_SECONDS,
-        )
+        _wait_until_healthy(files)
     with reporter.task("loading the sample databases"):
         _load(server)
     _publish(engine, lab)
+
+
+def _wait_until_healthy(files: LabFiles) -> None:
+    """Poll over one connection: starting kubectl twice a second would take processor time from the starting pods."""
+    transport = Transport(kubeconfig.read(files.kubeconfig), SystemClock())
+    api = HttpApi(transport)
+
+    def current() -> list[str]:
+        try:
+            listed = [{**item, "kind": kind} for kind, path in health.PATHS.items() for item in api.get(path)["items"]]
+        except DrkitError as error:
+            return [error.message]
+        return health.problems(listed, datetime.now(UTC))
+
+    with closing(transport):
+        containers.wait(
+            "the sample workload did not become healthy",
+            lambda: not current(),
+            _HEALTHY_SECONDS,
+            lambda: "\n".join(current()),
+            containers.ASK_SECONDS,
+        )
 
 
 def image_names(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:

@@ -16,6 +16,12 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
+PATHS = {
+    DEPLOYMENT: "/apis/apps/v1/deployments",
+    DAEMON_SET: "/apis/apps/v1/daemonsets",
+    CLUSTER: "/apis/postgresql.cnpg.io/v1/clusters",
+}
+"""Where the API lists ``KINDS``."""
 
 DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
 OPERATOR_NAMESPACE = "cnpg-system"

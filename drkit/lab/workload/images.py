@@ -107,7 +107,7 @@ def _busy(holder: str) -> DrkitError:
 
 
 def _import(node: str, archive: Path) -> None:
-    # Streamed: a copy on the node would write and read half a gigabyte once more.
+    # Streamed: a copy on the node would write and read the archive once more.
     _run(
         ["sh", "-c", 'exec docker exec -i "$1" k3s ctr images import - <"$2"', "sh", node, str(archive)],
         f"importing images on {node}",

@@ -2,7 +2,7 @@
 # with uid 26, the programs on PATH, https://cloudnative-pg.io/documentation/1.25/container_images/), PgBouncer, and
 # Patroni, which the stand-in needs.
 ARG BASE
-FROM ${BASE}
+FROM ${BASE} AS installed
 # Group 26 is there already, under another name; the operator gives it to the volumes.
 RUN useradd --uid 26 --gid 26 --home-dir /var/lib/postgresql --no-create-home --shell /bin/bash postgres \
     && mkdir -p /etc/postgresql-common/createcluster.d \
@@ -17,5 +17,9 @@ RUN useradd --uid 26 --gid 26 --home-dir /var/lib/postgresql --no-create-home --
     # Where the real operator looks for it.
     && ln -s /usr/sbin/pgbouncer /usr/bin/pgbouncer \
     && mkdir -p /controller && chown 26:26 /controller
+RUN rm -rf /usr/lib/*-linux-gnu/libz3.* /usr/lib/*-linux-gnu/perl/*/CORE
+# One layer, so that the nodes do not unpack files of the base image that were removed above.
+FROM scratch
+COPY --from=installed / /
 ENV PATH=/usr/lib/postgresql/17/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 USER 26
