@@ -96,7 +96,7 @@ set -e
 PATH=/usr/local/lib/k3s-standin/bin:$PATH
 cd "$(mktemp -d)"
 trap 'kill -9 $!; wait; rm -r "$PWD"' EXIT
-etcdutl snapshot restore /tmp/copied >&2
+etcdutl snapshot restore /tmp/copied --data-dir default.etcd >&2
 etcd --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 --listen-peer-urls unix://peer:0 >&2 &
 etcdctl --endpoints unix://client:0 --command-timeout 40s get "" --from-key --limit 1 --keys-only --rev "$1" -w json
 """
