@@ -125,6 +125,10 @@ class Node:
             if condition["type"] == "Ready" and condition["status"] == "True"
         }
 
+    def save_snapshot(self, *options: str) -> None:
+        """Take an etcd snapshot; k3s refuses while it takes a scheduled one."""
+        until(lambda: self.run("k3s", "etcd-snapshot", "save", *options).good, 60.0, "a snapshot")
+
     def power_off(self) -> None:
         """Take its power away."""
         docker("kill", self.container)

@@ -59,9 +59,10 @@ def packaged_text(file: str) -> str:
 
 
 def wanted(files: Iterable[str]) -> list[str]:
-    """Of the names in the directory, those to deploy: manifests without a ``.skip`` file beside them."""
-    present = set(files)
-    return sorted(name for name in present if name.endswith(_SUFFIXES) and f"{name}.skip" not in present)
+    """Return the manifests to deploy. A ``.skip`` file applies to its base name in every directory, as in k3s."""
+    names = {path: path.rpartition("/")[2] for path in files}
+    present = set(names.values())
+    return sorted(path for path, name in names.items() if name.endswith(_SUFFIXES) and f"{name}.skip" not in present)
 
 
 class Deployer:
@@ -99,7 +100,7 @@ class Deployer:
         Raises:
             ApiError: the API server does not answer.
         """
-        for name in wanted(path.name for path in paths.MANIFESTS.iterdir()):
+        for name in wanted(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file()):
             path = paths.MANIFESTS / name
             checksum = hashlib.sha256(path.read_bytes()).hexdigest()
             known = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
@@ -117,7 +118,7 @@ class Deployer:
                 self._failed[str(path)] = str(problem)
             return
         log.info(f"Applied manifest {path}")
-        self._deployed.add(path.name)
+        self._deployed.add(str(path))
         spec = {"source": str(path), "checksum": checksum}
         if known:
             self._kube.patch(f"{_ADDONS}/{_addon_name(path)}", {"spec": spec})

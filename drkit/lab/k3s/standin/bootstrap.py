@@ -50,6 +50,7 @@ FILES = {
     "ETCDPeerCAKey": "tls/etcd/peer-ca.key",
     "IPSECKey": "cred/ipsec.psk",
     "PasswdFile": "cred/passwd",
+    "EncryptionConfig": "cred/encryption-config.json",
 }
 """What the datastore keeps, by the names k3s gives it, and where it is below ``server/``."""
 

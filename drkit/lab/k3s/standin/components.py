@@ -88,6 +88,7 @@ def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
             f"--secure-port={API_PORT}",
             f"--etcd-servers={datastore}",
             *etcd_tls,
+            *([f"--encryption-provider-config={identity.ENCRYPTION_CONFIG}"] if settings.secrets_encryption else []),
             f"--service-cluster-ip-range={settings.service_cidr}",
             "--service-node-port-range=30000-32767",
             "--allow-privileged=true",

@@ -48,15 +48,19 @@ def kind_of(settings: Settings, *, has_etcd: bool) -> Kind:
     return Kind.SQLITE
 
 
-def password_of(settings: Settings) -> str:
-    """The cluster's secret: the configuration's, else the one of an earlier start, else a new one.
+def password_of(settings: Settings, kind: Kind) -> str:
+    """Return the configured secret, else the one of an earlier start, else a random one.
+
+    k3s reads ``server/token`` only to open a datastore that it finds at its start (pkg/cluster/storage.go). A new etcd
+    and a reset ignore the file and overwrite it (pkg/daemons/control/deps/deps.go).
 
     Raises:
         Fatal: the token is malformed.
     """
     if settings.token:
         return token.parse(settings.token).password
-    if paths.TOKEN.exists():
+    opens_datastore = kind is not Kind.ETCD or ((paths.ETCD / "member").exists() and not settings.cluster_reset)
+    if opens_datastore and paths.TOKEN.exists():
         return token.parse(paths.TOKEN.read_text()).password
     if identity.PASSWD.exists():
         for line in identity.PASSWD.read_text().splitlines():
@@ -113,6 +117,8 @@ class Server:
         """Make what is missing of the identity, and this server's own certificates."""
         identity.make_authorities()
         identity.write_passwords(self.password)
+        if self.settings.secrets_encryption:
+            identity.write_encryption_config()
         names = (*self.settings.tls_san, *filter(None, [self.settings.node_external_ip]))
         identity.make_server_certificates(
             identity.Node(self.node, self.address, self.settings.service_cidr, self.settings.cluster_domain, names)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import ipaddress
 import json
 import secrets
@@ -21,6 +22,7 @@ ETCD_PEER_CA = pki.Authority(paths.TLS / "etcd/peer-ca")
 SERVICE_KEY = paths.TLS / "service.key"
 SERVICE_CURRENT_KEY = paths.TLS / "service.current.key"
 PASSWD = paths.CRED / "passwd"
+ENCRYPTION_CONFIG = paths.CRED / "encryption-config.json"
 
 _USERS = {
     "client-admin": pki.Subject("system:admin", ("system:masters",)),
@@ -66,6 +68,19 @@ def write_passwords(password: str) -> None:
     """The accounts of joining nodes, unless the file is there: it is part of what the datastore keeps."""
     if not PASSWD.exists():
         pki.write_private(PASSWD, f"{password},node,node,k3s:agent\n{password},server,server,k3s:server\n".encode())
+
+
+def write_encryption_config() -> None:
+    """Create the key that encrypts Secrets, unless the datastore has supplied it."""
+    if ENCRYPTION_CONFIG.exists():
+        return
+    key = {"name": "aescbckey", "secret": base64.b64encode(secrets.token_bytes(32)).decode()}
+    config = {
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
+        "resources": [{"resources": ["secrets"], "providers": [{"aescbc": {"keys": [key]}}, {"identity": {}}]}],
+    }
+    pki.write_private(ENCRYPTION_CONFIG, json.dumps(config).encode())
 
 
 def make_server_certificates(node: Node) -> None:

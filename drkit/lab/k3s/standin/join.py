@@ -50,6 +50,7 @@ class Client:
     user: str
     password: str
     authority: bytes
+    timeout: float = _SECONDS
 
     def get(self, path: str) -> Any:
         """The JSON answer to a question.
@@ -72,6 +73,7 @@ class Client:
             path,
             body,
             {"Authorization": f"Basic {credentials}", **(headers or {})},
+            timeout=self.timeout,
         )
 
 
@@ -100,11 +102,17 @@ def connect(server: str, token: str, user: str) -> Client:
 
 
 def _exchange(
-    connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, headers: dict[str, str]
+    connection: http.client.HTTPSConnection,
+    method: str,
+    path: str,
+    body: bytes | None,
+    headers: dict[str, str],
+    *,
+    timeout: float = _SECONDS,
 ) -> bytes:
     try:
         connection.connect()
-        connection.sock.settimeout(_SECONDS)
+        connection.sock.settimeout(timeout)
         connection.request(method, path, body, headers)
         answer = connection.getresponse()
         content = answer.read()

@@ -77,6 +77,11 @@ class Kube:
         """Merge ``body`` into an object."""
         self._json("PATCH", path, body, MERGE)
 
+    def delete(self, path: str) -> None:
+        """Delete an object if it exists."""
+        if self.get(path) is not None:
+            self._json("DELETE", path)
+
     def _json(self, method: str, path: str, body: dict[str, Any] | None = None, kind: str = _JSON) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self._send(method, path, body, kind))
         return found

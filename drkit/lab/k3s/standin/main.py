@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from . import KUBERNETES_VERSION, VERSION, agent, log, paths, server, settings, snapshots
+from . import KUBERNETES_VERSION, VERSION, log, paths, server, settings, snapshots
 from .problem import Fatal
 
 if TYPE_CHECKING:
@@ -56,7 +58,7 @@ def _dispatch(arguments: Sequence[str]) -> int:
     if command in {"-v", "--version", "version"}:
         sys.stdout.write(version_text() + "\n")
     elif command in {"server", "agent"}:
-        chosen = _settings(rest)
+        chosen = _with_token_file(_settings(rest))
         for key in chosen.skipped:
             log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
         (server.run_server if command == "server" else server.run_agent)(chosen)
@@ -74,7 +76,8 @@ def _dispatch(arguments: Sequence[str]) -> int:
 
 
 def _settings(arguments: Sequence[str]) -> settings.Settings:
-    files = [path for path in [paths.CONFIG, *sorted(paths.CONFIG_PARTS.glob("*.yaml"))] if path.exists()]
+    drop_ins = sorted(path for path in paths.CONFIG_PARTS.glob("*") if path.suffix.lower() in {".yaml", ".yml"})
+    files = [path for path in [paths.CONFIG, *drop_ins] if path.is_file()]
     texts: list[dict[str, Any]] = []
     for path in files:
         try:
@@ -84,14 +87,22 @@ def _settings(arguments: Sequence[str]) -> settings.Settings:
     return settings.merge(settings.merge_files(texts), os.environ, settings.parse_arguments(arguments))
 
 
+def _with_token_file(chosen: settings.Settings) -> settings.Settings:
+    if not chosen.token_file:
+        return chosen
+    try:
+        return replace(chosen, token=Path(chosen.token_file).read_text(encoding="utf-8").strip())
+    except OSError as problem:
+        raise Fatal(f"open {chosen.token_file}: {problem.strerror}") from problem
+
+
 def _snapshot(arguments: Sequence[str]) -> None:
     action, *rest = arguments or [""]
     names = [word for word in rest if not word.startswith("-")] if action == "delete" else []
     options, remaining = _own_options([word for word in rest if word not in names])
     chosen = _settings(remaining)
-    node = agent.node_of(chosen).name
     if action == "save":
-        snapshots.save(chosen, node, options.get("name", snapshots.ON_DEMAND))
+        snapshots.request(chosen, options.get("name", snapshots.ON_DEMAND))
     elif action in {"ls", "list", "l"}:
         found = snapshots.listed(chosen)
         text = snapshots.as_json(found) if options.get("output") == "json" else snapshots.table(found)

@@ -22,6 +22,7 @@ from .processes import run
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+_SHUTDOWN_LINES = 60
 _REPAIRED = (
     "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now. "
     "Backup and delete ${datadir}/server/db on each peer etcd server and rejoin the nodes"
@@ -38,13 +39,15 @@ def check(server: datastore.Server) -> None:
         raise Fatal(
             "cannot perform cluster-reset while server URL is set - remove server from configuration before resetting"
         )
-    if paths.RESET_FLAG.exists():
+    restore = server.settings.cluster_reset_restore_path
+    if restore and not server.settings.token and not paths.TOKEN.exists():
+        raise Fatal(f"{paths.TOKEN} does not exist, please pass --token to complete the restoration")
+    if not restore and paths.RESET_FLAG.exists():
         raise Fatal(
             "Managed etcd cluster membership was previously reset, please remove the cluster-reset flag and start k3s "
             "normally. If you need to perform another cluster reset, you must first manually delete the "
             f"{paths.RESET_FLAG} file"
         )
-    restore = server.settings.cluster_reset_restore_path
     if restore and not Path(restore).is_file():
         raise Fatal(f"etcd: snapshot path does not exist: {restore}")
     if not restore and not (paths.ETCD / "member").exists():
@@ -55,12 +58,26 @@ def check(server: datastore.Server) -> None:
 
 
 def perform(server: datastore.Server) -> None:
-    """Reset, and say what comes next.
+    """Reset, and end through a shutdown request: with status 0 even after an error (pkg/signals/signals.go).
 
     Raises:
-        Fatal: it failed; with another token than the snapshot's, in particular.
+        Fatal: the reset was refused before it began.
     """
     check(server)
+    try:
+        _reset(server)
+    except Fatal as problem:
+        outcome = str(problem)
+    else:
+        outcome = _REPAIRED
+    log.error(f'Shutdown request received: "{outcome}"')
+    for number in range(_SHUTDOWN_LINES):
+        log.info(f"Shutting down component {number} (k3s logs its shutdown after the outcome)")
+
+
+def _reset(server: datastore.Server) -> None:
+    server.certificates()
+    datastore.write_token(server.password)
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
     if server.settings.cluster_reset_restore_path:
         _restore(server, Path(server.settings.cluster_reset_restore_path))
@@ -74,7 +91,6 @@ def perform(server: datastore.Server) -> None:
         _replace_identity(stored)
     server.certificates()
     datastore.write_token(server.password)
-    log.info(_REPAIRED)
 
 
 def _restore(server: datastore.Server, snapshot: Path) -> None:

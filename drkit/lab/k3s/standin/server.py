@@ -16,7 +16,9 @@ from . import (
     identity,
     join,
     log,
+    members,
     memory,
+    nodepassword,
     paths,
     pki,
     reset,
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
 
 _LOCAL = f"https://127.0.0.1:{components.API_PORT}"
 _ROUND = 2.0
-_MEMBER = "etcd.k3s.cattle.io/node-name"
 
 
 def run_server(settings: Settings) -> None:
@@ -50,12 +51,12 @@ def run_server(settings: Settings) -> None:
     node = agent.node_of(settings)
     for directory in (paths.SERVER, paths.TLS / "etcd", paths.CRED, paths.MANIFESTS):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    member = datastore.Server(settings, node.name, node.address, datastore.password_of(settings))
+    kind = datastore.kind_of(settings, has_etcd=(paths.ETCD / "member").exists())
+    member = datastore.Server(settings, node.name, node.address, datastore.password_of(settings, kind))
     log.info(f"Starting drkit's stand-in for k3s {VERSION}: not k3s, but its interface over the upstream components")
     if settings.cluster_reset:
         reset.perform(member)
         return
-    kind = datastore.kind_of(settings, has_etcd=(paths.ETCD / "member").exists())
     children = Children()
     try:
         _serve(settings, node, member, kind, children)
@@ -67,6 +68,7 @@ def _serve(
     settings: Settings, node: agent.Node, member: datastore.Server, kind: datastore.Kind, children: Children
 ) -> None:
     store: Store | None = None
+    was_reset = paths.RESET_FLAG.exists()
     endpoint = f"https://127.0.0.1:{components.ETCD_CLIENT_PORT}"
     if kind is datastore.Kind.ETCD:
         store = datastore.start_etcd(member, children)
@@ -78,6 +80,8 @@ def _serve(
     children.start("kube-apiserver", components.api_server(settings, node.address, endpoint))
     wait_for("the API server", kube.ready, children)
     write_kubeconfig(settings)
+    if was_reset:
+        kube.delete(f"/api/v1/namespaces/kube-system/secrets/{nodepassword.secret_name(node.name)}")
     if not settings.disable_controller_manager:
         children.start("kube-controller-manager", components.controller_manager(settings, elected=elected))
     if not settings.disable_scheduler:
@@ -144,8 +148,6 @@ class Upkeep:
         self._node = node
         self._store = store
         self._joining = joining
-        self._seen: dict[str, str] = {}
-        """Each node that had a member of etcd when it was last seen, and that member's name."""
 
     def refresh(self) -> None:
         """Compare and repair once.
@@ -159,15 +161,19 @@ class Upkeep:
             if node["metadata"]["name"] == self._node:
                 self._mark(node["metadata"])
         self._name_nodes(addons.node_hosts(nodes))
-        if self._store is not None:
-            self._keep_members(self._store, {node["metadata"]["name"]: member_of(node) for node in nodes})
+        if self._store is None:
+            return
+        if self._joining.likely():
+            members.promote_learners(self._store)
+        for node in sorted(nodes, key=lambda node: node["metadata"]["name"] == self._node):
+            members.finalize(self._kube, self._store, node["metadata"])
 
     def _mark(self, found: dict[str, Any]) -> None:
         wanted: dict[str, dict[str, str]] = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
         if self._store is not None:
             wanted["labels"]["node-role.kubernetes.io/etcd"] = "true"
             # It changes where a server joins again with an empty database.
-            wanted["annotations"] = {_MEMBER: paths.ETCD_NAME.read_text().strip()}
+            wanted["annotations"] = {members.ANNOTATION: paths.ETCD_NAME.read_text().strip()}
         if any(not marks.items() <= found.get(key, {}).items() for key, marks in wanted.items()):
             self._kube.patch(f"/api/v1/nodes/{self._node}", {"metadata": wanted})
 
@@ -176,24 +182,6 @@ class Upkeep:
         found = self._kube.get(path)
         if found is not None and found.get("data", {}).get("NodeHosts") != hosts:
             self._kube.patch(path, {"data": {"NodeHosts": hosts}})
-
-    def _keep_members(self, store: Store, present: dict[str, str]) -> None:
-        # By the member's own name: a machine of the same name may have joined meanwhile, before its node is there.
-        left = self._seen.keys() - present.keys() - {self._node}
-        gone = {self._seen[node] for node in left}
-        for member in store.members() if gone or self._joining.likely() else []:
-            if member.learner and member.name:
-                store.promote(member.number)
-                log.info(f"Promoted learner {member.name}")
-            elif member.name in gone:
-                log.info(f"Removing etcd member {member.name}: its node was deleted")
-                store.remove(member.number)
-        self._seen = {node: member for node, member in present.items() if member}
-
-
-def member_of(node: dict[str, Any]) -> str:
-    """The name of the member of etcd that a node says it has; empty where it says nothing."""
-    return str(node["metadata"].get("annotations", {}).get(_MEMBER, ""))
 
 
 def run_agent(settings: Settings) -> None:

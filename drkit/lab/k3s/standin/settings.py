@@ -38,6 +38,7 @@ SWITCHES = frozenset(
         "etcd-disable-snapshots",
         "etcd-snapshot-compress",
         "etcd-s3",
+        "secrets-encryption",
         "with-node-id",
     }
 )
@@ -45,6 +46,7 @@ SWITCHES = frozenset(
 VALUES = frozenset(
     {
         "token",
+        "token-file",
         "server",
         "advertise-address",
         "node-name",
@@ -64,8 +66,12 @@ VALUES = frozenset(
     }
 )
 
+_IGNORED_SWITCHES = frozenset({"disable-cloud-controller", "embedded-registry", "etcd-expose-metrics"})
+_IGNORED_VALUES = frozenset({"flannel-backend", "flannel-iface"})
+"""Flags of parts that the stand-in does not have. Installers pass them, so they are skipped with a warning."""
+
 _SHORT = {"-t": "token", "-s": "server"}
-_ENVIRONMENT = {"K3S_TOKEN": "token", "K3S_URL": "server", "K3S_NODE_NAME": "node-name"}
+_ENVIRONMENT = {"K3S_TOKEN": "token", "K3S_TOKEN_FILE": "token-file", "K3S_URL": "server", "K3S_NODE_NAME": "node-name"}
 
 
 @dataclass(frozen=True)
@@ -73,6 +79,8 @@ class Settings:
     """The merged settings. Names and defaults are k3s's; addresses and ranges are text as in the file."""
 
     token: str = ""
+    token_file: str = ""
+    secrets_encryption: bool = False
     server: str = ""
     cluster_init: bool = False
     cluster_reset: bool = False
@@ -126,10 +134,10 @@ def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
         name = _SHORT.get(option) or (option[2:] if option.startswith("--") else "")
-        if name in SWITCHES:
+        if name in SWITCHES | _IGNORED_SWITCHES:
             found[name] = _truth(value) if has_value else True
             continue
-        if name not in LISTS and name not in VALUES:
+        if name not in LISTS | VALUES | _IGNORED_VALUES:
             raise Fatal(
                 f"flag provided but not defined: {word.split('=')[0]} (drkit's stand-in knows only part of k3s)"
             )

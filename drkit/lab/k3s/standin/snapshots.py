@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from . import cron, log, paths, pki, token
+from . import cron, join, log, paths, pki, token
 from .problem import Fatal
 from .store import local_etcd
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 ON_DEMAND = "on-demand"
 _COMPRESSED = ".zip"
+_REQUEST_SECONDS = 120.0
+_SAVING = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -65,14 +68,36 @@ def listed(settings: Settings) -> list[Snapshot]:
     return sorted(found, key=lambda each: (each.created, each.name))
 
 
-def save(settings: Settings, node: str, prefix: str) -> Snapshot:
-    """Take a snapshot of this server's etcd.
+def request(settings: Settings, prefix: str) -> None:
+    """Ask the running server for a snapshot, as ``k3s etcd-snapshot save`` does (pkg/cli/etcdsnapshot).
 
     Raises:
-        Fatal: this server has no etcd, or it does not answer.
+        Fatal: the server took none. The reason is only in the server's log.
     """
-    if not paths.ETCD.exists():
-        raise Fatal("etcd datastore disabled: snapshots need embedded etcd (cluster-init)")
+    body = {"name": prefix, "dir": settings.etcd_snapshot_dir, "compress": settings.etcd_snapshot_compress}
+    try:
+        client = join.connect("https://127.0.0.1", settings.token or paths.TOKEN.read_text(), "server")
+        name = replace(client, timeout=_REQUEST_SECONDS).ask("POST", "/db/snapshot", json.dumps(body).encode())
+    except (join.Unreachable, join.Rejected, OSError) as problem:
+        raise Fatal(f"see server log for details: {problem}") from problem
+    log.info(f"Snapshot {name.decode()} saved.")
+
+
+def save(settings: Settings, node: str, prefix: str) -> Snapshot:
+    """Take a snapshot inside the server: one at a time, scheduled ones included.
+
+    Raises:
+        Fatal: another snapshot is being taken, or etcd does not answer.
+    """
+    if not _SAVING.acquire(blocking=False):
+        raise Fatal("snapshot save already in progress")
+    try:
+        return _save(settings, node, prefix)
+    finally:
+        _SAVING.release()
+
+
+def _save(settings: Settings, node: str, prefix: str) -> Snapshot:
     where = directory(settings)
     where.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = int(time.time())

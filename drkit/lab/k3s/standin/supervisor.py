@@ -6,16 +6,18 @@ import base64
 import binascii
 import hmac
 import json
+import secrets
 import ssl
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
-from . import bootstrap, identity, log, nodepassword, paths, pki
+from . import agent, bootstrap, identity, log, nodepassword, paths, pki, snapshots
 from .components import API_PORT, SUPERVISOR_PORT
 from .kube import ApiError
+from .problem import Fatal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -125,6 +127,21 @@ def _members(asking: Asking) -> bytes:
     ).encode()
 
 
+def _snapshot(asking: Asking) -> bytes:
+    if asking.cluster.store is None:
+        raise Refused(400, "etcd datastore disabled")
+    request, settings = json.loads(asking.body), asking.cluster.settings
+    directory = request["dir"] or settings.etcd_snapshot_dir
+    settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=request["compress"])
+    try:
+        return snapshots.save(settings, agent.node_of(settings).name, request["name"]).name.encode()
+    except (Fatal, OSError) as problem:
+        # k3s keeps the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
+        reference = f"etcd-snapshot error ID {secrets.randbelow(99999):05d}"
+        log.error(f"{reference}: {problem}")
+        raise Refused(500, reference) from problem
+
+
 def _configuration(asking: Asking) -> bytes:
     settings = asking.cluster.settings
     return json.dumps(
@@ -171,7 +188,11 @@ _NODES: dict[str, Callable[[Asking], bytes]] = {
     "/v1-k3s/apiservers": _api_servers,
     "/v1-k3s/client-ca.crt": _client_authority,
 }
-_SERVERS: dict[str, Callable[[Asking], bytes]] = {"/v1-k3s/server-bootstrap": _bundle, "/db/info": _members}
+_SERVERS: dict[str, Callable[[Asking], bytes]] = {
+    "/v1-k3s/server-bootstrap": _bundle,
+    "/db/info": _members,
+    "/db/snapshot": _snapshot,
+}
 _CERTIFICATES = "/v1-k3s/certificates/"
 
 

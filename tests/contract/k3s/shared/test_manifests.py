@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 
 
 def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
-    """What lies in server/manifests is deployed by itself, and deployed again when it changes."""
+    """Manifests are deployed at any depth and after each change; a .skip file applies in every directory."""
 
     def manifest(value: str) -> str:
         return json.dumps(
@@ -35,11 +35,11 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
         return found.good and found.output == value
 
     directory = "/var/lib/rancher/k3s/server/manifests"
-    server.write(f"{directory}/skipped.yaml.skip", "")
+    server.write(f"{directory}/elsewhere/skipped.yaml.skip", "")
     server.write(f"{directory}/skipped.yaml", manifest("one").replace("from-file", "skipped"))
-    server.write(f"{directory}/from-file.yaml", manifest("one"))
+    server.write(f"{directory}/sub/from-file.yaml", manifest("one"))
     until(lambda: holds("one"), what="the deployed manifest")
-    server.write(f"{directory}/from-file.yaml", manifest("two"))
+    server.write(f"{directory}/sub/from-file.yaml", manifest("two"))
     until(lambda: holds("two"), what="the changed manifest")
     assert not server.kubectl("get", "configmap/skipped").good
     assert server.get("addons.k3s.cattle.io", "--namespace=kube-system", "from-file")["spec"]["checksum"]

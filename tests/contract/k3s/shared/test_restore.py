@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 SNAPSHOT = "/var/lib/rancher/snapshot"
+TOKEN_FILE = "/var/lib/rancher/k3s/server/token"
+RESET = "Managed etcd cluster membership has been reset"
 DIFFERENT = "bootstrap data already found and encrypted with different token"
 
 
@@ -29,7 +31,7 @@ def snapshot(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
     """A snapshot of the shared cluster, whose machines stand still meanwhile, as good as lost."""
     lost = cluster.server
     lost.ok("k3s", "kubectl", "create", "configmap", "kept", "--from-literal=key=value")
-    lost.ok("k3s", "etcd-snapshot", "save", "--name", "point")
+    lost.save_snapshot("--name", "point")
     lost.ok("k3s", "kubectl", "delete", "configmap", "kept")
     path = tmp_path_factory.mktemp("snapshot") / "snapshot"
     found = lost.sh(f"ls {SNAPSHOTS}/point-*")
@@ -76,12 +78,13 @@ def test_the_objects_come_back_under_another_address(fresh: dict[str, Node]) -> 
     node = fresh["srv9"]
     done = reset(node, f"--token={SECRET}")
     assert done.good, done.output
-    assert "restart without --cluster-reset flag now" in done.output
+    assert RESET in done.output
     assert node.sh("test -e /var/lib/rancher/k3s/server/db/reset-flag && echo there") == "there"
 
-    again = reset(node, f"--token={SECRET}")
+    again = node.run("k3s", "server", "--cluster-reset", f"--token={SECRET}")
     assert not again.good
     assert "reset-flag" in again.output
+    assert RESET in reset(node, f"--token={SECRET}").output
 
     restart_as(node)
     until(lambda: "srv9" in node.ready_nodes(), what="the new node")
@@ -100,39 +103,44 @@ def test_the_objects_come_back_under_another_address(fresh: dict[str, Node]) -> 
     agent.power_off()
 
 
-def test_a_server_under_its_old_name_needs_its_password_forgotten(fresh: dict[str, Node]) -> None:
-    """A restored server that takes the lost one's name runs no pods until the old password's secret is deleted."""
+def test_a_server_under_its_old_name_takes_over_the_old_node(fresh: dict[str, Node]) -> None:
+    """k3s drops the old password and writes the new member to the old Node, whose deletion then hangs."""
     node = fresh["srv1"]
-    assert reset(node, f"--token={SECRET}").good
+    assert RESET in reset(node, f"--token={SECRET}").output
     restart_as(node)
-    until(lambda: refused_password(node), what="the refusal")
-    node.ok("k3s", "kubectl", "delete", "--namespace=kube-system", "secret/srv1.node-password.k3s")
     started = heartbeat(node, "srv1")
     until(lambda: heartbeat(node, "srv1") > started, what="the server's own node")
-    until(lambda: "srv1" in node.ready_nodes(), what="its readiness")
+    member = node.sh("cat /var/lib/rancher/k3s/server/db/etcd/name")
+    until(lambda: member in node.get("node/srv1")["metadata"]["annotations"].values(), what="the new member's name")
+    node.ok("k3s", "kubectl", "delete", "node/srv1", "--wait=false")
+    until(lambda: "not enough started members" in node.log(), what="etcd's refusal to remove its only member")
+    assert "wrangler.cattle.io/managed-etcd-controller" in node.get("node/srv1")["metadata"]["finalizers"]
     node.power_off()
 
 
-def refused_password(node: Node) -> bool:
-    """Whether k3s says that the node's password is not the one it knows."""
-    said = node.log()
-    return "Node password rejected" in said or "hash does not match" in said
-
-
-@pytest.mark.parametrize("token", ["--token=another-token", ""], ids=["another", "none"])
-def test_without_the_old_token_nothing_is_restored(fresh: dict[str, Node], token: str) -> None:
-    """The identity in a snapshot opens with the token that was in force; with another, or none, the reset fails."""
-    node = untouched(fresh)
-    refused = reset(node, *filter(None, [token]))
-    assert not refused.good
+def test_another_token_restores_nothing(fresh: dict[str, Node]) -> None:
+    """Only the log shows the failure: the exit status depends on the version."""
+    refused = reset(untouched(fresh), "--token=another-token")
     assert DIFFERENT in refused.output
+    assert RESET not in refused.output
+
+
+def test_a_reset_requires_the_token_file_but_does_not_read_it(fresh: dict[str, Node]) -> None:
+    """Without a configured token k3s generates one and overwrites the file."""
+    node = untouched(fresh)
+    refused = reset(node)
+    assert not refused.good
+    assert f"{TOKEN_FILE} does not exist, please pass --token" in refused.output
+    node.write(TOKEN_FILE, SECRET)
+    assert DIFFERENT in reset(node).output
+    assert SECRET not in node.ok("cat", TOKEN_FILE)
 
 
 def test_a_missing_snapshot_is_named(fresh: dict[str, Node]) -> None:
     """A reset from a file that is not there fails, and leaves no flag behind."""
     node = untouched(fresh)
     refused = node.run("k3s", "server", "--cluster-reset", "--cluster-reset-restore-path=/nowhere", f"--token={SECRET}")
-    assert not refused.good
+    assert RESET not in refused.output
     assert "/nowhere" in refused.output
     assert not node.run("test", "-e", "/var/lib/rancher/k3s/server/db/reset-flag").good
 
@@ -153,7 +161,7 @@ def test_the_ca_of_an_earlier_cluster_gives_way_to_the_snapshots(fresh: dict[str
     own = node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt")
     node.configure(cluster_init=True)
     done = reset(node, f"--token={SECRET}")
-    assert done.good, done.output
+    assert RESET in done.output
     assert node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt") != own
     assert node.sh("sha256sum < $(ls -d /var/lib/rancher/k3s/server/tls-*)/server-ca.crt") == own
     assert node.sh("ls -d /var/lib/rancher/k3s/server/db/etcd-old-*")

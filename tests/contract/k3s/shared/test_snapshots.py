@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 
 def test_a_snapshot_is_named_private_and_listed(server: Node) -> None:
     """An on-demand snapshot is named by prefix, node and time, readable by root alone, and can be deleted by name."""
-    server.ok("k3s", "etcd-snapshot", "save")
+    server.save_snapshot()
     name = server.sh(f"ls {SNAPSHOTS} | grep ^on-demand-")
     assert re.fullmatch(r"on-demand-srv1-\d{10}", name)
     assert server.sh(f"stat -c %a {SNAPSHOTS}/{name}") == "600"
@@ -31,13 +31,13 @@ def test_a_snapshot_is_named_private_and_listed(server: Node) -> None:
 
 def test_pruning_keeps_the_newest_of_one_prefix(server: Node) -> None:
     """Pruning one prefix leaves the snapshots of others alone."""
-    server.ok("k3s", "etcd-snapshot", "save", "--name", "other")
+    server.save_snapshot("--name", "other")
     for _ in range(3):
         taken = server.sh(f"ls {SNAPSHOTS}")
-        server.ok("k3s", "etcd-snapshot", "save", "--name", "mine")
+        server.save_snapshot("--name", "mine")
         assert server.sh(f"ls {SNAPSHOTS}") != taken or server.sh("sleep 1") == ""
     newest = server.sh(f"ls {SNAPSHOTS} | grep ^mine- | tail -n 1")
-    server.ok("k3s", "etcd-snapshot", "prune", "--name", "mine", "--snapshot-retention", "1")
+    server.ok("k3s", "etcd-snapshot", "prune", "--name", "mine", "--etcd-snapshot-retention", "1")
     left = server.sh(f"ls {SNAPSHOTS}").split()
     assert [name for name in left if name.startswith("mine-")] == [newest]
     assert any(name.startswith("other-") for name in left)
@@ -45,7 +45,7 @@ def test_pruning_keeps_the_newest_of_one_prefix(server: Node) -> None:
 
 def test_the_schedule_keeps_the_newest_of_its_own(server: Node) -> None:
     """Snapshots are taken on schedule, and as many are kept as the settings say; those on demand stay."""
-    server.ok("k3s", "etcd-snapshot", "save", "--name", "by-hand")
+    server.save_snapshot("--name", "by-hand")
 
     def scheduled() -> list[str]:
         return [name for name in server.sh(f"ls {SNAPSHOTS}").split() if name.startswith("etcd-snapshot-srv1-")]
@@ -53,3 +53,19 @@ def test_the_schedule_keeps_the_newest_of_its_own(server: Node) -> None:
     until(lambda: OLD_SNAPSHOTS[0] not in scheduled(), what="a scheduled snapshot in place of the oldest")
     until(lambda: len(scheduled()) == 2, what="no more than two")
     assert "by-hand-" in server.sh(f"ls {SNAPSHOTS}")
+
+
+def test_a_concurrent_snapshot_is_refused_with_an_error_id(server: Node) -> None:
+    """The client gets an ID; the reason is only in the server's log."""
+    script = "for n in 1 2 3; do k3s etcd-snapshot save --name concurrent$n & done; wait"
+    outputs: list[str] = []
+
+    def refused() -> bool:
+        outputs.append(server.sh(script))
+        return "see server log for details" in outputs[-1]
+
+    until(refused, 60.0, "a refused snapshot")
+    assert "in progress" not in outputs[-1]
+    reference = re.findall(r"etcd-snapshot error ID \d{5}", outputs[-1])[0]
+    until(lambda: f"{reference}: snapshot save already in progress" in server.log(), 30.0, "the reason in the log")
+    server.sh(f"rm -f {SNAPSHOTS}/concurrent*")
