@@ -69,7 +69,8 @@ class Restoring:
         if self._has_own_hosts():
             raise PreflightFailed(
                 f"the hosts of {self._to} are your own: drkit made none, and removes none",
-                "set them up anew (or: k3s-uninstall.sh; rm /etc/drkit/restore.json), then restore; or go on: --resume",
+                "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
+                " restore; or go on: --resume",
             )
         with reporter() as telling:
             things = rebuild.destroy(self._setup.config, begun, self._to, telling)

@@ -66,8 +66,12 @@ def command(patterns: Sequence[str], extra: Sequence[str]) -> list[str]:
     return ["sh", "-c", _SCRIPT, "sh", str(len(extra)), *extra, *dict.fromkeys(patterns)]
 
 
-def repack(source: Source, write: Callable[[bytes], object]) -> dict[str, Any]:
+def repack(
+    source: Source, write: Callable[[bytes], object], more: Sequence[tuple[Entry, bytes]] = ()
+) -> dict[str, Any]:
     """Write an archive anew, with nothing in it but names, modes, owners and contents.
+
+    The files in ``more`` are added unless the archive has them. They replace symbolic links on their paths.
 
     Returns:
         What it holds, by path: mode and SHA-256 of files, mode of directories, target of links.
@@ -78,7 +82,13 @@ def repack(source: Source, write: Callable[[bytes], object]) -> dict[str, Any]:
     writer = archive.Writer(write)
     found = {}
     for entry, content in archive.entries(source):
-        found[_shown(entry.name)] = _passed(entry, content, writer)
+        replaced = entry.kind is Kind.SYMLINK and any(f"{file.name}/".startswith(f"{entry.name}/") for file, _ in more)
+        if not replaced:
+            found[_shown(entry.name)] = _passed(entry, content, writer)
+    for entry, data in more:
+        if _shown(entry.name) not in found:
+            writer.add(entry, data)
+            found[_shown(entry.name)] = {"mode": f"{entry.mode:04o}", "sha256": hashlib.sha256(data).hexdigest()}
     writer.close()
     return found
 

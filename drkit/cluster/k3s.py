@@ -21,6 +21,7 @@ from drkit.masking import register
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+BINARY = "/usr/local/bin/k3s"
 DATA_DIRECTORY = "/var/lib/rancher/k3s"
 CONFIG = "/etc/rancher/k3s/config.yaml"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
@@ -60,6 +61,8 @@ VARIABLES = {
     "K3S_URL": "server",
     "K3S_TOKEN": "token",
     "K3S_TOKEN_FILE": "token-file",
+    "K3S_AGENT_TOKEN": "agent-token",
+    "K3S_AGENT_TOKEN_FILE": "agent-token-file",
     "K3S_CLUSTER_INIT": "cluster-init",
     "K3S_CONFIG_FILE": "config",
     "K3S_DATASTORE_ENDPOINT": "datastore-endpoint",
@@ -69,7 +72,9 @@ VARIABLES = {
     "K3S_NODE_NAME": "node-name",
 }
 """Variables of k3s's own, and the settings that they are."""
-_NAMES = frozenset({*VARIABLES.values(), "etcd-snapshot-dir"} - {"node-name"})
+_NAMES = frozenset(
+    {*VARIABLES.values(), "etcd-snapshot-dir", "https-listen-port", "supervisor-port", "bind-address"} - {"node-name"}
+)
 ENVIRONMENT_LINE = re.compile(r"\s*(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)=(.*)")
 
 
@@ -87,6 +92,10 @@ class Settings:
     server: str = ""
     token: str = field(default="", repr=False)
     snapshot_directory: str = ""
+    bind_address: str = ""
+    api_port: int = API_PORT
+    supervisor_port: int = API_PORT
+    """Where nodes join and ``k3s etcd-snapshot`` connects; the API's port unless it is configured."""
 
     @property
     def moved(self) -> bool:
@@ -125,12 +134,13 @@ def settings(files: Mapping[str, bytes], unit: str = SERVER_UNIT) -> Settings:
 
 def parts_of(config: str) -> str:
     """The pattern of the files that add to the configuration file ``config``."""
-    return f"{config}.d/*.yaml"
+    return f"{config}.d/*.[yY]*[lL]"
 
 
 def parts(files: Mapping[str, bytes], config: str) -> list[str]:
     """Those of them that are there, in the order in which later ones count more."""
-    return [path for path, _ in _matching(files, (parts_of(config),))]
+    inside = (path for path in files if path.rpartition("/")[0] == f"{config}.d")
+    return sorted(path for path in inside if path.lower().endswith((".yaml", ".yml")))
 
 
 @dataclass(frozen=True)
@@ -139,6 +149,9 @@ class Service:
 
     environment: dict[str, str] = field(repr=False)
     words: list[str] = field(repr=False)
+    environment_files: tuple[str, ...] = ()
+    programs: tuple[str, ...] = ()
+    """What the ``Exec…`` lines run, except where a failure is ignored."""
 
 
 def service(files: Mapping[str, bytes], unit: str) -> Service:
@@ -149,13 +162,16 @@ def service(files: Mapping[str, bytes], unit: str) -> Service:
     """
     environment: dict[str, str] = {}
     words: list[str] = []
+    environment_files, programs = environments(unit), tuple[str, ...]()
     for path, text in _matching(files, units(unit)):
         told = _unit(path, text)
         environment |= told.environment
         words = told.words or words
-    for _, text in _matching(files, environments(unit)):
+        environment_files += tuple(name.replace("%N", unit) for name in told.environment_files)
+        programs += told.programs
+    for _, text in _matching(files, environment_files):
         environment |= _environment(text.decode(errors="replace"))
-    return Service(environment, words)
+    return Service(environment, words, environment_files, programs)
 
 
 def _matching(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes]]:
@@ -181,7 +197,9 @@ def _unit(path: str, text: bytes) -> Service:
                 words = shlex.split(value)
         except ValueError as error:
             raise SourceFailed(f"{path}: {key} cannot be split into words: {error}") from None
-    return Service(environment, words)
+    environment_files = re.findall(r"(?m)^\s*EnvironmentFile=-?(/\S+)", joined)
+    programs = re.findall(r"(?m)^\s*Exec\w+=[+!]*(/\S+)", joined)
+    return Service(environment, words, tuple(environment_files), tuple(programs))
 
 
 def _environment(text: str) -> dict[str, str]:
@@ -241,6 +259,7 @@ def _settings(chosen: Mapping[str, str], config: str) -> Settings:
     for secret in ("token", "datastore-endpoint"):
         if secret in chosen:
             register(chosen[secret])
+    port = _port(chosen.get("https-listen-port", "")) or API_PORT
     return Settings(
         data_directory=chosen.get("data-dir", DATA_DIRECTORY).rstrip("/") or "/",
         config=config,
@@ -252,7 +271,20 @@ def _settings(chosen: Mapping[str, str], config: str) -> Settings:
         server=chosen.get("server", ""),
         token=chosen.get("token", ""),
         snapshot_directory=chosen.get("etcd-snapshot-dir", ""),
+        bind_address=chosen.get("bind-address", ""),
+        api_port=port,
+        supervisor_port=_port(chosen.get("supervisor-port", "")) or port,
     )
+
+
+def _port(text: str) -> int:
+    return int(text) if text.isdecimal() else 0
+
+
+def api_port(kubeconfig: bytes) -> int:
+    """Return the port of the API according to a server's own kubeconfig."""
+    match = re.search(rb"""server"?: *["']?https://[^\s"']+:(\d+)(?=[\s"'/,}]|$)""", kubeconfig)
+    return int(match[1]) if match else API_PORT
 
 
 def kept(found: Settings) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from drkit.clock import SystemClock
 from drkit.cluster import kubeconfig
 from drkit.cluster.api import HttpApi
-from drkit.cluster.k3s import API_PORT, KUBECONFIG
+from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.reach import answers
 from drkit.cluster.transport import LARGEST_BYTES, POLITE, Transport
 from drkit.errors import ConfigurationError, KubeUnreachable, SourceFailed
@@ -45,7 +45,7 @@ class Tunnel:
     @property
     def server(self) -> str:
         """Where it is, for messages."""
-        return f"port {API_PORT} of {' or '.join(node.name for node in self._servers)}, through SSH"
+        return f"the API of {' or '.join(node.name for node in self._servers)}, through SSH"
 
     def connection(self) -> Connection:
         """See ``Transport.connection``. Raises ``KubeUnreachable`` where no server leads to it."""
@@ -115,7 +115,7 @@ class Tunnel:
         if content is None:
             raise KubeUnreachable(f"{node.name}: {KUBECONFIG} is not there; k3s server writes it when its API answers")
         with ExitStack() as stack:
-            host, port = stack.enter_context(node.forward("127.0.0.1", API_PORT))
+            host, port = stack.enter_context(node.forward("127.0.0.1", api_port(content)))
             access = kubeconfig.parse(Path(KUBECONFIG), content, f"https://{host}:{port}")
             made = Transport(access, SystemClock(), limits=self.limits)
             stack.callback(made.close)

@@ -307,6 +307,29 @@ class DnsName(Model):
     command: list[str] = Field(min_length=1)
 
 
+DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
+"""Without credentials: it becomes an argument of a program on the server."""
+
+
+class K3sInstallation(Model):
+    """Where a server without k3s gets it from."""
+
+    installer: DownloadUrl | Path = Field(default="https://get.k3s.io", union_mode="left_to_right")
+    """k3s's ``install.sh``: a URL that the server downloads, or a file on this machine."""
+    mirror: DownloadUrl | None = None
+    """Replaces ``https://github.com/k3s-io/k3s/releases/download``."""
+    binary: Path | None = None
+    """A file on this machine that is uploaded instead of downloading k3s."""
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Self:
+        if self.mirror and self.binary:
+            raise ValueError("expected either mirror or binary")
+        if isinstance(self.installer, Path) and ":/" in str(self.installer):
+            raise ValueError("installer: expected a file, or an http(s) URL without credentials")
+        return self
+
+
 class Target(Model):
     """A cluster that a restore builds."""
 
@@ -324,6 +347,7 @@ class Target(Model):
     dns: list[str | DnsName] = []
     """Changed last. Names without a command are looked for in the provider's zones, else told for doing by hand."""
     ssh: Ssh = Ssh()
+    k3s: K3sInstallation = K3sInstallation()
     databases: list[DsnDatabase] = []
 
     @property

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.k3s import API_PORT
 from drkit.datastore import header, status
 from drkit.errors import SourceFailed, VerificationFailed
 from drkit.sources.passing import Copied, passing
@@ -13,6 +15,7 @@ from drkit.sources.passing import Copied, passing
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from drkit.cluster.k3s import Settings
     from drkit.cluster.node import Node, Output
     from drkit.datastore.bolt import Source
     from drkit.datastore.look import Seen
@@ -64,18 +67,45 @@ trap 'remove_all "$@"' EXIT
 trap 'remove_all "$@"; exit 143' TERM HUP INT PIPE
 said=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
 taken=$?
+case $said in *"deadline exceeded"* | *Client.Timeout*)
+    # The command gives up after 2 minutes. The server may still be writing, or uploading a complete file to S3.
+    while find "$directory" -name "$name-*.part" -mmin -1 | grep -q .; do sleep 1; done
+    taken=0 said="$said (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
+esac
 file=
 for each in "$directory/$name"-*; do
     case $each in *.part) ;; *) if [ -f "$each" ]; then file=$each; fi ;; esac
 done
 if [ "$taken" -ne 0 ] || [ -z "$file" ]; then
     printf 'k3s took no snapshot: %s\\n' "$said" >&2
+    if id=$(printf '%s' "$said" | grep -o 'etcd-snapshot error ID [0-9]*'); then
+        journalctl --unit 'k3s*' --since=-5min --output=cat --no-pager 2>/dev/null | grep -F "$id: " | tail -n 1 >&2
+    fi
     exit 1
 fi
 chmod 600 "$file"
 printf '%s\\n' "$(wc -c <"$file")"
 cat -- "$file"
 """
+
+
+def is_busy(message: str) -> bool:
+    """Return whether a snapshot may have failed only because k3s was taking another one.
+
+    k3s answers with an error ID and logs the reason (pkg/util/apierrors.go). An ID whose reason is unknown counts.
+    """
+    return BUSY in message or ("etcd-snapshot error ID" in message and not re.search(r"error ID \d+: ", message))
+
+
+def _server_option(settings: Settings) -> list[str]:
+    """Return ``--etcd-server`` unless its default fits: old versions do not know the option."""
+    host = settings.bind_address
+    if host in {"", "0.0.0.0", "::"}:  # noqa: S104 - nothing is bound
+        host = "127.0.0.1"
+    if (host, settings.supervisor_port) == ("127.0.0.1", API_PORT):
+        return []
+    host = f"[{host}]" if ":" in host else host
+    return [f"--etcd-server=https://{host}:{settings.supervisor_port}"]
 
 
 @contextmanager
@@ -94,6 +124,7 @@ def snapshot(node: Node, seen: Seen, label: str) -> Iterator[Passing]:
     directory = settings.snapshot_directory or f"{settings.database_directory}/snapshots"
     where = [f"--data-dir={settings.data_directory}"] if settings.moved else []
     where += [f"--etcd-snapshot-dir={directory}"] if settings.snapshot_directory else []
+    where += _server_option(settings)
     metadata = f"{directory}/../.metadata"
     database = f"{settings.database_directory}/etcd/member/snap/db"
     script = header.SEE_ROOM + _SCRIPT

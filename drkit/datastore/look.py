@@ -110,6 +110,8 @@ def told(node: Node, unit: str = k3s.SERVER_UNIT) -> Settings:
     """
     files = collect(node, (*k3s.units(unit), *k3s.environments(unit), k3s.CONFIG, k3s.parts_of(k3s.CONFIG)))
     try:
+        if own := sorted(set(k3s.service(files, unit).environment_files) - set(k3s.environments(unit))):
+            files |= collect(node, own)
         settings = k3s.settings(files, unit)
         if settings.config not in files:
             more = collect(node, (settings.config, k3s.parts_of(settings.config)))

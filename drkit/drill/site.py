@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.cluster import api, in_cluster, kubeconfig, tunnel
-from drkit.cluster.k3s import API_PORT, KUBECONFIG
+from drkit.cluster.k3s import API_PORT, KUBECONFIG, api_port
 from drkit.cluster.reach import answers, reach
 from drkit.cluster.transport import PROMPT
 from drkit.config import secrets
@@ -146,7 +146,7 @@ def _access(config: Config, servers: list[Node]) -> Access:
     for node in servers:
         content = node.read(KUBECONFIG)
         if content is not None:
-            return kubeconfig.parse(Path(KUBECONFIG), content, f"https://{at('127.0.0.1', API_PORT)}")
+            return kubeconfig.parse(Path(KUBECONFIG), content, f"https://{at('127.0.0.1', api_port(content))}")
     raise KubeUnreachable(f"no server has a {KUBECONFIG}", "see cluster.servers in drkit.yaml")
 
 

@@ -16,6 +16,7 @@ from drkit.restore import needed_images, rebuild_plan
 from drkit.restore.applying import Applying
 from drkit.restore.cnpg import remade
 from drkit.restore.engine.action import Action
+from drkit.restore.etcd import program
 from drkit.restore.filling import Filling
 from drkit.restore.new_cluster import NewCluster, Way
 from drkit.restore.node_setups import DATASTORE, NodeSetups
@@ -114,6 +115,10 @@ def _read(means: Means, setups: NodeSetups, sealed: SealedObjects) -> None:
 
 
 def _preflight(means: Means, setups: NodeSetups, sealed: SealedObjects) -> None:
+    program.require_files(means.plan.target, means.config.clusters[means.plan.target].k3s)
+    for warning in setups.missing_files():
+        if warning not in means.plan.warnings:
+            means.reporter.warn(warning)
     if means.plan.mode == ETCD:
         setups.token()
         if means.sources[DATASTORE].details["datastore"] == Kind.EXTERNAL_ETCD:

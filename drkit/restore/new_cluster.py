@@ -6,7 +6,7 @@ import threading
 from typing import TYPE_CHECKING, NamedTuple
 
 from drkit.cluster.api import connect
-from drkit.cluster.k3s import API_PORT
+from drkit.cluster.k3s import api_port
 from drkit.cluster.reach import answers
 from drkit.cluster.transport import ALONE, PROMPT
 from drkit.drill import lease
@@ -83,8 +83,8 @@ def reached(way: Way, stack: ExitStack) -> tuple[Access, tuple[str, int] | None]
         RestoreFailed: the server has no kubeconfig.
         NodeUnreachable: the server does not answer.
     """
-    host, port, through = way.address, API_PORT, None
+    host, port, through = way.address, api_port(way.node.read(way.kubeconfig) or b""), None
     if not answers(host, port):
-        host, port = through = stack.enter_context(way.node.forward("127.0.0.1", API_PORT))
+        host, port = through = stack.enter_context(way.node.forward("127.0.0.1", port))
     shown = f"[{host}]" if ":" in host else host
     return machine.access(way.node, way.kubeconfig, f"https://{shown}:{port}"), through

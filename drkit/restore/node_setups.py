@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from drkit.cluster import k3s
+from drkit.cluster import k3s, referenced_files
 from drkit.restore import rebuild_plan
 from drkit.restore.etcd import kept, machine
 from drkit.restore.etcd.rewrite import rewrite
@@ -83,6 +83,15 @@ class NodeSetups:
     def settings(self) -> k3s.Settings:
         """What k3s was told on the node that the first server takes the place of."""
         return k3s.settings({path: file.content for path, file in self.olds()[self._machines.first].files.items()})
+
+    def missing_files(self) -> list[str]:
+        """Return a warning for each file that a node's settings name and its archive does not hold."""
+        warnings = []
+        for name, old in self.olds().items():
+            contents = {path: file.content for path, file in old.files.items()}
+            missing = referenced_files.find(contents, machine.UNITS[self._steps[name].details["role"]]).missing
+            warnings += [referenced_files.missing_message(old.name, reference.path) for reference in missing]
+        return warnings
 
     def of(self, name: str, call: Call) -> Rewritten:
         """What a machine gets; the steps ``server NAME`` and ``mark NAME`` of all of them are done.

@@ -11,7 +11,9 @@ OUTSIDE: Final = ("external-dns", "cluster-autoscaler")
 """Programs that change DNS records, and servers at a provider: the second one deletes those that are not its nodes."""
 FROM_GIT: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-controller", "flux2")
 """Programs, by image and chart, that put back what git says: they would wake what a restore holds, within seconds."""
-WAKE_LAST: Final = (*OUTSIDE, *FROM_GIT)
+UPGRADES: Final = ("system-upgrade-controller", "k3s-upgrade")
+"""The controller and its Jobs, which would drain and upgrade new nodes while data loads."""
+WAKE_LAST: Final = (*OUTSIDE, *FROM_GIT, *UPGRADES)
 
 
 def containers(obj: Object) -> list[Object]:

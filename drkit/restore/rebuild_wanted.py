@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.referenced_files import missing_message
 from drkit.config.model import Server
 from drkit.datastore.look import Kind
 from drkit.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
@@ -191,6 +192,8 @@ class _Deriving:
         """A machine with the files of the node that it stands for; or, a server, with another one's."""
         own = f"server-files/{node}"
         if own in self._sealed.sources:
+            not_archived = self._sealed.sources[own].details.get("not_archived", ())
+            self._warnings += [missing_message(node, path) for path in not_archived]
             return Machine(name, node, self._archive(own))
         pattern = next((f"server-files/{each}" for each in like if f"server-files/{each}" in self._sealed.sources), "")
         if pattern:

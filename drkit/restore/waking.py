@@ -6,7 +6,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.cnpg import PostgresCluster
-from drkit.cluster.k3s import API_PORT
 from drkit.datastore.look import Kind
 from drkit.errors import RestoreFailed
 from drkit.restore import quarantine, rebuild_plan
@@ -61,7 +60,8 @@ class Waking:
 
     def _k3s(self, call: Call) -> None:
         details = call.step.details
-        program.install(self._machines.node(details["name"], call), details["role"], details["version"])
+        source = self._means.config.clusters[self._means.plan.target].k3s
+        program.install(self._machines.node(details["name"], call), details["role"], details["version"], source)
 
     def _files(self, call: Call) -> None:
         name = call.step.details["name"]
@@ -77,7 +77,7 @@ class Waking:
         archive = datastores.Archive(self._means.vaults[source.vault], source)
         match Kind(source.details["datastore"]):
             case Kind.EMBEDDED_ETCD:
-                datastores.restore_etcd(node, settings, archive, call.restore)
+                datastores.restore_etcd(node, settings, archive, call.restore, token=self._setups.token())
             case Kind.SQLITE:
                 datastores.restore_sqlite(node, settings, archive, call.restore)
             case Kind.POSTGRESQL:
@@ -87,6 +87,7 @@ class Waking:
                 # Who goes on with --resume says that it was done.
                 if not call.begun_before:
                     raise RestoreFailed("an etcd with machines of its own is restored there", by_hand(self._setups))
+        machine.put_own_credentials(node, self._setups.of(name, call))
 
     def _wake(self, call: Call) -> None:
         name = self._machines.first
@@ -132,9 +133,8 @@ class Waking:
             cluster.set_labels(api, node, self._setups.of(name, call).labels)
         first = self._machines.first
         path, address = self._setups.of(first, call).kubeconfig, self._machines.made(first, call).address
-        call.note(
-            f"the new kubeconfig is {path} on {nodes[first]}; its server for others is https://{address}:{API_PORT}"
-        )
+        port = self._setups.of(first, call).settings.api_port
+        call.note(f"the new kubeconfig is {path} on {nodes[first]}; its server for others is https://{address}:{port}")
 
     def _wait(self, call: Call, nodes: Iterable[str]) -> None:
         """Wait until they are ready, all but for a network that can only be applied once they are there."""

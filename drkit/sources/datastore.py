@@ -38,7 +38,7 @@ class Refused:
     @property
     def patience(self) -> float:
         """Seconds for which what one of them said may pass: etcd has a leader again, k3s's own snapshot is taken."""
-        if any(embedded.BUSY in each for each in self.said):
+        if any(embedded.is_busy(each) for each in self.said):
             return SNAPSHOT_SECONDS
         return ELECTION_SECONDS if any(embedded.NOT_HEALTHY in each for each in self.said) else 0.0
 

@@ -307,9 +307,8 @@ def test_declared_patches_are_merged(sealed: Exported, new: Plane) -> None:
         apply_patches(new.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
 
 
-def test_a_closed_api_is_reached_through_its_server(new: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_api_is_reached_through_its_server(new: Plane) -> None:
     """Where its port does not answer at the server's address, the API is asked through the server itself."""
-    monkeypatch.setattr("drkit.restore.new_cluster.API_PORT", int(new.running.access.server.rpartition(":")[2]))
     node = LocalNode("server-1")
     with ExitStack() as stack:
         way = Way(node, "127.0.0.2", str(new.running.kubeconfig))  # nothing listens there
@@ -318,9 +317,8 @@ def test_a_closed_api_is_reached_through_its_server(new: Plane, monkeypatch: pyt
         assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
 
 
-def test_a_cluster_that_lives_is_for_one_drkit_at_a_time(new: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_that_lives_is_for_one_drkit_at_a_time(new: Plane) -> None:
     """A restore waits for no drill and disturbs none; while it works there itself, a drill finds the Lease held."""
-    monkeypatch.setattr("drkit.restore.new_cluster.API_PORT", int(new.running.access.server.rpartition(":")[2]))
     way = Way(LocalNode("server-1"), "127.0.0.1", str(new.running.kubeconfig))
     api, said = connect(new.running.access, PROMPT), list[str]()
     call = cast("Any", SimpleNamespace(restore="20260301T040000Z-abcdef", note=said.append))

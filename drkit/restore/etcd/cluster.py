@@ -49,7 +49,8 @@ def see_restored(api: Api, sealed: datetime) -> None:
     if found is None or datetime.fromisoformat(found["metadata"]["creationTimestamp"]) > sealed:
         raise RestoreFailed(
             "k3s began a new cluster, and did not take over the datastore that was put there",
-            "its log says why: journalctl -u k3s; then remove it (--destroy, or k3s-uninstall.sh) and restore anew",
+            "its log says why: journalctl -u k3s; then remove it (--destroy, or on the server: k3s-uninstall.sh;"
+            " rm /etc/rancher/node/password /etc/drkit/restore*) and restore again",
         )
 
 

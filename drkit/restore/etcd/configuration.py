@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from fnmatch import fnmatchcase
 from io import BytesIO
 from typing import TYPE_CHECKING, Any
 
@@ -59,6 +60,7 @@ class Configuration:
         texts = {path: file.content for path, file in files.items()}
         self._files, self._unit = files, unit
         service = k3s.service(texts, unit)
+        self._environment_files = service.environment_files
         told = flags(service.words)
         self.understood = told is not None
         """Whether all of the command line is; one that is not stays as it is."""
@@ -97,12 +99,6 @@ class Configuration:
     def on(self, key: str) -> bool:
         """Whether a switch is."""
         return self.text(key) in {"true", "1", "t"}
-
-    @property
-    def keys(self) -> list[str]:
-        """All settings that something is said of."""
-        named = [key.removesuffix("+") for each in (*self._documents.values(), self._last) for key in each]
-        return sorted({*map(str, named), *self._variables} - self._removed)
 
     def set(self, key: str, value: Any) -> None:
         """Let a setting be this, where it stands already or in the last file."""
@@ -171,7 +167,7 @@ class Configuration:
                 text = file.content.decode(errors="surrogateescape")
                 text = _ENVIRONMENT.sub(self._environment_line, text)
                 text = _EXEC.sub(self._exec_line, text) if self.understood and self._line else text
-            elif path in k3s.environments(self._unit):
+            elif any(fnmatchcase(path, pattern) for pattern in self._environment_files):
                 lines = file.content.decode(errors="surrogateescape").splitlines(keepends=True)
                 text = "".join(map(self._variable_line, lines))
             else:
@@ -250,7 +246,7 @@ def flags(words: Sequence[str]) -> dict[str, Any] | None:
             return None
         given: Any = value
         if not has_value:
-            given = rest.pop(0) if rest and not rest[0].startswith("-") else True
+            given = rest.pop(0) if rest and (key in LISTS or not rest[0].startswith("-")) else True
         if key in LISTS or key in found:
             found[key] = [*as_list(found.get(key)), str(given)]
         else:

@@ -1,13 +1,14 @@
 """The cluster's datastore onto its first server, whichever kind it is, and the first start over it.
 
-How is it known that this was done? k3s's own ``reset-flag`` stands there before a reset is at its end, so it says
-nothing. systemd runs the reset as a unit that ends, and only when it ended well copies a note to the machine's mark:
+k3s writes ``reset-flag`` before a reset ends, and may exit with status 0 after an error (pkg/signals/signals.go). So
+systemd runs the reset as a oneshot unit, and writes a note only if that invocation has also logged its success:
 which restore, which archive. A resumed run that finds the note does nothing; one that does not, stops what may still
 run, removes what a reset makes (all of it comes out of the snapshot again) and resets anew.
 """
 
 from __future__ import annotations
 
+import json
 import shlex
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from drkit.cluster.k3s import Settings
     from drkit.cluster.node import Node
     from drkit.points.descriptor import SourceEntry
+    from drkit.restore.etcd.values import File
     from drkit.vault.port import Vault
 
 NOTE = "/etc/drkit/restore-datastore"
@@ -38,6 +40,7 @@ NOTE = "/etc/drkit/restore-datastore"
 BEGUN = "/etc/drkit/restore-datastore-begun"
 """The same, before an external datastore is loaded."""
 _NOTED = "/run/drkit-datastore"
+_CHECK = "/run/drkit-reset-check"
 _RUN_DROP_IN = "/run/systemd/system/k3s.service.d/zz-drkit-reset.conf"
 _DUE = "/etc/drkit/restore-start-due"
 _BLOCK = 256 * 1024
@@ -50,7 +53,22 @@ Type=oneshot
 RemainAfterExit=no
 Restart=no
 TimeoutStartSec={_RESET_SECONDS:.0f}
-ExecStartPost=/bin/cp {_NOTED} {NOTE}
+ExecStartPost=/bin/sh {_CHECK}
+StandardOutput=journal
+StandardError=journal
+LogLevelMax=debug
+LogRateLimitIntervalSec=0
+"""
+# journald may not have read the last lines of k3s yet.
+_CHECK_SCRIPT = f"""
+for attempt in 1 2 3 4 5; do
+    journalctl --sync
+    if [ -e "$flag" ] && journalctl --output=cat --no-pager "_SYSTEMD_INVOCATION_ID=$INVOCATION_ID" |
+        grep -q 'cluster membership has been reset'; then exec cp {_NOTED} {NOTE}; fi
+    sleep 1
+done
+echo 'k3s exited without reporting a successful reset' >&2
+exit 1
 """
 # The note goes too: a reset whose drkit died may have ended, and written it, since it was looked for.
 _CLEAN = f"""
@@ -60,12 +78,15 @@ rm -rf -- "$1"/db/etcd "$1"/db/etcd-old-* "$1"/db/etcd-tmp-* "$1"/db/reset-flag 
 rm -f -- "$1"/db/state.db "$1"/db/state.db-* "$1"/*.drkit-?????? "$1"/db/*.drkit-??????
 mkdir -p "$1/db" && chmod 700 "$1" "$1/db"
 """
-_UNDO_RESET = f'rm -f -- {_RUN_DROP_IN} {_NOTED} "$@" && systemctl daemon-reload'
+_UNDO_RESET = f'rm -f -- {_RUN_DROP_IN} {_CHECK} {_NOTED} "$@" && systemctl daemon-reload'
 _IS_THERE = '[ -f "$1" ] && sha256sum "$1" | cut -d " " -f 1 || true'
 _WHOLE_START = f"""
 if [ -e "$1" ]; then mv -f "$1" {_DUE} && sync; fi
 systemctl daemon-reload
-if [ -e {_DUE} ] || ! systemctl is-active --quiet k3s; then systemctl enable --quiet k3s && systemctl restart k3s; fi
+if [ -e {_DUE} ] || ! systemctl is-active --quiet k3s; then
+    # systemd retries a failed start; the second command waits for that attempt.
+    systemctl enable --quiet k3s && {{ systemctl restart k3s || systemctl start k3s; }} || exit 1
+fi
 rm -f {_DUE}
 """
 
@@ -92,7 +113,7 @@ def snapshot_path(settings: Settings) -> str:
     return f"{settings.server_directory}/drkit-snapshot"
 
 
-def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str) -> None:
+def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str, *, token: str) -> None:
     """Let a server's own etcd be the snapshot's, with it as the only member.
 
     Args:
@@ -100,6 +121,7 @@ def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str)
         settings: what k3s is told there.
         archive: the snapshot.
         restore: the restore's id.
+        token: the cluster's. A reset does not read ``server/token``: it generates a token if none is configured.
 
     Raises:
         WrongKey: the token is not the one that was in force at the snapshot.
@@ -116,9 +138,7 @@ def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str)
     if machine.shell(node, _IS_THERE, path).strip() != archive.source.sha256:
         _send(node, path, archive)
     node.write(_NOTED, note, mode=0o600)
-    reset = f"cluster-reset: true\ncluster-reset-restore-path: {path}\netcd-s3: false\n"
-    files = {drop_in: machine.as_file(reset), _RUN_DROP_IN: machine.as_file(_RESET_DROP_IN)}
-    machine.shell(node, machine.PUT, stdin=machine.packed(files))
+    machine.shell(node, machine.PUT, stdin=machine.packed(_reset_files(settings, token)))
     try:
         machine.start(node, k3s.SERVER_UNIT, deadline=_RESET_SECONDS)
     except RestoreFailed as error:
@@ -133,6 +153,24 @@ def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str)
     if node.read(NOTE) != note:
         raise RestoreFailed(f"{node.name}: k3s did not say that it restored the snapshot\n{machine.log(node, 'k3s')}")
     machine.shell(node, _UNDO_RESET, drop_in, path)
+
+
+def _reset_files(settings: Settings, token: str) -> dict[str, File]:
+    options = {
+        "cluster-reset": True,
+        "cluster-reset-restore-path": snapshot_path(settings),
+        "token": token.strip(),
+        "etcd-s3": False,
+        # With a log file configured, the journal would stay empty.
+        "alsologtostderr": True,
+    }
+    flag = shlex.quote(f"{settings.database_directory}/reset-flag")
+    texts = {
+        once(settings, "reset"): "".join(f"{key}: {json.dumps(value)}\n" for key, value in options.items()),
+        _RUN_DROP_IN: _RESET_DROP_IN,
+        _CHECK: f"flag={flag}{_CHECK_SCRIPT}",
+    }
+    return {path: machine.as_file(text) for path, text in texts.items()}
 
 
 def restore_sqlite(node: Node, settings: Settings, archive: Archive, restore: str) -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from drkit.cluster import k3s
+from drkit.cluster import k3s, referenced_files
 from drkit.datastore.look import identity_key
 from drkit.errors import WrongKey
 from drkit.masking import register
 from drkit.posture.owned import PREFIX
-from drkit.restore.etcd.configuration import as_list
 from drkit.restore.etcd.values import File
 
 if TYPE_CHECKING:
@@ -27,8 +27,7 @@ _PACKAGED_DIRECTORIES = ("metrics-server/", "gateway-api-crd/")
 _DEPLOYED = (".yaml", ".yml", ".json")
 HELD = b"held by drkit's restore until the data is there\n"
 """In a ``.skip`` file of drkit's own, which keeps k3s from deploying the file beside it."""
-_REGISTRIES = "/etc/rancher/k3s/registries.yaml"
-_NAMES_A_FILE = re.compile(r"(?:file|config|private-registry)$")
+_HETZNER_RESOLVERS = b"nameserver 185.12.64.1\nnameserver 185.12.64.2\n"
 _NOT_THE_USERS = ("/server/", "/agent/", "/etc/rancher/", "/systemd/system/")
 
 
@@ -50,61 +49,89 @@ def kept(
     old: Old, machine: Machine, rebuild: Rebuild, settings: k3s.Settings, told: Configuration
 ) -> tuple[dict[str, File], list[str]]:
     """The files beside the configuration that a machine of this role gets, and what was changed in them."""
-    server, said = settings.server_directory, []
-    agent = tuple(f"{settings.data_directory}/agent/{each}/" for each in ("pod-manifests", "etc/containerd"))
-    found = {path: file for path, file in old.files.items() if path.startswith(agent)}
+    server = settings.server_directory
+    static_pods = f"{settings.data_directory}/agent/pod-manifests/"
+    found = {path: file for path, file in old.files.items() if path.startswith(static_pods)}
     if machine.role == "server" and not rebuild.fresh:
         found[f"{server}/token"] = File(f"{rebuild.token.strip()}\n".encode())
         if f"{server}/agent-token" in old.files:
             found[f"{server}/agent-token"] = old.files[f"{server}/agent-token"]
     if machine.role == "server":
         found |= _manifests(old.files, f"{server}/manifests/")
-    found |= {path: old.files[path] for path in _named_files(told) if path in old.files}
-    registries = told.text("private-registry") or _REGISTRIES
-    if registries in old.files:
-        before = old.files[registries].content.decode(errors="surrogateescape")
-        now = replacing(rebuild.addresses)(before)
-        found[registries] = File(now.encode(errors="surrogateescape"), old.files[registries].mode)
-        said += [f"{registries} has the new addresses in place of the old ones"] if now != before else []
-    return found, said
+    tokens = _token_files(old, machine, rebuild.token, settings, told)
+    unit = k3s.SERVER_UNIT if machine.role == "server" else k3s.AGENT_UNIT
+    referenced, notes = _referenced({**old.files, **told.files(), **tokens}, unit, rebuild.addresses)
+    notes += [f"{path} was missing or outdated: it now holds the cluster's token" for path in tokens]
+    return tokens | referenced | found, notes
+
+
+def is_stale(configured: str, token: str) -> bool:
+    """Return whether a token is configured and has another secret than the cluster's."""
+    return bool(configured) and k3s.token_password(configured) != k3s.token_password(token)
+
+
+def _token_files(
+    old: Old, machine: Machine, token: str, settings: k3s.Settings, told: Configuration
+) -> dict[str, File]:
+    """Return the token files that the archive cannot supply. k3s exits without them, whatever ``token`` says."""
+    found = {}
+    if path := told.text("token-file"):
+        archived = old.files[path].content.decode(errors="replace") if path in old.files else ""
+        if not archived or (machine.role == "server" and is_stale(archived, token)):
+            found[path] = File(f"{token.strip()}\n".encode())
+    if (path := told.text("agent-token-file")) and path not in old.files:
+        own = old.files.get(f"{settings.server_directory}/agent-token")
+        found[path] = File(f"{k3s.token_password(own.content.decode() if own else token)}\n".encode())
+    return found
+
+
+def _referenced(files: Mapping[str, File], unit: str, moved: Mapping[str, str]) -> tuple[dict[str, File], list[str]]:
+    """Return the files that the settings name, with new addresses in text files, and notes for the user."""
+    referenced = referenced_files.find({path: file.content for path, file in files.items()}, unit)
+    found, notes = {}, []
+    for path in sorted(referenced.present):
+        found[path] = file = files[path]
+        content = replacing(moved)(file.content.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+        if content != file.content and b"\0" not in content:
+            found[path] = replace(file, content=content)
+            notes.append(f"{path} has the new addresses in place of the old ones")
+    for reference in referenced.missing:
+        remedy = "put it there"
+        if reference.is_resolver:
+            found[reference.path] = File(_HETZNER_RESOLVERS, 0o644)
+            remedy = "unless the server has it, it is written with Hetzner's resolvers"
+        notes.append(f"{reference.setting} names {reference.path}, which is in no recovery point: {remedy}")
+    for reference in referenced.references:
+        if reference.is_resolver and reference.path in found:
+            # A server that comes with the file knows its own network's name servers better.
+            found[reference.path] = replace(found[reference.path], overwrite=False)
+    return found, notes
 
 
 def _manifests(files: Mapping[str, File], directory: str) -> dict[str, File]:
-    """The user's own, held from being deployed until ``.skip`` goes: what is in them may need the data first."""
+    """Return the user's manifests, suspended by ``.skip`` files: their workloads may need the data first.
+
+    k3s applies a ``.skip`` file to its base name in every directory (pkg/deploy/controller.go). So a manifest is not
+    suspended if it shares its base name with a packaged one, or with one that replaces a packaged one.
+    """
+    names = {path: path.removeprefix(directory) for path in files if path.startswith(directory)}
+    packaged = {*PACKAGED, *(name for name in names.values() if name.startswith(_PACKAGED_DIRECTORIES))}
+    replacements = {name for name in names.values() if name.startswith(PREFIX)}
+    needed = {name.rpartition("/")[2] for name in packaged | replacements}
     found = {}
-    for path, file in files.items():
-        name = path.removeprefix(directory)
-        if not path.startswith(directory) or name in PACKAGED or name.startswith(_PACKAGED_DIRECTORIES):
+    for path, name in names.items():
+        if name in packaged and not name.endswith(".skip"):
             continue
-        found[path] = file
-        # One in place of a packaged one, such as CoreDNS's, is needed as soon as that would be.
-        if name.endswith(_DEPLOYED) and f"{path}.skip" not in files and not name.startswith(PREFIX):
+        found[path] = files[path]
+        if name.lower().endswith(_DEPLOYED) and f"{path}.skip" not in files and name.rpartition("/")[2] not in needed:
             found[f"{path}.skip"] = File(HELD)
     return found
 
 
-def _named_files(told: Configuration) -> list[str]:
-    """The files that settings name, those of components' arguments included."""
-    found = []
-    for key in told.keys:
-        for value in as_list(told.value(key)):
-            name, _, path = value.rpartition("=") if key.endswith("-arg") else (key, "", value)
-            if path.startswith("/") and _NAMES_A_FILE.search(name):
-                found.append(path)
-    return sorted(set(found))
-
-
-def open_questions(old: Old, found: Mapping[str, File], told: Configuration) -> list[str]:
-    """Which files are named and not there, and which are there and not put back."""
-    said = [
-        f"the configuration names {path}, which is in no recovery point: put it there"
-        for path in _named_files(told)
-        if path not in found and path != _REGISTRIES
-    ]
+def not_restored(old: Old, found: Mapping[str, File]) -> list[str]:
+    """Return a note on the user's archived files that no setting names."""
     left = [path for path in old.files if path not in found and not any(each in path for each in _NOT_THE_USERS)]
-    if left:
-        said.append(f"not put back: {', '.join(sorted(left))} (drkit restore --only server-files --into DIR)")
-    return said
+    return [f"not put back: {', '.join(sorted(left))} (drkit restore --only server-files --into DIR)"] if left else []
 
 
 def cluster_token(servers: Iterable[Old], identities: Iterable[str]) -> str:

@@ -38,7 +38,9 @@ _BY_ITSELF = frozenset(
     }
 )
 """What kubelet and k3s put on a node themselves."""
-_BY_ITSELF_DOMAINS = ("plan.upgrade.cattle.io", "instance.hetzner.cloud", "csi.hetzner.cloud")
+_BY_ITSELF_DOMAINS = ("instance.hetzner.cloud", "csi.hetzner.cloud")
+_UPGRADE_PLANS = "plan.upgrade.cattle.io"
+"""Each upgrade changes these labels, so they must not be fixed in a configuration file."""
 _PASSING = ("node.kubernetes.io", "node.cloudprovider.kubernetes.io")
 """Domains of taints that the control plane sets and takes away."""
 
@@ -52,7 +54,7 @@ def divided(labels: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
         if name in _BY_ITSELF or _below(domain, _BY_ITSELF_DOMAINS):
             continue
         allowed = name in _ALLOWED or not _below(domain, _KUBERNETES) or _below(domain, _ALLOWED_DOMAINS)
-        (configured if allowed else through_api)[name] = value
+        (configured if allowed and domain != _UPGRADE_PLANS else through_api)[name] = value
     return configured, through_api
 
 

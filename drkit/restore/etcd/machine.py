@@ -32,7 +32,6 @@ OF_ITS_OWN = "/etc/drkit/restore-token"
 UNITS: Mapping[Role, str] = {"server": k3s.SERVER_UNIT, "agent": k3s.AGENT_UNIT}
 _SECONDS = 60.0
 _START_SECONDS = 600.0
-_LINES = "40"
 
 _RAN_BEFORE = """
     for path in "$3/server/db" "$3/server/tls" "$3/agent/client-ca.crt" /etc/rancher/node/password \\
@@ -69,9 +68,16 @@ _RAN = 3
 PUT = "umask 022; cd / && tar -x -p -f - && sync && systemctl daemon-reload"
 """Takes what ``packed`` made."""
 _UNHOLD = """
-for each in "$1"/*.skip; do
-    if [ -f "$each" ] && [ "$(cat "$each")" = "$2" ]; then rm -f -- "$each"; fi
-done
+[ -d "$1" ] || exit 0
+find "$1/" -name '*.skip' -type f -exec sh -c '
+    for file; do if [ "$(cat "$file")" = "$0" ]; then rm -f -- "$file" || exit 1; fi; done' "$2" {} +
+"""
+# k3s logs why it stops and then many lines about its shutdown.
+_LOG = """
+log() { journalctl --unit "$1" --since "@$2" --no-pager --output=cat; }
+journalctl --sync
+log "$@" | tail -n 40
+log "$@" | grep -E 'level=fatal|^Error: |Shutdown request received|different token|authentication failed' | tail -n 4
 """
 
 
@@ -118,7 +124,8 @@ def _see_free(node: Node, restore: str, done: process.Completed, failed: str) ->
     if done.status == _RAN:
         raise TargetNotEmpty(
             f"{node.name}: k3s has run there before ({process.tail(done.stderr)})",
-            "give an empty machine, or remove k3s there: k3s-uninstall.sh",
+            "give an empty machine, or remove k3s there: k3s-uninstall.sh (on an agent: k3s-agent-uninstall.sh);"
+            " rm /etc/rancher/node/password",
         )
     if done.status != 0:
         raise RestoreFailed(f"{node.name}: it {failed}: {process.tail(done.stderr)}")
@@ -165,7 +172,15 @@ def put_files(node: Node, found: Rewritten) -> None:
     Raises:
         RestoreFailed: they cannot be written.
     """
-    shell(node, PUT, stdin=packed(found.files, [found.settings.server_directory]))
+    files = {path: file for path, file in found.files.items() if file.overwrite or node.read(path) is None}
+    shell(node, PUT, stdin=packed(files, [found.settings.server_directory]))
+
+
+def put_own_credentials(node: Node, found: Rewritten) -> None:
+    """Write the user's files in ``server/tls`` and ``server/cred`` again: restoring a datastore empties both."""
+    emptied = tuple(f"{found.settings.server_directory}/{name}/" for name in ("tls", "cred"))
+    if files := {path: file for path, file in found.files.items() if path.startswith(emptied)}:
+        shell(node, PUT, stdin=packed(files))
 
 
 def as_file(text: str) -> File:
@@ -201,21 +216,22 @@ def start(node: Node, unit: str, deadline: float = _START_SECONDS) -> None:
     Raises:
         RestoreFailed: it does not come up; what k3s said is in the message.
     """
+    since = shell(node, "date +%s").strip()
     try:
         done = node.run(["systemctl", "start", unit], deadline=deadline)
     except DeadlineExceeded:
         done = None
     if done is not None and done.status == 0:
         return
-    said = log(node, unit)
+    said = log(node, unit, since)
     node.run(["systemctl", "stop", unit], deadline=_SECONDS)  # systemd would start it again and again
     what = "does not start" if done is not None else f"did not start in {deadline:.0f} s"
     raise RestoreFailed(f"{node.name}: {unit} {what}\n{said}")
 
 
-def log(node: Node, unit: str) -> str:
-    """The last words of a unit."""
-    argv = ["journalctl", "--unit", unit, "--no-pager", "--output=cat", "--lines", _LINES]
+def log(node: Node, unit: str, since: str = "0") -> str:
+    """Return a unit's last log lines, then its fatal errors; ``since`` is a Unix time on the node's clock."""
+    argv = ["sh", "-c", _LOG, "sh", unit, since]
     return process.tail(node.run(argv, deadline=_SECONDS).stdout.decode(errors="replace"))
 
 

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit import process
+from drkit.cluster.k3s import BINARY
 from drkit.errors import PreflightFailed
 from drkit.process import DeadlineExceeded
 from drkit.restore.etcd.machine import UNITS
 
 if TYPE_CHECKING:
     from drkit.cluster.node import Node
+    from drkit.config.model import K3sInstallation
     from drkit.restore.etcd.values import Role
 
-INSTALLER = "curl -sfL https://get.k3s.io | sh -"
-"""k3s's documented way (docs.k3s.io/installation/configuration): a shell command, told by ``INSTALL_K3S_…``."""
+# Downloaded first and run then: a pipe would hide a failed download. An image that brings the SELinux policy, as
+# kube-hetzner's does, needs it loaded, and must not have the package installed again.
+_INSTALL = f"""
+script=$(mktemp) || exit 1
+trap 'rm -f "$script"' EXIT
+if [ -z "$1" ]; then cat >"$script"
+elif command -v curl >/dev/null; then curl -sSfL --connect-timeout 20 --retry 3 -o "$script" "$1"
+else wget -nv -T 20 -t 3 -O "$script" "$1"
+fi || {{ echo "cannot download $1" >&2; exit 1; }}
+policy=/usr/share/selinux/packages/k3s.pp
+if [ -f "$policy" ]; then export INSTALL_K3S_SKIP_SELINUX_RPM=true; fi
+sh "$script" </dev/null >&2 || {{ echo "the installer exited with status $?" >&2; exit 1; }}
+if [ -f "$policy" ] && selinuxenabled; then semodule -i "$policy" && restorecon -i {BINARY} || exit 1; fi
+k3s --version >&2
+"""
+_BLOCK = 256 * 1024
 _SECONDS = 60.0
 _INSTALL_SECONDS = 900.0
 _LOOK = """
@@ -33,7 +52,20 @@ def see_version(node: Node, role: Role, version: str) -> None:
     _see_fits(node, _installed(node, role)[0], version)
 
 
-def install(node: Node, role: Role, version: str, command: str = INSTALLER) -> None:
+def require_files(target: str, source: K3sInstallation) -> None:
+    """Check that the user's own installer and binary can be read.
+
+    Raises:
+        PreflightFailed: one of them cannot.
+    """
+    for key, path in (("installer", source.installer), ("binary", source.binary)):
+        if isinstance(path, Path) and not (path.is_file() and os.access(path, os.R_OK)):
+            raise PreflightFailed(
+                f"clusters.{target}.k3s.{key}: cannot read {path}", "put the file there, or remove the setting"
+            )
+
+
+def install(node: Node, role: Role, version: str, source: K3sInstallation) -> None:
     """See that k3s of this version is there, with a unit, and install it where it is not; it is not started.
 
     Args:
@@ -41,29 +73,41 @@ def install(node: Node, role: Role, version: str, command: str = INSTALLER) -> N
         role: what it is going to be.
         version: as ``k3s --version`` names it; a newer patch, or one minor version more, will do too. Where it is
             empty, whichever is there will do, and else the newest stable one is installed.
-        command: what installs it.
+        source: where the installer and the binary come from.
 
     Raises:
         PreflightFailed: another version is there, or it cannot be installed.
     """
     there, unit = _installed(node, role)
     if not there or not unit:
-        variables = {
-            "INSTALL_K3S_VERSION": version,
-            "INSTALL_K3S_EXEC": role,
-            "INSTALL_K3S_SKIP_START": "true",
-            "INSTALL_K3S_SKIP_ENABLE": "true",
-        }
-        argv = ["env", *(f"{name}={value}" for name, value in variables.items()), "sh", "-c", command]
-        try:
-            done = node.run(argv, deadline=_INSTALL_SECONDS)
-        except DeadlineExceeded as error:
-            raise PreflightFailed(f"{node.name}: {error}", _INSTALL_HINT) from None
+        done = _run_installer(node, role, version, source)
         there, unit = _installed(node, role)
-        if not there or not unit:
-            said = process.tail(done.stderr or done.stdout.decode(errors="replace"))
-            raise PreflightFailed(f"{node.name}: k3s could not be installed: {said}", _INSTALL_HINT)
+        if done.status != 0 or not there or not unit:
+            reason = process.tail(done.stderr)
+            raise PreflightFailed(f"{node.name}: k3s could not be installed: {reason}", _INSTALL_HINT)
     _see_fits(node, there, version)
+
+
+def _run_installer(node: Node, role: Role, version: str, source: K3sInstallation) -> process.Completed:
+    variables = {"VERSION": version, "EXEC": role, "SKIP_START": "true", "SKIP_ENABLE": "true"}
+    if source.mirror:
+        variables["ARTIFACT_URL"] = source.mirror.rstrip("/")
+    if source.binary:
+        _upload(node, source.binary)
+        variables["SKIP_DOWNLOAD"] = "true"
+    url, script = ("", source.installer.read_bytes()) if isinstance(source.installer, Path) else (source.installer, b"")
+    argv = ["env", *(f"INSTALL_K3S_{name}={value}" for name, value in variables.items()), "sh", "-c", _INSTALL]
+    try:
+        return node.run([*argv, "sh", url], stdin=script, deadline=_INSTALL_SECONDS)
+    except DeadlineExceeded as error:
+        raise PreflightFailed(f"{node.name}: {error}", _INSTALL_HINT) from error
+
+
+def _upload(node: Node, binary: Path) -> None:
+    with binary.open("rb") as file:
+        digest, size = hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
+        file.seek(0)
+        node.send(BINARY, iter(lambda: file.read(_BLOCK), b""), size=size, sha256=digest, mode=0o755)
 
 
 def _see_fits(node: Node, there: str, version: str) -> None:
@@ -74,7 +118,10 @@ def _see_fits(node: Node, there: str, version: str) -> None:
         )
 
 
-_INSTALL_HINT = "see that the machine reaches what it installs from, or put k3s and its unit there yourself"
+_INSTALL_HINT = (
+    "by default the server must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
+    " under clusters.NAME.k3s; then --resume"
+)
 
 
 def _installed(node: Node, role: Role) -> tuple[str, bool]:

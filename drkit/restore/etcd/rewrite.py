@@ -72,8 +72,8 @@ def rewrite(old: Old, machine: Machine, rebuild: Rebuild) -> Rewritten:
     found = told.files()
     settings = k3s.settings({path: file.content for path, file in found.items()}, unit)
     beside, notes = kept.kept(old, machine, rebuild, settings, told)
-    found |= beside
-    for sentence in (*notes, *kept.open_questions(old, found, told)):
+    found = beside | found
+    for sentence in (*notes, *kept.not_restored(old, found)):
         said.note(sentence)
     kubeconfig = told.text("write-kubeconfig") or k3s.KUBECONFIG
     flannel = told.text("flannel-backend") != "none"
@@ -192,6 +192,8 @@ def _cluster(machine: Machine, rebuild: Rebuild, said: _Said) -> None:
         for key in _TOKENS[1:]:
             said.remove(key, "the new cluster has a token of its own")
         said.set("token", rebuild.token)
+    elif machine.role == "server" and kept.is_stale(told.text("token"), rebuild.token):
+        said.set("token", rebuild.token)
     if not machine.join:
         said.remove("server", "it is the first server")
         return
@@ -199,7 +201,7 @@ def _cluster(machine: Machine, rebuild: Rebuild, said: _Said) -> None:
     if before or machine.role == "agent" or rebuild.etcd:
         join = _way_in(_host(before), machine, rebuild)
         host = f"[{join}]" if family(join) == 6 else join  # noqa: PLR2004 - IPv6
-        said.set("server", f"https://{host}:{_port(before)}")
+        said.set("server", f"https://{host}:{_join_port(before, machine, rebuild)}")
     if before and _host(before) not in rebuild.addresses:
         said.note(f"it joined through {before}: put that back when that name or address leads to the new servers")
     if not any(told.value(key) for key in (_TOKENS if machine.role == "agent" else _TOKENS[:2])):
@@ -212,6 +214,14 @@ def _way_in(before: str, machine: Machine, rebuild: Rebuild) -> str:
     first = next((each for _, each in rebuild.pairs if machine.join in each.internal), None)
     public = first.external if first is not None and was_public else ()
     return next((each for each in public if family(each) == family(before)), machine.join)
+
+
+def _join_port(before: str, machine: Machine, rebuild: Rebuild) -> int:
+    """Return the first server's own port: the old URL may have been a load balancer's."""
+    for old, new in rebuild.pairs:
+        if machine.join in new.internal:
+            return k3s.settings({path: file.content for path, file in old.files.items()}).supervisor_port
+    return _port(before)
 
 
 def _host(server: str) -> str:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from drkit.archive import Source
 
 Role = Literal["server", "agent"]
+_LARGEST_MANIFEST_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,8 @@ class File:
 
     content: bytes = field(repr=False)
     mode: int = 0o600
+    overwrite: bool = field(default=True, kw_only=True)
+    """Whether it replaces a file that the new server has already."""
 
 
 @dataclass(frozen=True)
@@ -129,15 +132,16 @@ def old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, File]) 
 def read_files(archive: Source) -> dict[str, File]:
     """The files of an archive of the source ``server-files``, by absolute path; read to its end.
 
-    Links are not among them: what they lead to is, where the archive has it.
+    Links are not among them: what they lead to is, where the archive has it. Large files are left out, except
+    manifests.
 
     Raises:
-        VerificationFailed: it is damaged, or holds a file that no configuration is as large as.
+        VerificationFailed: it is damaged, or holds a manifest of more than 64 MiB.
     """
     return {
-        f"/{entry.name}": File(content.whole(LARGEST_FILE_BYTES), entry.mode)
+        f"/{entry.name}": File(content.whole(_LARGEST_MANIFEST_BYTES), entry.mode)
         for entry, content in entries(archive)
-        if entry.kind is Kind.FILE
+        if entry.kind is Kind.FILE and (entry.size <= LARGEST_FILE_BYTES or "/server/manifests/" in entry.name)
     }
 
 

@@ -129,6 +129,10 @@ class Node:
         """Take an etcd snapshot; k3s refuses while it takes a scheduled one."""
         until(lambda: self.run("k3s", "etcd-snapshot", "save", *options).good, 60.0, "a snapshot")
 
+    def uninstall(self) -> None:
+        """Remove the k3s command and its units, as on a new server."""
+        self.sh("rm -f /usr/local/bin/k3s /etc/systemd/system/k3s*.service* && systemctl daemon-reload")
+
     def power_off(self) -> None:
         """Take its power away."""
         docker("kill", self.container)

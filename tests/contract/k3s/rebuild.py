@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from drkit.cluster.api import connect
 from drkit.cluster.ssh import SshNode
-from drkit.config.model import Ssh
+from drkit.config.model import K3sInstallation, Ssh
 from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.etcd import cluster, datastores, kept, machine, program
 from drkit.restore.etcd.rewrite import Rewritten, rewrite
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 DATABASE = "db.example"
 """A database that the suite's cluster says it uses, and that is none of CloudNativePG's."""
+INSTALLER = Path(__file__).with_name("install.sh")
 _READY_SECONDS = 240.0
 _HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key"
 
@@ -147,6 +148,8 @@ class Rebuilding:
         machines: for each old node's name its machine: name, role, address, and the address that it joins.
         endpoint: of an external datastore that takes the place of the old one.
         programs: where PostgreSQL's programs are, beside the usual places.
+        binary: the k3s that is uploaded to machines without one.
+        fresh_token: of a cluster with a new identity, as in mode manifests; empty in mode etcd.
     """
 
     restore: str
@@ -155,6 +158,8 @@ class Rebuilding:
     machines: dict[str, dict[str, str]]
     endpoint: str = ""
     programs: str = ""
+    binary: str = ""
+    fresh_token: str = ""
 
     @cached_property
     def _vault(self) -> Files:
@@ -179,8 +184,8 @@ class Rebuilding:
         }
 
     @cached_property
-    def files(self) -> dict[str, Rewritten]:
-        """What each machine gets, by its name."""
+    def rebuild(self) -> Rebuild:
+        """What is the same for all machines."""
         topology = json.loads((self._vault.directory / self._entries["topology"].archive).read_text())
         olds = {}
         for name in self.machines:
@@ -188,10 +193,21 @@ class Rebuilding:
                 olds[name] = old_node(topology, name, read_files(reader))
         servers = [olds[name] for name, each in self.machine_of.items() if each.role == "server"]
         details = self.archive.source.details
-        token = kept.cluster_token(servers, details["bootstrap"])
+        token = self.fresh_token or kept.cluster_token(servers, details["bootstrap"])
         pairs = tuple((olds[name], each) for name, each in self.machine_of.items())
-        rebuild = Rebuild(pairs, details["datastore"] == "embedded-etcd", token, self.endpoint)
-        return {each.name: rewrite(old, each, rebuild) for old, each in pairs}
+        return Rebuild(
+            pairs, details["datastore"] == "embedded-etcd", token, self.endpoint, fresh=bool(self.fresh_token)
+        )
+
+    @cached_property
+    def files(self) -> dict[str, Rewritten]:
+        """What each machine gets, by its name."""
+        return {each.name: rewrite(old, each, self.rebuild) for old, each in self.rebuild.pairs}
+
+    @property
+    def installation(self) -> K3sInstallation:
+        """Where k3s comes from."""
+        return K3sInstallation(installer=INSTALLER, binary=Path(self.binary) if self.binary else None)
 
     @property
     def first(self) -> Machine:
@@ -210,7 +226,8 @@ class Rebuilding:
         names = [each.name for each in self.machine_of.values()]
         each_of = [f"{step} {name}" for step in ("mark", "k3s", "files") for name in names]
         last = [f"join {each.name}" for each in self.others]
-        return [*each_of, "datastore", "wake", "scrub", "start", *last, "ready", "release"]
+        datastore = [] if self.fresh_token else ["datastore", "wake", "scrub"]
+        return [*each_of, *datastore, "start", *last, "ready", "release"]
 
     def run(self, step: str) -> None:
         """Do one step."""
@@ -234,7 +251,8 @@ class Rebuilding:
                 bin_dirs = (Path(self.programs),) if self.programs else ()
                 datastores.restore_postgresql(host, settings, self.archive, self.restore, bin_dirs)
             case _:
-                datastores.restore_etcd(host, settings, self.archive, self.restore)
+                datastores.restore_etcd(host, settings, self.archive, self.restore, token=self.rebuild.token)
+        machine.put_own_credentials(host, self.files[self.first.name])
 
     def ready(self, host: Host) -> None:
         """Wait for all nodes, and give them the labels that only the API can."""
@@ -261,7 +279,7 @@ class Rebuilding:
 
 _STEPS: dict[str, Callable[[Rebuilding, Machine, Host], object]] = {
     "mark": lambda work, _, host: machine.mark(host, work.restore),
-    "k3s": lambda work, chosen, host: program.install(host, chosen.role, work.version, "exit 1"),
+    "k3s": lambda work, chosen, host: program.install(host, chosen.role, work.version, work.installation),
     "files": lambda work, chosen, host: machine.put_files(host, work.files[chosen.name]),
     "datastore": lambda work, _, host: work.load(host),
     "wake": lambda work, chosen, host: datastores.wake(host, work.files[chosen.name].settings),

@@ -15,9 +15,8 @@ from drkit.lab.recipes import read
 from drkit.lab.topology import DATABASE_PORT
 from drkit.observe.progress import PlainReporter
 from drkit.restore.etcd import datastores, machine
-from drkit.restore.etcd.values import File
 from tests.contract.k3s.cluster import SECRET, TAINT, container, pods_running
-from tests.contract.k3s.nodes import CONFIG, Node, at_once, until
+from tests.contract.k3s.nodes import Node, at_once, until
 from tests.contract.k3s.rebuild import DATABASE, Login, Rebuilding, back_up, killed
 from tests.lab import postgres_clients
 
@@ -301,14 +300,14 @@ def test_another_token_is_refused(machines: Machines, login: Login, tmp_path: Pa
     for step in ("mark new1", "k3s new1"):
         work.run(step)
     found = work.files["new1"]
-    changed = File(found.files[CONFIG].content.replace(SECRET.encode(), b"another-token"))
     with login.host(new.name, new.address) as host:
-        machine.put_files(host, replace(found, files={**found.files, CONFIG: changed}))
+        machine.put_files(host, found)
         began = time.monotonic()
         with pytest.raises(WrongKey, match="the token does not open the snapshot's identity"):
-            datastores.restore_etcd(host, found.settings, work.archive, work.restore)
+            datastores.restore_etcd(host, found.settings, work.archive, work.restore, token="another-token")
         assert time.monotonic() - began < 120
         assert host.read(datastores.NOTE) is None
+        assert new.run("test", "-e", datastores.snapshot_path(found.settings)).good
     for step in work.steps[2:]:
         work.run(step)
     assert new.kubectl("get", "configmap/kept").good

@@ -1,0 +1,100 @@
+"""Installing k3s on an empty server: from a mirror, or from the user's own files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.cluster.k3s import BINARY
+from drkit.config.model import K3sInstallation
+from drkit.errors import PreflightFailed
+from drkit.restore.etcd import program
+from tests.contract.k3s.nodes import docker, until
+from tests.contract.k3s.rebuild import INSTALLER, Login
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.cluster.ssh import SshNode
+    from tests.contract.k3s.machines import Machines
+    from tests.contract.k3s.nodes import Node
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+
+URL = "http://127.0.0.1:8000"
+
+
+@dataclass(frozen=True)
+class Server:
+    """A machine with a mirror on its loopback, and the k3s that the mirror has."""
+
+    node: Node
+    host: SshNode
+    version: str
+    binary: Path
+
+
+@pytest.fixture(scope="module")
+def mirrored(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """The machine that the tests share."""
+    login = Login(tmp_path_factory.mktemp("install"))
+    (node,) = machines.add("empty")
+    login.prepare(node)
+    version = node.ok("k3s", "--version").split()[2]
+    docker("cp", f"{node.container}:{BINARY}", str(login.directory / "k3s"))
+    node.write("/srv/install.sh", INSTALLER.read_text())
+    node.sh(
+        f"mkdir -p /srv/good/{version} && cd /srv/good/{version} && cp {BINARY} k3s && cp k3s k3s-arm64"
+        " && sha256sum k3s* | tee sha256sum-amd64.txt >sha256sum-arm64.txt"
+        " && cp -r /srv/good /srv/damaged && truncate -s 9 /srv/damaged/*/k3s*"
+        " && systemd-run python3 -m http.server --bind 127.0.0.1 --directory /srv 8000"
+    )
+    until(lambda: node.run("curl", "-sf", URL).good, what="the mirror")
+    with login.host(node.name, node.address) as host:
+        yield Server(node, host, version, login.directory / "k3s")
+    machines.remove(node)
+
+
+@pytest.fixture
+def empty(mirrored: Server) -> Server:
+    """The machine without k3s."""
+    mirrored.node.uninstall()
+    return mirrored
+
+
+def test_k3s_is_installed_from_a_mirror(empty: Server) -> None:
+    """k3s is neither enabled nor started, and a second call downloads nothing."""
+    for installer in ("install.sh", "missing"):
+        source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/good/")
+        program.install(empty.host, "server", empty.version, source)
+    assert empty.version in empty.node.ok("k3s", "--version")
+    assert empty.node.sh("systemctl is-enabled k3s; systemctl is-active k3s; true") == "disabled\ninactive"
+
+
+def test_the_users_own_files_are_uploaded(empty: Server, tmp_path: Path) -> None:
+    """A binary that does not run is reported, and the next attempt replaces it."""
+    foreign = tmp_path / "foreign"
+    foreign.write_bytes(b"\x7fELF" + bytes(60))
+    with pytest.raises(PreflightFailed, match="Exec format error"):
+        program.install(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=foreign))
+    program.install(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=empty.binary))
+    assert empty.version in empty.node.ok("k3s", "--version")
+    assert empty.node.run("systemctl", "cat", "k3s-agent").good
+
+
+@pytest.mark.parametrize(
+    ("installer", "mirror", "reason"),
+    [
+        ("missing", "good", r"404\ncannot download \S+/missing"),
+        ("install.sh", "missing", r"/missing/\S+\nthe installer exited with status 22"),
+        ("install.sh", "damaged", "sha256 does not match"),
+    ],
+)
+def test_a_failed_installation_gives_the_reason(empty: Server, installer: str, mirror: str, reason: str) -> None:
+    """The message shows which download failed."""
+    source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/{mirror}")
+    with pytest.raises(PreflightFailed, match=reason):
+        program.install(empty.host, "server", empty.version, source)

@@ -1,0 +1,146 @@
+"""Files that settings name are archived and restored, or reported."""
+
+from __future__ import annotations
+
+import io
+import os
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster.node import LARGEST_FILE_BYTES
+from drkit.errors import TargetNotEmpty
+from drkit.restore import rebuild_plan
+from drkit.restore.engine.plan import Plan
+from drkit.restore.etcd import kept, machine
+from drkit.restore.etcd.values import Old, read_files
+from drkit.restore.node_setups import NodeSetups
+from drkit.restore.rebuild_choices import Choices
+from drkit.restore.rebuild_wanted import derive
+from drkit.sources.server_files import ServerFilesSource
+from tests.contract.memory_vault import MemoryVault, stored
+from tests.directory_node import DirectoryNode
+from tests.lab.machines import copied
+from tests.unit import test_rebuild_wanted as planning
+from tests.unit.test_etcd_rewrite import AGENT, CONFIG, FIRST, SERVER, UNIT, rewritten
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.restore.etcd.values import Machine
+
+FILE = "/srv/own/file"
+AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"
+TEMPLATE = f"{AGENT_ETC}/containerd/config-v3.toml.tmpl"
+CASES = {
+    "resolver": {CONFIG: f"resolv-conf: {FILE}"},
+    "flannel": {CONFIG: f"flannel-cni-conf: {FILE}"},
+    "s3": {CONFIG: f"etcd-s3-endpoint-ca: {FILE}"},
+    "unknown setting": {CONFIG: f"kubelet-arg: [future={FILE}]"},
+    "list in a value": {CONFIG: f"kube-apiserver-arg: ['tls-sni-cert-key=/srv/c,{FILE}:a.example']", "/srv/c": ""},
+    "flag with dashes": {UNIT: f"ExecStart=/usr/local/bin/k3s server --kubelet-arg --tls-cert-file={FILE}"},
+    "flags in a variable": {UNIT: "ExecStart=/usr/local/bin/k3s server $A", f"{UNIT}.env": f"A='--resolv-conf {FILE}'"},
+    "variable": {f"{UNIT}.env": f"K3S_RESOLV_CONF='{FILE}'"},
+    "environment file": {UNIT: "EnvironmentFile=/srv/env", "/srv/env": f"SSL_CERT_FILE={FILE}"},
+    "unit's script": {f"{UNIT}.d/own.conf": f"ExecStartPre={FILE} --wait"},
+    "own configuration": {UNIT: "Environment=K3S_CONFIG_FILE=/srv/k", "/srv/k.d/a.yml": f"flannel-conf: {FILE}"},
+    "kubelet file": {CONFIG: "kubelet-arg: config=/etc/kubelet.yaml", "/etc/kubelet.yaml": f"resolvConf: {FILE}"},
+    "kubelet drop-in": {UNIT: "", f"{AGENT_ETC}/kubelet.conf.d/50-own.conf": f'{{"tlsCertFile": "{FILE}"}}'},
+    "directory": {CONFIG: "kubelet-arg: [config-dir=/srv/own/]"},
+    "relative": {CONFIG: "kube-apiserver-arg: [admission-control-config-file=/srv/a]", "/srv/a": "- path: own/file"},
+    "registry": {"/etc/rancher/k3s/registries.yaml": f"configs:\n  r.example:\n    tls: {{ca_file: {FILE}}}"},
+    "containerd": {TEMPLATE: f'{{{{ template "base" . }}}}\n  base_runtime_spec = "{FILE}"'},
+    "containerd import": {TEMPLATE: 'imports = [\n  "/srv/*.toml",\n]', "/srv/a.toml": f"ConfigPath = '{FILE}'"},
+}
+
+
+def restore(old: DirectoryNode, role: Machine = FIRST, existing: dict[str, str] | None = None) -> DirectoryNode:
+    """Back a node up and write its files to a new one."""
+    new = DirectoryNode(old.root.with_name("new"), existing or {})
+    machine.put_files(new, rewritten(Old("old", files=old.back_up()[0]), role))
+    return new
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_named_file_is_restored(case: str, tmp_path: Path) -> None:
+    """Wherever a setting stands, its file arrives with content and mode, and so do the files that lead to it."""
+    new = restore(DirectoryNode(tmp_path / "old", {**CASES[case], FILE: "content"}))
+    assert new.path(FILE).read_text() == "content"
+    assert new.path(FILE).stat().st_mode & 0o777 == 0o640
+    assert all(new.path(path).exists() for path in CASES[case])
+
+
+def test_symbolic_links_are_followed_on_an_agent(tmp_path: Path) -> None:
+    """A linked configuration and a chain of links arrive as files."""
+    old = DirectoryNode(
+        tmp_path / "old", {"/srv/k3s": "flannel-conf: /srv/first", FILE: "content", f"{CONFIG}.d/x": ""}
+    )
+    for link, target in ((CONFIG, "/srv/k3s"), ("/srv/first", "second"), ("/srv/second", "own/file")):
+        old.path(link).symlink_to(target)
+    assert restore(old, AGENT).path("/srv/first").read_text() == "content"
+
+
+def test_logs_data_and_generated_files_are_left_alone(tmp_path: Path) -> None:
+    """Paths that k3s or the operating system write are neither restored nor reported."""
+    paths = ["/var/audit.log", "/srv/volumes/a", "/etc/resolv.conf", f"{SERVER}/tls/client-ca.crt", "/root/kubeconfig"]
+    config = (
+        f"kube-apiserver-arg: [audit-log-path=/var/audit.log, client-ca-file={SERVER}/tls/client-ca.crt]\n"
+        "default-local-storage-path: /srv/volumes\nresolv-conf: /etc/resolv.conf\nwrite-kubeconfig: /root/kubeconfig\n"
+        "kubelet-arg: [kubelet-cgroups=/system.slice, root-dir=/srv]\n# flannel-conf: /srv/commented\n"
+    )
+    generated = f"{AGENT_ETC}/kubelet.conf.d/00-k3s-defaults.conf"
+    old = DirectoryNode(tmp_path / "old", {CONFIG: config, **dict.fromkeys([*paths, generated], "x")})
+    new = restore(old)
+    assert [path for path in (*paths, generated) if new.path(path).exists()] == []
+    assert not old.back_up()[1].get("not_archived")
+
+
+def test_files_that_cannot_be_archived_are_recorded(tmp_path: Path) -> None:
+    """A missing file, a large one and a packaged program do not fail the backup; the descriptor names them."""
+    config = "flannel-conf: /srv/missing\nimage-credential-provider-bin-dir: /srv/own"
+    old = DirectoryNode(tmp_path / "old", {CONFIG: config, FILE: "", TEMPLATE: 'BinaryName = "/usr/bin/env"'})
+    os.truncate(old.path(FILE), LARGEST_FILE_BYTES + 1)
+    assert old.back_up()[1]["not_archived"] == ["/srv/missing", FILE, "/usr/bin/env"]
+
+
+def test_a_resolver_file_on_the_new_server_is_kept(tmp_path: Path) -> None:
+    """The new network's name servers are the ones that its pods can reach."""
+    old = DirectoryNode(tmp_path / "old", {**CASES["resolver"], FILE: "old"})
+    assert restore(old, existing={FILE: "new"}).path(FILE).read_text() == "new"
+
+
+def test_manifests_in_subdirectories_are_resumed(tmp_path: Path) -> None:
+    """No packaged manifest is suspended through its base name, and only the user's own .skip files remain."""
+    names = ["a b/c/app.yaml", "infra/coredns.yaml", "auth-reader.yaml", "metrics-server/auth-reader.yaml", "x/y.skip"]
+    new = restore(DirectoryNode(tmp_path / "old", {f"{SERVER}/manifests/{name}": "" for name in names}))
+    assert {path.name for path in new.root.rglob("*.skip")} == {"app.yaml.skip", "y.skip"}
+    machine.unhold(new, rewritten(Old("old")).settings, kept.HELD)
+    assert {path.name for path in new.root.rglob("*.skip")} == {"y.skip"}
+
+
+def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -> None:
+    """The backup, the restore's plan and its preflight all name the node and the file."""
+    vault = MemoryVault("cluster")
+    entry = stored(vault, ServerFilesSource(DirectoryNode(tmp_path / "k3s-mgr", CASES["flannel"])))
+    (warning,) = entry.details["warnings"]
+    assert f"k3s-mgr: a setting names {FILE}" in warning
+    sealed = planning.sealed([*planning.reference_sources()[:2], entry])
+    config = planning.config(provider="hetzner")
+    derived = derive("new-cluster", config, sealed, Choices("etcd", frozenset(sealed.sources)))
+    assert warning in derived.warnings
+    plan = Plan("new-cluster", rebuild_plan.steps(derived.wanted), ())
+    assert NodeSetups(plan, {"cluster": vault}, sealed.sources, cast("Any", None)).missing_files() == [warning]
+
+
+def test_large_archived_files_do_not_stop_a_restore(tmp_path: Path) -> None:
+    """A large manifest is restored; a large extra file stays in the archive."""
+    manifest, large = f"{SERVER}/manifests/crds.yaml", "x" * (LARGEST_FILE_BYTES + 1)
+    content, _ = copied(ServerFilesSource(DirectoryNode(tmp_path, {manifest: large, FILE: large}), (FILE,)))
+    assert set(read_files(io.BytesIO(content))) == {manifest}
+
+
+def test_a_server_that_ran_k3s_is_refused_with_the_files_to_remove(tmp_path: Path) -> None:
+    """The uninstall script leaves the node's password behind."""
+    with pytest.raises(TargetNotEmpty) as caught:
+        machine.see_free(DirectoryNode(tmp_path, {"/etc/rancher/node/password": ""}), "restore-1")
+    assert "rm /etc/rancher/node/password" in caught.value.hint
