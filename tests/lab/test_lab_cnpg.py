@@ -155,6 +155,42 @@ def test_the_pooler_lets_the_owner_in(pair: Lab) -> None:
     until(lambda: login(pair, "pair-pooler", "select pg_is_in_recovery()") == "f", 60, 0.5)
 
 
+def test_replicas_and_poolers_log_in_with_client_certificates(pair: Lab) -> None:
+    """Their roles have no password, and their Secrets hold a certificate."""
+    until(lambda: follows(pair, "pair", NAMESPACE), 60, 0.5)
+    primary = state(pair, "pair", NAMESPACE)["currentPrimary"]
+    clients = "select distinct client_dn from pg_stat_replication join pg_stat_ssl using (pid)"
+    assert psql(pair, primary, NAMESPACE, "postgres", clients) == "/CN=streaming_replica"
+    passwords = "select rolname from pg_authid where rolpassword is not null and not rolsuper"
+    assert psql(pair, primary, NAMESPACE, "postgres", passwords) == "keeper"
+    for name in ("pair-replication", "pair-pooler"):
+        secret = get(pair, "secret", name, NAMESPACE) or {}
+        assert (secret["type"], set(secret["data"])) == ("kubernetes.io/tls", {"tls.crt", "tls.key"})
+
+
+def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) -> None:
+    """A restore that drops the owner reference leaves PgBouncer without its login."""
+
+    def integrated() -> bool:
+        status = state(pair, "pair", NAMESPACE).get("poolerIntegrations", {})
+        return bool(status.get("pgBouncerIntegration", {}).get("secrets"))
+
+    def set_owners(references: list[Any]) -> None:
+        patch = json.dumps({"metadata": {"ownerReferences": references}})
+        kubectl(pair, "patch", "secret", "pair-pooler", "-n", NAMESPACE, "--type=merge", "-p", patch)
+        # The real operator looks again when the Pooler changes, as it does when a restore releases it.
+        kubectl(pair, "annotate", "pooler", "pair-pooler", "-n", NAMESPACE, "--overwrite", f"owners={len(references)}")
+
+    until(integrated, 30, 0.5)
+    references = (get(pair, "secret", "pair-pooler", NAMESPACE) or {})["metadata"]["ownerReferences"]
+    try:
+        set_owners([])
+        until(lambda: not integrated(), 30, 0.5)
+    finally:
+        set_owners(references)
+    until(integrated, 30, 0.5)
+
+
 def test_a_secret_that_was_there_before_is_kept(pair: Lab) -> None:
     """A pre-created application secret stays as it is and belongs to nobody; the superuser's is made."""
     kept = get(pair, "secret", "pair-app", NAMESPACE)

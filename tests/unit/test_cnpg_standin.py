@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from drkit.lab.cnpg.standin import instance, objects, observed, patroni, pooler
+from cryptography import x509
+
+from drkit.lab.cnpg.standin import certificates, instance, objects, observed, patroni, pooler
 from drkit.lab.cnpg.standin.observed import Observed
-from drkit.lab.cnpg.standin.spec import ClusterSpec, parse
+from drkit.lab.cnpg.standin.spec import ClusterSpec, owner, parse
 
 OPERATOR = "lab/cnpg-stand-in:1"
 IMAGE = "lab/postgresql:17-x"
@@ -141,7 +143,7 @@ def test_the_users_pooler_template_is_kept() -> None:
             "template": {"spec": {"tolerations": [1], "containers": [{"name": "pgbouncer", "image": "mine"}]}},
         },
     }
-    made = pooler.objects(asked, OPERATOR, "secret")
+    made = pooler.objects(asked, OPERATOR, {})
     template = made["/apis/apps/v1/namespaces/n/deployments/p"]["spec"]["template"]["spec"]
     assert template["tolerations"] == [1]
     assert [each["image"] for each in template["containers"]] == ["mine"]
@@ -161,3 +163,23 @@ def test_a_password_is_compared_with_its_verifier() -> None:
     assert instance.matches(verifier, "pencil")
     assert not instance.matches(verifier, "pen")
     assert not instance.matches("md5abc", "pencil")
+
+
+def test_client_certificate_names_the_role_and_is_signed_by_the_ca() -> None:
+    """PostgreSQL's ``cert`` authentication takes the common name as the role."""
+    ca = certificates.authority(cluster())
+    secret = certificates.leaf(cluster(), "main-db-replication", ca, "streaming_replica")
+    leaf = x509.load_pem_x509_certificate(certificates.files(secret)["tls.crt"].encode())
+    leaf.verify_directly_issued_by(x509.load_pem_x509_certificate(certificates.files(ca)["ca.crt"].encode()))
+    assert leaf.subject.rfc4514_string() == "CN=streaming_replica"
+    assert not leaf.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+
+
+def test_pooler_is_integrated_only_if_its_secret_is_missing_or_the_clusters() -> None:
+    """Any other Secret of that name is the user's."""
+    poolers, reference = [{"spec": {"cluster": {"name": "main-db"}}}], owner(cluster())
+    assert pooler.is_integrated("main-db", poolers, None)
+    assert not pooler.is_integrated("other", poolers, None)
+    assert pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": [reference]}})
+    for references in ([], [{**reference, "controller": False}], [{**reference, "name": "other"}]):
+        assert not pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": references}})

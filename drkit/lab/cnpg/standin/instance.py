@@ -8,26 +8,37 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import http.client
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 SETTINGS = Path("/etc/cnpg-stand-in")
 SECRETS = Path("/etc/cnpg-stand-in-secrets")
 SOCKETS = Path("/controller/run")
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CHECK_SECONDS = 3.0
 _PSQL_SECONDS = 600.0
 
-SEARCH = """
-create function public.user_search(uname text) returns table (usename name, passwd text)
-language sql security definer as 'select usename, passwd from pg_catalog.pg_shadow where usename = $1';
-revoke all on function public.user_search(text) from public;
+POOLER_LOGIN = """
+do $$ begin
+  if pg_is_in_recovery() or to_regproc('public.user_search') is not null then return; end if;
+  if to_regrole('cnpg_pooler_pgbouncer') is null then create role cnpg_pooler_pgbouncer login; end if;
+  create function public.user_search(uname text) returns table (usename name, passwd text)
+  language sql security definer set search_path = pg_catalog, pg_temp
+  as 'SELECT usename, passwd FROM pg_catalog.pg_shadow WHERE usename=$1;';
+  revoke all on function public.user_search(text) from public;
+  grant execute on function public.user_search(text) to cnpg_pooler_pgbouncer;
+end $$;
+select to_regproc('public.user_search') is not null;
 """
-"""How CloudNativePG lets PgBouncer look up its clients' passwords."""
+"""How CloudNativePG 1.30 lets PgBouncer look up its clients' passwords (``reconcilePgbouncerAuthUser``)."""
 
 
 def say(text: str) -> None:
@@ -77,7 +88,7 @@ def credentials(purpose: str) -> tuple[str, str] | None:
 
 def keep_passwords(known: dict[str, str]) -> None:
     """Where this is the primary, set the passwords that differ from the secrets; ``known`` is what has been set."""
-    found = [pair for purpose in ("app", "pooler", "superuser") if (pair := credentials(purpose))]
+    found = [pair for purpose in ("app", "superuser") if (pair := credentials(purpose))]
     if all(known.get(user) == password for user, password in found):
         return
     if not any(SOCKETS.glob(".s.PGSQL.*")) or psql("select pg_is_in_recovery()") != "f":
@@ -93,11 +104,27 @@ def keep_passwords(known: dict[str, str]) -> None:
         known[user] = password
 
 
+def has_integrated_pooler() -> bool:
+    """Return whether the Cluster's status lists a pooler's Secret; False while the API server does not answer."""
+    host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+    path = f"/apis/postgresql.cnpg.io/v1/namespaces/{os.environ['NAMESPACE']}/clusters/{os.environ['CLUSTER_NAME']}"
+    try:
+        context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+        with closing(http.client.HTTPSConnection(host, port, timeout=CHECK_SECONDS, context=context)) as api:
+            api.request("GET", path, headers={"Authorization": f"Bearer {(ACCOUNT / 'token').read_text().strip()}"})
+            return bool(json.load(api.getresponse())["status"]["poolerIntegrations"]["pgBouncerIntegration"]["secrets"])
+    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
+        return False
+
+
 def keep() -> int:
-    """Keep the passwords until this process is ended."""
+    """Keep the passwords, and set up the pooler's login once the operator asks for it, until this process is ended."""
     known: dict[str, str] = {}
+    integrated = False
     while True:
         keep_passwords(known)
+        if not integrated and any(SOCKETS.glob(".s.PGSQL.*")) and has_integrated_pooler():
+            integrated = psql(POOLER_LOGIN) == "t"
         time.sleep(CHECK_SECONDS)
 
 
@@ -126,19 +153,16 @@ def run() -> int:
 def bootstrap() -> int:
     """Make what ``bootstrap.initdb`` asks for, in CloudNativePG's order. Patroni starts again where this fails."""
     asked = json.loads((SETTINGS / "bootstrap.json").read_text())
-    app, pooler = credentials("app"), credentials("pooler")
-    if app is None or pooler is None:
+    app = credentials("app")
+    if app is None:
         say("the cluster's secrets are not mounted")
         return 1
     owner, database = identifier(asked["owner"]), identifier(asked["database"])
-    search = f"{SEARCH}grant execute on function public.user_search(text) to {identifier(pooler[0])};"
     steps = [
         (f"create role {owner} login password {literal(app[1])};", "postgres"),
         *((statement, "postgres") for statement in asked["post_init"]),
         (f"create database {database} owner {owner};", "postgres"),
         *((statement, asked["database"]) for statement in asked["post_init_application"]),
-        (f"create role {identifier(pooler[0])} login password {literal(pooler[1])};", "postgres"),
-        (search, "postgres"),
     ]
     return 0 if all(psql(statement, where) is not None for statement, where in steps) else 1
 

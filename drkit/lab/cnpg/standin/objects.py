@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from .patroni import DATA, PORT, REST_PORT, configuration
+from .patroni import CERTIFICATES, DATA, PORT, REST_PORT, configuration
 from .spec import (
     CLUSTER_LABEL,
     INSTANCE_LABEL,
@@ -61,6 +61,12 @@ def _role(spec: ClusterSpec) -> Object:
                 "verbs": ["create", "get", "list", "patch", "update", "watch", "delete", "deletecollection"],
             },
             {"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list", "patch", "update", "watch"]},
+            {
+                "apiGroups": ["postgresql.cnpg.io"],
+                "resources": ["clusters"],
+                "resourceNames": [spec.name],
+                "verbs": ["get"],
+            },
         ],
     }
 
@@ -204,13 +210,13 @@ def _postgres(spec: ClusterSpec, name: str) -> Object:
             {"name": "pgdata", "mountPath": _VOLUME},
             {"name": "controller", "mountPath": "/controller"},
             {"name": "settings", "mountPath": _SETTINGS, "readOnly": True},
+            {"name": "certificates", "mountPath": CERTIFICATES, "readOnly": True},
             *({"name": each, "mountPath": f"{_SECRETS}/{each}", "readOnly": True} for each in _secrets(spec)),
         ],
     }
 
 
 def _environment(spec: ClusterSpec, name: str) -> list[Object]:
-    password = {"valueFrom": {"secretKeyRef": {"name": spec.replication_secret, "key": "password"}}}
     return [
         {"name": "POD_NAME", "value": name},
         {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
@@ -218,8 +224,8 @@ def _environment(spec: ClusterSpec, name: str) -> list[Object]:
         {"name": "PATRONI_KUBERNETES_POD_IP", "value": "$(POD_IP)"},
         {"name": "PATRONI_RESTAPI_CONNECT_ADDRESS", "value": f"$(POD_IP):{REST_PORT}"},
         {"name": "PATRONI_POSTGRESQL_CONNECT_ADDRESS", "value": f"$(POD_IP):{PORT}"},
-        {"name": "PATRONI_REPLICATION_PASSWORD", **password},
-        {"name": "PATRONI_REWIND_PASSWORD", **password},
+        {"name": "NAMESPACE", "value": spec.namespace},
+        {"name": "CLUSTER_NAME", "value": spec.name},
         # For whoever executes psql in the container.
         {"name": "PGHOST", "value": "/controller/run"},
         {"name": "PGPORT", "value": str(PORT)},
@@ -229,7 +235,7 @@ def _environment(spec: ClusterSpec, name: str) -> list[Object]:
 
 def _secrets(spec: ClusterSpec) -> Mapping[str, str]:
     """The secrets that an instance keeps PostgreSQL's passwords equal to, by the purpose of each."""
-    found = {"app": spec.app_secret, "pooler": spec.pooler_secret}
+    found = {"app": spec.app_secret}
     return {**found, "superuser": spec.superuser_secret} if spec.superuser_access else found
 
 
@@ -238,8 +244,17 @@ def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
         {"name": "pgdata", "persistentVolumeClaim": {"claimName": name}},
         {"name": "controller", "emptyDir": {}},
         {"name": "settings", "configMap": {"name": spec.settings}},
+        {"name": "certificates", "projected": _certificates(spec)},
         *({"name": each, "secret": {"secretName": secret}} for each, secret in _secrets(spec).items()),
     ]
+
+
+def _certificates(spec: ClusterSpec) -> Object:
+    items = {spec.ca_secret: [{"key": "ca.crt", "path": "ca.crt"}]}
+    for stem, name in (("server", spec.server_secret), ("replication", spec.replication_secret)):
+        items[name] = [{"key": f"tls.{suffix}", "path": f"{stem}.{suffix}"} for suffix in ("crt", "key")]
+    sources = [{"secret": {"name": name, "items": keys}} for name, keys in items.items()]
+    return {"defaultMode": 0o640, "sources": sources}  # PostgreSQL refuses keys that all users can read
 
 
 def _placement(spec: ClusterSpec) -> Object:

@@ -10,6 +10,21 @@ if TYPE_CHECKING:
     from .spec import ClusterSpec
 
 REPLICATION_USER = "streaming_replica"
+POOLER_USER = "cnpg_pooler_pgbouncer"
+CERTIFICATES = "/etc/cnpg-stand-in-certificates"
+_REPLICATION_LOGIN = {
+    "username": REPLICATION_USER,
+    "sslmode": "verify-ca",
+    "sslrootcert": f"{CERTIFICATES}/ca.crt",
+    "sslcert": f"{CERTIFICATES}/replication.crt",
+    "sslkey": f"{CERTIFICATES}/replication.key",
+}
+_TLS = {
+    "ssl": "on",
+    "ssl_ca_file": f"{CERTIFICATES}/ca.crt",
+    "ssl_cert_file": f"{CERTIFICATES}/server.crt",
+    "ssl_key_file": f"{CERTIFICATES}/server.key",
+}
 SOCKET_DIRECTORY = "/controller/run"
 """CloudNativePG's; who executes ``psql`` in the container finds the server there."""
 
@@ -89,17 +104,20 @@ def configuration(spec: ClusterSpec) -> dict[str, Any]:
             "basebackup": [{"checkpoint": "fast"}],
             "remove_data_directory_on_rewind_failure": True,
             "remove_data_directory_on_diverged_timelines": True,
-            "parameters": {"unix_socket_directories": SOCKET_DIRECTORY},
+            "parameters": {"unix_socket_directories": SOCKET_DIRECTORY, **_TLS},
             "pg_hba": [
                 "local all postgres peer",
-                f"host replication {REPLICATION_USER} all scram-sha-256",
+                # CloudNativePG's fixed rules (pkg/postgres/configuration.go).
+                f"hostssl postgres {REPLICATION_USER} all cert",
+                f"hostssl replication {REPLICATION_USER} all cert",
+                f"hostssl all {POOLER_USER} all cert",
                 "host all all all scram-sha-256",
             ],
             "authentication": {
                 # No password: over the socket, as the container's own user.
                 "superuser": {"username": "postgres"},
-                "replication": {"username": REPLICATION_USER},
-                "rewind": {"username": REPLICATION_USER},
+                "replication": _REPLICATION_LOGIN,
+                "rewind": _REPLICATION_LOGIN,
             },
         },
     }

@@ -6,17 +6,28 @@ import hashlib
 import json
 from typing import Any
 
-from .patroni import PORT
+from .patroni import POOLER_USER, PORT
 from .spec import API_VERSION, CLUSTER_LABEL, POD_ROLE_LABEL, Object
 
 POOLER_LABEL = "cnpg.io/poolerName"
-USER = "cnpg_pooler_pgbouncer"
 _CONFIG = "/etc/pgbouncer-lab"
 _PARAMETERS = {
     "max_client_conn": "100",
     "default_pool_size": "20",
     "ignore_startup_parameters": "extra_float_digits,options",
 }
+
+
+def is_integrated(cluster: str, poolers: list[Object], secret: Object | None) -> bool:
+    """Return whether the operator sets up PgBouncer's login for a cluster.
+
+    An existing Secret that the Cluster does not control means that the user integrates the pooler by hand
+    (CloudNativePG 1.25 to 1.30: internal/controller/cluster_status.go, ``getPgbouncerIntegrationStatus``).
+    """
+    if not any(pooler["spec"]["cluster"]["name"] == cluster for pooler in poolers):
+        return False
+    expected = {"apiVersion": API_VERSION, "kind": "Cluster", "name": cluster, "controller": True}.items()
+    return secret is None or any(expected <= owner.items() for owner in secret["metadata"].get("ownerReferences", []))
 
 
 def configuration(pooler: Object) -> str:
@@ -29,8 +40,11 @@ def configuration(pooler: Object) -> str:
         "unix_socket_dir": "",
         "pool_mode": bouncer.get("poolMode", "session"),
         "auth_type": "scram-sha-256",
-        "auth_file": f"{_CONFIG}/userlist.txt",
-        "auth_user": USER,
+        "server_tls_sslmode": "verify-ca",
+        "server_tls_ca_file": f"{_CONFIG}/ca.crt",
+        "server_tls_cert_file": f"{_CONFIG}/tls.crt",
+        "server_tls_key_file": f"{_CONFIG}/tls.key",
+        "auth_user": POOLER_USER,
         "auth_dbname": "postgres",
         "auth_query": "SELECT usename, passwd FROM public.user_search($1)",
         **_PARAMETERS,
@@ -41,16 +55,16 @@ def configuration(pooler: Object) -> str:
     return "\n".join([*lines, "[pgbouncer]", *(f"{key} = {value}" for key, value in settings.items()), ""])
 
 
-def objects(pooler: Object, image: str, password: str) -> dict[str, Object]:
+def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[str, Object]:
     """The objects of a pooler, by the path of each in the API.
 
     Args:
         pooler: the object that asks for it.
         image: with PgBouncer, for a pooler whose template names none.
-        password: of the user who asks for the clients' passwords.
+        certificates: ``ca.crt``, and ``tls.crt`` and ``tls.key`` of the role that looks up the clients' passwords.
     """
     name, namespace = pooler["metadata"]["name"], pooler["metadata"]["namespace"]
-    files = {"pgbouncer.ini": configuration(pooler), "userlist.txt": f'"{USER}" "{password}"\n'}
+    files = {"pgbouncer.ini": configuration(pooler), **certificates}
     settings = {
         "apiVersion": "v1",
         "kind": "Secret",

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import json
 import secrets
 import time
 from typing import TYPE_CHECKING
 
-from . import log, objects, observed, pooler
+from . import certificates, log, objects, observed, pooler
 from .kube import ApiError
 from .observed import LEADER_ANNOTATION, Observed, is_leaving
-from .patroni import REPLICATION_USER
+from .patroni import POOLER_USER, REPLICATION_USER
 from .spec import (
     API_VERSION,
     CLUSTER_LABEL,
@@ -71,12 +70,17 @@ class Reconciler:
         if self._leftovers(spec):
             self._say(spec.name, f"{spec.name}: waiting for the end of an earlier cluster of this name")
             return
-        self._secrets(spec)
+        listed = self._kube.list(f"/api/v1/namespaces/{spec.namespace}/secrets")
+        existing = {secret["metadata"]["name"]: secret for secret in listed}
+        poolers = self._kube.list(f"{_GROUP}/namespaces/{spec.namespace}/poolers")
+        integrated = pooler.is_integrated(spec.name, poolers, existing.get(spec.pooler_secret))
+        self._secrets(spec, existing, integrated=integrated)
         self._apply(objects.shared(spec))
         before = cluster.get("status", {})
         seen = self._look(spec, before)
         self._act(spec, seen)
         after = observed.status(spec, seen, before)
+        after["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
         if any(before.get(key) != value for key, value in after.items()):
             path = f"{_GROUP}/namespaces/{spec.namespace}/clusters/{spec.name}/status"
             self._kube.patch(path, {"status": after})
@@ -86,12 +90,13 @@ class Reconciler:
     def _pooler(self, found: Object) -> None:
         spec = found["spec"]
         namespace, name = found["metadata"]["namespace"], found["metadata"]["name"]
-        secret = self._kube.get(f"/api/v1/namespaces/{namespace}/secrets/{spec['cluster']['name']}-pooler")
-        if secret is None:
+        prefix = f"/api/v1/namespaces/{namespace}/secrets/{spec['cluster']['name']}"
+        secret, ca = self._kube.get(f"{prefix}-pooler"), self._kube.get(f"{prefix}-ca")
+        if secret is None or ca is None:
             self._say(name, f"{name}: waiting for the cluster {spec['cluster']['name']}")
             return
-        password = base64.b64decode(secret["data"]["password"]).decode()
-        self._apply(pooler.objects(found, self._image, password))
+        files = {**certificates.files(secret), "ca.crt": certificates.files(ca)["ca.crt"]}
+        self._apply(pooler.objects(found, self._image, files))
         deployment = self._kube.get(f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}") or {}
         ready = deployment.get("status", {}).get("readyReplicas", 0)
         if found.get("status", {}).get("instances") != ready:
@@ -115,20 +120,24 @@ class Reconciler:
                     others = True
         return others
 
-    def _secrets(self, spec: ClusterSpec) -> None:
+    def _secrets(self, spec: ClusterSpec, existing: dict[str, Object], *, integrated: bool) -> None:
         """Make the secrets that are not there. One that is there is kept, whoever made it."""
-        wanted = [
-            (spec.app_secret, spec.bootstrap.owner, spec.bootstrap.database),
-            (spec.replication_secret, REPLICATION_USER, "*"),
-            (spec.pooler_secret, pooler.USER, "postgres"),
-        ]
+        wanted = [(spec.app_secret, spec.bootstrap.owner, spec.bootstrap.database)]
         if spec.superuser_access:
             wanted.append((spec.superuser_secret, "postgres", "*"))
         collection = f"/api/v1/namespaces/{spec.namespace}/secrets"
         for name, user, database in wanted:
-            if self._kube.get(f"{collection}/{name}") is None:
+            if name not in existing:
                 password = secrets.token_urlsafe(48)
                 self._kube.create(collection, objects.secret(spec, name, user, database, password))
+        ca = existing.get(spec.ca_secret) or certificates.authority(spec)
+        if spec.ca_secret not in existing and not self._kube.create(collection, ca):
+            return  # another CA was created meanwhile; the next pass signs with that one
+        common_names = {spec.server_secret: f"{spec.name}-rw", spec.replication_secret: REPLICATION_USER}
+        if integrated:
+            common_names[spec.pooler_secret] = POOLER_USER
+        for name in common_names.keys() - existing.keys():
+            self._kube.create(collection, certificates.leaf(spec, name, ca, common_names[name]))
 
     def _apply(self, wanted: dict[str, Object]) -> None:
         now = time.monotonic()

@@ -66,8 +66,18 @@ class ClusterSpec:
         return f"{self.name}-superuser"
 
     @property
+    def ca_secret(self) -> str:
+        """The Secret with the CA that signs the certificates of servers and clients."""
+        return f"{self.name}-ca"
+
+    @property
+    def server_secret(self) -> str:
+        """The Secret with the servers' certificate."""
+        return f"{self.name}-server"
+
+    @property
     def replication_secret(self) -> str:
-        """The secret of the replicas. The real operator has a certificate in it, the stand-in a password."""
+        """The Secret with the client certificate of ``streaming_replica``."""
         return f"{self.name}-replication"
 
     @property
