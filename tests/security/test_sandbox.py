@@ -222,10 +222,10 @@ def test_dump_cannot_use_a_shared_ssh_connection(
             until((box.directory / "control").exists)
             site.run("verify", "--deep")
             assert (box.storage / "shop").exists()
-            subprocess.run(["sh", "-c", attack], check=True)
+            subprocess.run(["sh", "-c", attack], check=True, timeout=60)
             assert not (box.storage / "shop").exists()
         finally:
-            master.terminate()
+            master.kill()  # ssh can miss a SIGTERM that arrives while it closes a channel
 
 
 def test_dump_cannot_affect_another_database(site: Site, database: Callable[..., str], small: str) -> None:
