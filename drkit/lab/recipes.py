@@ -91,5 +91,5 @@ def _short(text: str) -> str:
 def read(name: str, base: str = BASE) -> Recipe:
     """The recipe in the directory ``name`` of the lab's images."""
     directory = IMAGES / name
-    files = (path for path in sorted(directory.rglob("*")) if path.is_file())
+    files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
     return Recipe(name, base, tuple(File(str(path.relative_to(directory)), path.read_bytes()) for path in files))
