@@ -123,22 +123,19 @@ def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: StandIn, begun: Re
 
 
 @pytest.mark.parametrize("jump", [True, False], ids=["jump host", "forwarded port"])
-def test_the_new_api_is_reached_through_ssh(
-    begun: Restore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, jump: bool
-) -> None:
+def test_the_new_api_is_reached_through_ssh(begun: Restore, tmp_path: Path, *, jump: bool) -> None:
     """Seen from here, the new server's private address belongs to the live control plane, which gets no request."""
     with ExitStack() as stack:
         new = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         port = new.getsockname()[1]
         live = stack.enter_context(socket.create_server(("127.0.0.2", port)))
-        monkeypatch.setattr(new_cluster, "API_PORT", port)
         host = stack.enter_context(shell_host())
         node = SshNode("new-1", "127.0.0.1", settings_of(host))
         stack.callback(node.close)
         machines = stack.enter_context(begun.shared.machines)
         machines.ssh = Ssh(jump="bastion", known_hosts=host.known_hosts) if jump else Ssh(port=2222)
         begun.results["server k3s-mgr"]["address"] = "127.0.0.2"
-        setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, "https://127.0.0.1:6443")))
+        setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
         setups = cast("Any", SimpleNamespace(of=lambda *_: setup))
         way = cluster_work._way(begun.shared.means, machines, setups, stack)(begun.call("labels"))._replace(node=node)
         server = urlsplit(new_cluster.reached(way, stack)[0].server)
