@@ -67,7 +67,8 @@ class Pods:
         self._directory = directory
         self._monkeypatch = monkeypatch
         self._box: dict[str, MemoryVault] = {}
-        signing.signer(self.configs[EVERYTHING][0], may_create=True)
+        key = signing.signer(self.configs[EVERYTHING][0], may_create=True)
+        (directory / "databases-signing.key").write_text(key.delegate())
 
     def _pod(self, job: str, index: int = 0) -> tuple[Config, dict[str, MemoryVault]]:
         """The configuration of one that has just begun, and the box as it sees it."""
