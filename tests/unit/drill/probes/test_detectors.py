@@ -26,6 +26,8 @@ from tests.unit.drill.probes.test_prober import answers, until
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import pytest
+
     from drkit.lab.postgres import LabPostgres
 
 RUN = "20261122T024500Z-detectors"
@@ -104,9 +106,11 @@ def test_writes_that_a_promoted_replica_never_got_are_lost(
 
 
 def test_two_primaries_that_acknowledge_at_once_are_found(
-    probed: LabPostgres, lab_directory: Path, tmp_path: Path
+    probed: LabPostgres, lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New connections lead to a promoted replica while a session writes to the old primary: 20, and who they are."""
+    # Among so few requests, one that a busy machine delays would make the drill invalid. Lateness has its own test.
+    monkeypatch.setattr("drkit.drill.judge.soundness.LATE_SECONDS", 60.0)
     probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0, session=True)
     path = tmp_path / f"{RUN}.jsonl"
     with (
