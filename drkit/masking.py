@@ -7,12 +7,15 @@ last words or in a traceback too, and no caller may be able to forget to pass it
 from __future__ import annotations
 
 import json
-from typing import Final
+import re
+from typing import Any, Final
 from urllib.parse import quote, quote_plus
 
 _MASK: Final = "***"
 _SHORTEST: Final = 4
 """Shorter values would blank out ordinary words; a passphrase of under four characters is no secret."""
+
+_FIELD_NAME: Final = re.compile(r"[a-z_]+")
 
 _secrets: set[str] = set()
 
@@ -33,3 +36,21 @@ def mask(text: str) -> str:
     for secret in sorted(_secrets, key=len, reverse=True):
         text = text.replace(secret, _MASK)
     return text
+
+
+def mask_document(document: Any) -> Any:
+    """Return a JSON document with secrets masked in its strings.
+
+    Field names, numbers and literals are kept: masking the serialized text would corrupt the document whenever a
+    secret is a word such as ``null`` or a number.
+    """
+    if isinstance(document, str):
+        return mask(document)
+    if isinstance(document, dict):
+        return {
+            key if _FIELD_NAME.fullmatch(str(key)) else mask_document(key): mask_document(value)
+            for key, value in document.items()
+        }
+    if isinstance(document, list | tuple):
+        return [mask_document(item) for item in document]
+    return document

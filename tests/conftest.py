@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from psycopg import sql
 
-from drkit import process
+from drkit import masking, process
 from drkit.lab import box as boxes
 from drkit.lab import engine
 from drkit.lab import postgres as servers
@@ -52,6 +52,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group("lab" if item.path in of_the_lab else str(item.path)))
+
+
+@pytest.fixture(autouse=True)
+def _forget_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a secret that one test registers from being masked in the output of later tests."""
+    monkeypatch.setattr(masking, "_secrets", set(masking._secrets))
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 import typer
 
 from drkit.errors import EXIT_CODES, DrkitError, PreflightFailed, UsageError
-from drkit.masking import mask
+from drkit.masking import mask, mask_document
 from drkit.observe.text import columns, printable
 
 if TYPE_CHECKING:
@@ -194,7 +194,7 @@ def _say(message: str, hint: str = "", *, prefix: str = "", code: int | None = N
 
 def show_json(document: dict[str, Any]) -> None:
     """The one document on stdout."""
-    print(mask(json.dumps(document, indent=2, ensure_ascii=False)))
+    print(json.dumps(mask_document(document), indent=2, ensure_ascii=False))
 
 
 def table(headings: list[str], rows: list[list[str]]) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Mapping  # noqa: TC003 - shape.py reads the annotati
 from dataclasses import MISSING, asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from drkit.masking import mask
+from drkit.masking import mask_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -305,7 +305,7 @@ def to_line(entry: Entry) -> bytes:
     given = asdict(entry)
     needed = _REQUIRED[entry.kind]
     shown = {key: value for key, value in given.items() if value or key in needed or (key == "row" and value == 0)}
-    return mask(json.dumps({"entry": entry.kind, **shown}, separators=(",", ":"))).encode() + b"\n"
+    return json.dumps({"entry": entry.kind, **mask_document(shown)}, separators=(",", ":")).encode() + b"\n"
 
 
 def from_line(line: bytes) -> Entry | None:

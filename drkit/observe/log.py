@@ -16,7 +16,7 @@ from enum import StrEnum
 from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
 from drkit.clock import SystemClock, to_text_with_milliseconds
-from drkit.masking import mask
+from drkit.masking import mask, mask_document
 from drkit.observe.text import lines
 
 if TYPE_CHECKING:
@@ -63,7 +63,9 @@ def line(moment: datetime, level: Level, message: str, fields: dict[str, Any]) -
     """A line of JSON, without its end. Secrets are masked."""
     stamp = to_text_with_milliseconds(moment)
     said = {name: value for name, value in fields.items() if value is not None}
-    return mask(json.dumps({"time": stamp, "level": level, "message": message, **said}, ensure_ascii=False))
+    return json.dumps(
+        {"time": stamp, "level": level, **mask_document({"message": message, **said})}, ensure_ascii=False
+    )
 
 
 def parse(text: str) -> tuple[Level, str, dict[str, Any]]:

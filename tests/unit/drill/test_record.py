@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from drkit import masking
+from drkit.drill import record
 from drkit.drill.record import Asked, Begin, End, Entry, Event, NotAsked, Phase, Rows, Steady, Used, from_line, to_line
 
 ENTRIES: tuple[Entry, ...] = (
@@ -30,3 +32,11 @@ def test_a_line_gives_its_entry_back(entry: Entry) -> None:
 def test_what_is_no_entry_is_none(line: bytes) -> None:
     """A line that a crash cut short, and what a later version may write, is passed over."""
     assert from_line(line) is None
+
+
+@pytest.mark.parametrize("secret", ["second", "1234", "event", "more"])
+def test_secret_that_resembles_the_format_does_not_corrupt_the_record(secret: str) -> None:
+    """Only the values are masked."""
+    masking.register(secret)
+    line = record.to_line(record.Event(1234.5, "wait", f"user {secret}", {"seconds": "2"}))
+    assert record.from_line(line) == record.Event(1234.5, "wait", "user ***", {"seconds": "2"})
