@@ -1,1 +1,1 @@
-"""How fast drkit is, measured beside the tools that people use instead: ``make bench``."""
+"""Benchmarks that compare drkit with borgmatic, Borg, pg_restore and kubectl: ``make bench``."""

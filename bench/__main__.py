@@ -1,7 +1,7 @@
-"""``python -m bench``: measures, prints a table, and keeps every figure in ``bench/results/``.
+"""Run the benchmarks, print a table and save all results in ``bench/results/``.
 
-Exit status 0 whether targets are met or not: a benchmark is no test. 1 where something could not be measured.
-``--quick`` only checks that the benchmark works, as CI does; its figures go to ``build/bench/``.
+The exit status is 1 if a benchmark could not run. A missed target does not affect it.
+``--quick`` only checks that the benchmarks work, as CI does, and saves its results in ``build/bench/``.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ KUBERNETES_PARTS = ("manifests", "apply", "cluster", "rebuild")
 """These build Kubernetes or start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
 _FEW_ROWS = 1000
-"""Where nothing that is measured reads them."""
+"""Table size if no selected benchmark reads the databases."""
 
 
 @dataclass(frozen=True)
 class Extent:
-    """How much is measured."""
+    """Data sizes and repetitions of a run. The field names are stored in the results."""
 
     rounds: int
     rows: int
-    """Of the large table of each of two databases; 4.5 million make 0.45 GB of dump."""
+    """Rows in the large table of each of the two databases; 4.5 million give a dump of 0.45 GB."""
     archives: int
     helps: int
     objects: tuple[int, int]
-    """Of the cluster: for the comparison, and for the memory that it takes."""
+    """Number of Kubernetes objects for the comparison, and for the memory measurement."""
     probing: float
     """Seconds of each round of probes."""
     patience: float
-    """Seconds to wait before each run, at the most, for others to leave the machine idle."""
+    """Maximum seconds to wait for an idle machine before each run."""
 
 
 def _extent(arguments: argparse.Namespace) -> Extent:
-    patience = arguments.patience
+    idle_timeout = arguments.patience
     if arguments.quick:
         return Extent(
             arguments.rounds or 1,
@@ -61,7 +61,7 @@ def _extent(arguments: argparse.Namespace) -> Extent:
             helps=1,
             objects=(500, 1000),
             probing=3,
-            patience=0 if patience is None else patience,
+            patience=0 if idle_timeout is None else idle_timeout,
         )
     return Extent(
         arguments.rounds or 3,
@@ -70,25 +70,25 @@ def _extent(arguments: argparse.Namespace) -> Extent:
         helps=10,
         objects=(5_000, 20_000),
         probing=15,
-        patience=20 if patience is None else patience,
+        patience=20 if idle_timeout is None else idle_timeout,
     )
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--rounds", type=int, help="how often everything is measured (default: 3; 1 with --quick)")
+    parser.add_argument("--rounds", type=int, help="repetitions of each benchmark (default: 3; 1 with --quick)")
     parser.add_argument(
         "--patience", type=float, help="seconds to wait for an idle machine before each run (default: 20)"
     )
     parser.add_argument("--quick", action="store_true", help="check that the benchmark works: little data, no lab")
-    parser.add_argument("--only", action="append", choices=PARTS, help="this part; may be repeated")
+    parser.add_argument("--only", action="append", choices=PARTS, help="run only this benchmark; may be repeated")
     parser.add_argument("--baseline", type=Path, metavar="DRKIT", help="compare backups with this drkit executable")
     return parser.parse_args()
 
 
 def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str], baseline: Path | None) -> dict[str, str]:
-    """All parts; one that fails leaves the others to be measured. Returns the failures."""
-    ways: dict[str, Callable[[], None]] = {
+    """Run the selected benchmarks, continuing after a failure, and return the errors by benchmark."""
+    benchmarks: dict[str, Callable[[], None]] = {
         "help": lambda: listings.measure_help(here, book, extent.helps),
         "backup": lambda: backups.measure(here, book, extent.rounds, baseline),
         "restore": lambda: restores.measure(here, book, extent.rounds),
@@ -102,10 +102,10 @@ def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str], base
     failed: dict[str, str] = {}
     for part in parts:
         try:
-            ways[part]()
+            benchmarks[part]()
         except (DrkitError, psycopg.Error, OSError, ValueError) as error:
             failed[part] = str(error)
-            print(f"{part} could not be measured: {error}", file=sys.stderr)
+            print(f"benchmark {part} failed: {error}", file=sys.stderr)
     return failed
 
 
@@ -138,32 +138,32 @@ def main() -> int:
     """Run the benchmark."""
     signal.signal(signal.SIGTERM, _interrupt)
     arguments = _arguments()
-    extent, began, book = _extent(arguments), datetime.now(UTC), Book()
+    scale, started, results = _extent(arguments), datetime.now(UTC), Book()
     install_borgmatic()
     skipped = KUBERNETES_PARTS if arguments.quick and not arguments.only else ()
     if skipped:
         print(f"skipping the parts that need Kubernetes (select them with --only): {', '.join(skipped)}")
     parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
-    rows = extent.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
-    print(f"making two databases of {rows} rows", flush=True)
-    with world(rows, extent.patience) as here:
-        failed = _measure(here, book, extent, parts, arguments.baseline)
+    rows = scale.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
+    print(f"creating two databases of {rows} rows", flush=True)
+    with world(rows, scale.patience) as testbed:
+        failed = _measure(testbed, results, scale, parts, arguments.baseline)
         figures = [
-            *backups.figures(book),
-            *restores.figures(book),
-            *listings.figures(book),
-            *exports.figures(book),
-            *applies.figures(book),
-            *clusters.figures(book),
-            *rebuilds.figures(book),
-            *probes.figures(book),
+            *backups.figures(results),
+            *restores.figures(results),
+            *listings.figures(results),
+            *exports.figures(results),
+            *applies.figures(results),
+            *clusters.figures(results),
+            *rebuilds.figures(results),
+            *probes.figures(results),
         ]
-        document = {**_document(here, book, figures, extent, began), "failed": sorted(failed)}
+        document = {**_document(testbed, results, figures, scale, started), "failed": sorted(failed)}
     print()
     print_table(figures)
-    print(f"\nprocessor time of others meanwhile: {book.disturbance():.2f} s in each second")
+    print(f"\nbackground load: {results.disturbance():.2f} CPU cores")
     directory = ROOT / "build" / "bench" if arguments.quick else RESULTS
-    print(f"kept in {keep(document, began, directory)}")
+    print(f"results saved to {keep(document, started, directory)}")
     if failed:
         print(f"FAILED: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0

@@ -1,7 +1,6 @@
-"""An export's objects put into a fresh cluster's API: drkit beside bare requests, and beside kubectl.
+"""Benchmark of applying exported objects to a new cluster: drkit against raw requests and kubectl.
 
-The API server is real and stands alone: etcd without fsync, API server and controller manager on loopback. Every run
-gets a new one.
+Each run gets a new, real control plane on loopback: etcd without fsync, API server and controller manager.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def _plane() -> Iterator[ControlPlane]:
 
 
 class _Sealed:
-    """An export of so many objects, also in the forms in which others take them."""
+    """An export of ``count`` objects, in the input format of each compared tool."""
 
     def __init__(self, directory: Path, count: int) -> None:
         directory.mkdir()
@@ -75,20 +74,15 @@ class _Sealed:
 
 
 def measure(world: World, book: Book, rounds: int, some: int, many: int) -> None:
-    """Apply in both ways, in turn; a fifth of it with kubectl, once; then drkit alone with many objects.
+    """Compare the tools on ``count`` objects, then measure drkit's memory on ``large_count``.
 
-    Args:
-        world: where.
-        book: takes the measurements.
-        rounds: how often.
-        some: objects for the comparison.
-        many: objects for the memory that it takes.
+    kubectl runs once, on a fifth of the objects.
     """
-    sealed = _Sealed(world.directory / "apply-some", some)
+    files = _Sealed(world.directory / "apply-some", some)
     for _ in range(rounds):
-        book.add(APPLY, "drkit", _drkit(world, sealed))
-        book.add(APPLY, BARE, _bare(world, sealed))
-    book.add(FIFTH, KUBECTL, _kubectl(world, sealed))
+        book.add(APPLY, "drkit", _drkit(world, files))
+        book.add(APPLY, BARE, _bare(world, files))
+    book.add(FIFTH, KUBECTL, _kubectl(world, files))
     book.add(MANY, "drkit", _drkit(world, _Sealed(world.directory / "apply-many", many)))
 
 
@@ -98,7 +92,7 @@ def _drkit(world: World, sealed: _Sealed) -> Measured:
             world, plane, "bench.apply_once", str(plane.kubeconfig), str(sealed.archive), str(sealed.details)
         )
     if int(measured.output) < sealed.count:
-        raise DrkitError(f"drkit applied {measured.output.strip()} objects of {sealed.count}")
+        raise DrkitError(f"drkit applied only {measured.output.strip()} of {sealed.count} objects")
     return measured
 
 
@@ -123,11 +117,11 @@ def _run(world: World, plane: ControlPlane, program: Program) -> Measured:
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """The ratio, times, and the memory that it took."""
-    found = book.ratio(APPLY, "drkit", BARE, title=f"apply: drkit / {BARE}", target=_TARGET)
-    for what, who in ((APPLY, "drkit"), (APPLY, BARE), (FIFTH, KUBECTL), (MANY, "drkit")):
-        found += book.times(what, who, title=f"{what}: {who}")
-    peaks = [each.own_peak / 1e6 for each in book.runs(MANY, "drkit")]
+    """Return the time ratio, the durations and the peak memory."""
+    summary = book.ratio(APPLY, "drkit", BARE, title=f"apply: drkit / {BARE}", target=_TARGET)
+    for case, tool in ((APPLY, "drkit"), (APPLY, BARE), (FIFTH, KUBECTL), (MANY, "drkit")):
+        summary += book.times(case, tool, title=f"{case}: {tool}")
+    peaks = [run.own_peak / 1e6 for run in book.runs(MANY, "drkit")]
     if peaks:
-        found.append(Figure("apply of many objects: peak memory", MEGABYTES, peaks, _MOST_MEGABYTES))
-    return found
+        summary.append(Figure("apply of many objects: peak memory", MEGABYTES, peaks, _MOST_MEGABYTES))
+    return summary

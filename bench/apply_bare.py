@@ -1,6 +1,6 @@
-"""``python -m bench.apply_bare KUBECONFIG FILE``: server-side PATCH requests side by side, and nothing else.
+"""``python -m bench.apply_bare KUBECONFIG FILE``: the baseline of concurrent server-side PATCH requests.
 
-The file has two lines for each object: its path, and the body to send.
+The file has two lines for each object: its API path and the request body.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _AT_ONCE = 8
 
 
 def main() -> None:
-    """Send all of them, and say how many were taken."""
+    """Apply all objects and print their number."""
     access = read(Path(sys.argv[1]))
     identity = Identity(access, SystemClock())
     headers = {"Content-Type": "application/apply-patch+yaml", **identity.headers()}
@@ -30,15 +30,15 @@ def main() -> None:
     )
 
     def send(path: bytes, body: bytes) -> None:
-        answer = pool.request("PATCH", f"{path.decode()}?fieldManager=bare&force=true", body=body, headers=headers)
-        if answer.status != 201:
-            raise DrkitError(f"{path.decode()}: {answer.status} {answer.data[:200]!r}")
+        response = pool.request("PATCH", f"{path.decode()}?fieldManager=bare&force=true", body=body, headers=headers)
+        if response.status != 201:
+            raise DrkitError(f"{path.decode()}: {response.status} {response.data[:200]!r}")
 
     lines = Path(sys.argv[2]).read_bytes().splitlines()
     paths, bodies = lines[::2], lines[1::2]
     # Namespaces first.
-    before = sum(path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4 for path in paths)
-    for start, end in ((0, before), (before, len(paths))):
+    namespace_count = sum(path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4 for path in paths)
+    for start, end in ((0, namespace_count), (namespace_count, len(paths))):
         with ThreadPoolExecutor(_AT_ONCE) as workers:
             list(workers.map(send, paths[start:end], bodies[start:end]))
     print(len(paths))

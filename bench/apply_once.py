@@ -1,4 +1,4 @@
-"""``python -m bench.apply_once KUBECONFIG ARCHIVE DETAILS``: one restore of an export's objects, to be measured."""
+"""``python -m bench.apply_once KUBECONFIG ARCHIVE DETAILS``: apply an export in a measurable process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from drkit.restore.objects.gather import gather
 
 
 def main() -> None:
-    """Apply, and say how many objects were."""
+    """Apply the objects and print their number."""
     api = connect(read_kubeconfig(Path(sys.argv[1])), ALONE)
     details = json.loads(Path(sys.argv[3]).read_text(encoding="utf-8"))
     with (

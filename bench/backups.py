@@ -1,4 +1,4 @@
-"""Backups: the first one, one of unchanged databases, and one after a hundredth of the rows changed."""
+"""Benchmark of database backups: the first run, with unchanged data, and with 1 % of the rows changed."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _MEGABYTE = 1_000_000
 
 
 def compressions() -> tuple[str, str]:
-    """Borg's default level of zstd, and what drkit does by default: the same work for both."""
+    """Return the compression settings to compare: Borg's default zstd level and drkit's default."""
     return "zstd", default_compression()
 
 
 def measure(world: World, book: Book, rounds: int, baseline: Path | None = None) -> None:
-    """Every tool in turn, in each state of the data, ``rounds`` times from the beginning.
+    """Measure every tool in each state of the data. Each round starts with empty repositories.
 
     With ``baseline``, compare drkit with that other drkit executable instead of the other tools.
     """
@@ -39,22 +39,22 @@ def measure(world: World, book: Book, rounds: int, baseline: Path | None = None)
     references: list[Tool] = [DumpAlone(world), *[ByHand(world, compression) for compression in compressions()]]
     if baseline is not None:
         compared, references = [drkit, Drkit(world, _BASELINE, baseline.absolute())], []
-    least = sizes(world)
+    expected_sizes = sizes(world)
     for number in range(1, rounds + 1):
         print(f"backup, round {number} of {rounds}", flush=True)
         for tool in (*compared, *references):
-            made = tool.fresh()
-            _turn(world, book, tool, FIRST, least, made)
+            init_seconds = tool.fresh()
+            _turn(world, book, tool, FIRST, expected_sizes, init_seconds)
         for tool in compared:
-            _turn(world, book, tool, UNCHANGED, least)
+            _turn(world, book, tool, UNCHANGED, expected_sizes)
         update(world)
         for tool in compared:
-            _turn(world, book, tool, CHANGED, least)
+            _turn(world, book, tool, CHANGED, expected_sizes)
         compared.reverse()  # the first reader after an update also sets PostgreSQL's hint bits
 
 
 def sizes(world: World) -> dict[str, int]:
-    """The size of each database's dump, bytes."""
+    """Return the size of each database's dump in bytes."""
     file = world.directory / "size.dump"
     try:
         return {database: size_of_dump(world, database, file) for database in DATABASES}
@@ -70,47 +70,47 @@ def _turn(world: World, book: Book, tool: Tool, state: str, least: dict[str, int
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """Ratios first, then what they are made of."""
-    found: list[Figure] = []
+    """Return the time ratios, the durations and the peak memory."""
+    summary: list[Figure] = []
     for state, target in _TARGETS.items():
-        found += book.ratio(
+        summary += book.ratio(
             state, "drkit", _BASELINE, title=f"backup, {state}: drkit / baseline", target=_BASELINE_TARGET
         )
         for compression in compressions():
             against = f"borgmatic {compression}"
             title = f"backup, {state}: drkit / {against}"
-            found += book.ratio(state, "drkit", against, title=title, target=target)
-    found += _with_repository(book)
+            summary += book.ratio(state, "drkit", against, title=title, target=target)
+    summary += _with_repository(book)
     for state in _TARGETS:
         values = [run.seconds / run.over_two_cores for run in book.runs(state, "drkit")]
-        found += [Figure(f"backup, {state}: drkit / its work over two cores", TIMES, values)] if values else []
+        summary += [Figure(f"backup, {state}: drkit / CPU time on two cores", TIMES, values)] if values else []
     for state in _TARGETS:
-        for who in ("drkit", *[f"borgmatic {compression}" for compression in compressions()]):
-            found += book.times(state, who, title=f"backup, {state}: {who}")
-    for who in ("pg_dump > /dev/null", *[f"pg_dump | borg create {compression}" for compression in compressions()]):
-        found += book.times(FIRST, who, title=f"both databases: {who}")
-    return [*found, *_memory(book)]
+        for tool in ("drkit", *[f"borgmatic {compression}" for compression in compressions()]):
+            summary += book.times(state, tool, title=f"backup, {state}: {tool}")
+    for tool in ("pg_dump > /dev/null", *[f"pg_dump | borg create {compression}" for compression in compressions()]):
+        summary += book.times(FIRST, tool, title=f"both databases: {tool}")
+    return [*summary, *_memory(book)]
 
 
 def _with_repository(book: Book) -> list[Figure]:
-    """The first run against borgmatic with the making of the repository, which is a part of drkit's."""
-    found = []
+    """Compare first runs including borgmatic's ``repo-create``, which drkit's first backup also does."""
+    ratios = []
     for compression in compressions():
         against = f"borgmatic {compression}"
-        theirs = [
-            each["seconds"] + each[CREATED] for each in book.raw if (each["what"], each["who"]) == (FIRST, against)
+        borgmatic_seconds = [
+            record["seconds"] + record[CREATED] for record in book.raw if (record["what"], record["who"]) == (FIRST, against)
         ]
-        values = [mine / other for mine, other in zip(book.seconds(FIRST, "drkit"), theirs, strict=False)]
+        values = [seconds / other for seconds, other in zip(book.seconds(FIRST, "drkit"), borgmatic_seconds, strict=False)]
         if values:
-            found.append(Figure(f"backup, {FIRST}: drkit / {against}, repo-create included", TIMES, values))
-    return found
+            ratios.append(Figure(f"backup, {FIRST}: drkit / {against}, repo-create included", TIMES, values))
+    return ratios
 
 
 def _memory(book: Book) -> list[Figure]:
     runs = book.runs(FIRST, "drkit")
     if not runs:
         return []
-    name, _ = max((run.largest_child for run in runs), key=lambda each: each[1])
+    name, _ = max((run.largest_child for run in runs), key=lambda child: child[1])
     own = [run.own_peak / _MEGABYTE for run in runs]
     largest = [run.peaks.get(name, 0) / _MEGABYTE for run in runs]
     return [

@@ -1,4 +1,4 @@
-"""A whole cluster, the lab's with its sample workload: how long ``drkit backup`` takes for all of it."""
+"""Benchmark of a full ``drkit backup`` of the lab cluster with its sample workload."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ _MOST_SECONDS = 15.0
 
 
 def measure(world: World, book: Book, rounds: int) -> None:
-    """Back up everything that the cluster is: once into empty repositories, then ``rounds`` times again."""
-    with lab(world, "--workload") as found:
-        config = Path(found["config"])
+    """Back up the cluster once into empty repositories, then ``rounds`` more times."""
+    with lab(world, "--workload") as status:
+        config = Path(status["config"])
         env = {**world.environment("cluster"), "PATH": os.environ["PATH"]}
         backup = Program([DRKIT, "backup", "--config", str(config), "--json"], env)
-        for what in (FIRST, *[AGAIN] * rounds):
+        for case in (FIRST, *[AGAIN] * rounds):
             measured = world.meter.run([(backup,)], config.parent)
             if not json.loads(measured.output)["complete"]:
                 raise DrkitError("the recovery point is not complete")
-            book.add(what, "drkit", measured)
+            book.add(case, "drkit", measured)
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """Its times, and the memory that it took."""
-    peaks = [each.own_peak / 1e6 for each in book.runs(AGAIN, "drkit")]
+    """Return the durations and the peak memory."""
+    peaks = [run.own_peak / 1e6 for run in book.runs(AGAIN, "drkit")]
     return [
-        *book.times(FIRST, "drkit", title="whole cluster, first backup"),
-        *book.times(AGAIN, "drkit", title="whole cluster, backup again", target=_MOST_SECONDS),
-        *([Figure("whole cluster, backup again: peak memory", MEGABYTES, peaks)] if peaks else []),
+        *book.times(FIRST, "drkit", title="full cluster, first backup"),
+        *book.times(AGAIN, "drkit", title="full cluster, repeat backup", target=_MOST_SECONDS),
+        *([Figure("full cluster, repeat backup: peak memory", MEGABYTES, peaks)] if peaks else []),
     ]

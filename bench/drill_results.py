@@ -1,4 +1,4 @@
-"""What drills measured, as ``results/drills.json`` keeps it: of each run the worst probe of each kind that it asked."""
+"""Drill results in ``results/drills.json``: for each run, the worst probe of each kind."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Series, Verdict
 
 _KEPT = RESULTS / "drills.json"
-ASKED = {"http": "page", "sql-write": "write", "sql-read": "read", "dns": "name", "kube-api": "API", "tcp": "port"}
-"""What the rows call the kinds of probes, in their order."""
+ASKED = {"http": "HTTP", "sql-write": "write", "sql-read": "read", "dns": "DNS", "kube-api": "API", "tcp": "TCP"}
+"""Table labels of the probe kinds, in display order."""
 _BUSY_SECONDS = 0.5
-"""Half of the control probe's own timeout. A machine that needs longer to answer itself has windows of its own; up to
-there they are those of a quiet one, and a second longer at most."""
+"""Half the control probe's timeout. Below this latency, machine load adds at most a second to an outage."""
 
 
 @dataclass(frozen=True)
 class Worst:
-    """The probe of a kind that was out for longest: seconds, what it was allowed, what was expected and its error.
+    """The probe with the longest outage among those of one kind. Times are in seconds.
 
     Attributes:
-        error: how far off ``seconds`` may be, to either side.
-        off: names of the kind's probes that were further from what was expected of each than both errors; None where
-            that was not kept, and the worst one alone can be judged.
+        window: the allowed outage.
+        error: the measurement error of ``seconds``, in either direction.
+        off: the probes of this kind that missed their prediction by more than both errors combined. None if the run did
+            not record them, so that only the worst probe can be judged.
     """
 
     window: float
@@ -47,11 +47,13 @@ class Worst:
 
 @dataclass(frozen=True)
 class Measured:
-    """One run: its scenario, its outcome, how many acknowledged writes were lost, and the worst of each kind asked.
+    """The stored result of one drill.
 
     Attributes:
-        checks: of the load balancer: interval, timeout, retries.
-        control: the 99th percentile of the seconds that this machine needed to answer itself.
+        checks: the load balancer's health check, as ``interval/timeout/retries``.
+        lost: the number of acknowledged writes that were lost.
+        worst: the worst probe by probe kind.
+        control: the 99th percentile of the control probe's latency, in seconds.
     """
 
     scenario: str
@@ -64,7 +66,7 @@ class Measured:
 
     @property
     def counts(self) -> bool:
-        """Whether its figures are those of the cluster: the run is valid, and the machine had time for it."""
+        """Whether the run is valid and the machine was not overloaded."""
         return self.outcome != INVALID and self.control < _BUSY_SECONDS
 
 
@@ -72,37 +74,32 @@ _RUNS = TypeAdapter(dict[str, Measured])
 
 
 def measured(made: Verdict, checks: str) -> Measured:
-    """What a verdict says.
-
-    Args:
-        made: the verdict.
-        checks: of the load balancer: interval, timeout, retries.
-    """
-    of_kind: dict[str, list[Series]] = defaultdict(list)
-    for each in made.series:
-        if each.window is not None and not each.session:
-            of_kind[each.kind].append(each)
-    chosen = {kind: max(found, key=lambda each: each.longest) for kind, found in of_kind.items()}
+    """Summarize the verdict of a drill that ran with the health check setting ``checks``."""
+    by_kind: dict[str, list[Series]] = defaultdict(list)
+    for series in made.series:
+        if series.window is not None and not series.session:
+            by_kind[series.kind].append(series)
+    longest = {kind: max(group, key=lambda series: series.longest) for kind, group in by_kind.items()}
     worst = {
         kind: Worst(
-            each.window or 0.0,
-            each.longest,
-            each.predicted,
-            each.predicted_error,
-            _error(each),
-            tuple(one.probe for one in of_kind[kind] if _is_off(one)),
+            series.window or 0.0,
+            series.longest,
+            series.predicted,
+            series.predicted_error,
+            _error(series),
+            tuple(other.probe for other in by_kind[kind] if _is_off(other)),
         )
-        for kind, each in chosen.items()
+        for kind, series in longest.items()
     }
-    lost = sum(len(each.lost) for each in made.ledgers)
-    control = max((each.latency_p99 for each in made.series if each.kind == CONTROL), default=0.0)
+    lost = sum(len(ledger.lost) for ledger in made.ledgers)
+    control = max((series.latency_p99 for series in made.series if series.kind == CONTROL), default=0.0)
     outcome = made.outcome if made.proves else INVALID
     return Measured(made.scenario, made.started, outcome, checks, lost, worst, control)
 
 
 def _error(found: Series) -> float:
-    """How far off the longest outage may be, to either side."""
-    return max((each.error for each in found.outages), default=found.every)
+    """Return the measurement error of the longest outage, in either direction."""
+    return max((outage.error for outage in found.outages), default=found.every)
 
 
 def _is_off(found: Series) -> bool:
@@ -112,20 +109,20 @@ def _is_off(found: Series) -> bool:
 
 
 def by_interval(checks: str) -> float:
-    """Seconds from one check of the balancer to the next, by which its settings are put into order."""
+    """Return the interval of a health check setting in seconds."""
     return float(checks.partition("/")[0])
 
 
 def kept() -> dict[str, Measured]:
-    """The runs that are kept, by their names."""
+    """Return the stored runs by name."""
     return _RUNS.validate_json(_KEPT.read_bytes()) if _KEPT.exists() else {}
 
 
 def keep(verdicts: Iterable[Verdict], checks: str, lab: str) -> None:
-    """Add them. Not for two at once: the file is read and replaced."""
+    """Add verdicts to the results file. Callers must not run concurrently: the file is read and replaced."""
     runs = kept()
-    found = {f"{each.run} {lab}": measured(each, checks) for each in verdicts}
-    together = dict(sorted((runs | found).items()))
+    new_runs = {f"{verdict.run} {lab}": measured(verdict, checks) for verdict in verdicts}
+    merged = dict(sorted((runs | new_runs).items()))
     state.write_durably(
-        _KEPT, json.dumps({run: asdict(each) for run, each in together.items()}, indent=1) + "\n", mode=0o644
+        _KEPT, json.dumps({run: asdict(summary) for run, summary in merged.items()}, indent=1) + "\n", mode=0o644
     )

@@ -1,8 +1,8 @@
-"""The README's table of drills, from what is kept in ``results/drills.json``.
+"""The README's table of drill results: ``python -m bench.drill_table`` prints it from ``results/drills.json``.
 
-``python -m bench.drill_table`` prints it; ``python -m bench.drill_runs`` measures. A row is a scenario with one setting
-of the load balancer's checks. A cell is the worst probe of a kind over new connections: the longest outage of each run,
-of the last that count, in the median and at worst, and the window that it had; bold where the worst exceeded that.
+A row is a scenario with one health check setting. A cell describes the worst probe of one kind over new connections:
+the median and maximum of its longest outage in the latest usable runs, and its window. The cell is bold if the maximum
+exceeds the window.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
 
 
 def rows(runs: Iterable[Measured]) -> Iterator[str]:
-    """The table's lines; kinds of probes that no scenario judges have no column."""
-    valid = sorted((each for each in runs if each.counts), key=lambda each: each.started)
-    kinds = [kind for kind in ASKED if any(kind in each.worst for each in valid)]
+    """Yield the lines of the table. Probe kinds that no scenario judges get no column."""
+    valid = sorted((run for run in runs if run.counts), key=lambda run: run.started)
+    kinds = [kind for kind in ASKED if any(kind in run.worst for run in valid)]
     yield f"| scenario | checks | {' | '.join(ASKED[kind] for kind in kinds)} | runs | writes lost |"
     yield "|---" * (len(kinds) + 4) + "|"
-    pairs = dict.fromkeys((each.scenario, each.checks) for each in valid)
+    pairs = dict.fromkeys((run.scenario, run.checks) for run in valid)
     for scenario, checks in sorted(pairs, key=lambda pair: (pair[0], -by_interval(pair[1]))):
-        here = [each for each in valid if (each.scenario, each.checks) == (scenario, checks)][-LAST:]
-        cells = (_cell(kind, here) for kind in kinds)
-        lost = sum(each.lost for each in here)
-        yield f"| `{scenario}` | {checks} | {' | '.join(cells)} | {len(here)} | {lost} |"
+        latest = [run for run in valid if (run.scenario, run.checks) == (scenario, checks)][-LAST:]
+        cells = (_cell(kind, latest) for kind in kinds)
+        lost = sum(run.lost for run in latest)
+        yield f"| `{scenario}` | {checks} | {' | '.join(cells)} | {len(latest)} | {lost} |"
 
 
 def _cell(kind: str, runs: Sequence[Measured]) -> str:
-    found = [each.worst[kind] for each in runs if kind in each.worst]
-    if not found:
+    probes = [run.worst[kind] for run in runs if kind in run.worst]
+    if not probes:
         return ""
-    seconds, window = [each.seconds for each in found], found[-1].window
-    shown = f"{median(seconds):.1f} / {max(seconds):.1f} of {window:.0f} s"
-    return f"**{shown}**" if max(seconds) > window else shown
+    seconds, window = [probe.seconds for probe in probes], probes[-1].window
+    text = f"{median(seconds):.1f} / {max(seconds):.1f} of {window:.0f} s"
+    return f"**{text}**" if max(seconds) > window else text
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``python -m bench.export_once KUBECONFIG FILE``: one export of all objects into a file, to be measured."""
+"""``python -m bench.export_once KUBECONFIG FILE``: export all objects in a measurable process."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _BLOCK = 256 * 1024
 
 
 def export(access: Access, into: Path) -> dict[str, Any]:
-    """Export all objects into a file; what a descriptor says of them.
+    """Export all objects to a file and return the details for the descriptor.
 
     Raises:
-        DrkitError: not all of it could be exported.
+        DrkitError: the export is incomplete.
     """
     with ManifestsSource(connect(access)).open() as stream, into.open("wb") as file:
         while block := os.read(stream.fileno(), _BLOCK):
@@ -30,12 +30,12 @@ def export(access: Access, into: Path) -> dict[str, Any]:
         stream.finish()
         details = stream.details()
     if details["lacking"]:
-        raise DrkitError(f"not everything could be exported: {details['lacking']}")
+        raise DrkitError(f"the export is incomplete: {details['lacking']}")
     return details
 
 
 def main() -> None:
-    """Export, and say how many objects there were."""
+    """Export the objects and print their number."""
     details = export(read(Path(sys.argv[1])), Path(sys.argv[2]))
     print(sum(kind["listed"] for kind in details["kinds"].values()))
 

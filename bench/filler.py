@@ -1,4 +1,4 @@
-"""Objects for a cluster that is measured."""
+"""Generated Kubernetes objects for the export and apply benchmarks."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 _NAMESPACES = 10
 _WRITERS = 8
 _TEXT_CHARACTERS = 600
-"""With names, labels and what the API adds an object then has 1 KB."""
+"""Gives objects of 1 KB, including names, labels and fields that the API server adds."""
 
 
 class Filler:
-    """Makes ConfigMaps of 1 KB, the same ones in every run."""
+    """A generator of 1 KB ConfigMaps that are identical in every run."""
 
     def __init__(self, access: Access) -> None:
         identity = Identity(access, SystemClock())
@@ -37,8 +37,8 @@ class Filler:
             self._post("/api/v1/namespaces", {"metadata": {"name": f"bench-{number}"}})
 
     def fill(self, numbers: range) -> None:
-        """Make those with these numbers."""
-        print(f"making {len(numbers)} objects", flush=True)
+        """Create one ConfigMap for each number."""
+        print(f"creating {len(numbers)} objects", flush=True)
         texts = [self._text() for _ in numbers]
         with ThreadPoolExecutor(_WRITERS) as pool:
             list(pool.map(self._make, numbers, texts))
@@ -54,6 +54,6 @@ class Filler:
         self._post(f"/api/v1/namespaces/{namespace}/configmaps", obj)
 
     def _post(self, path: str, obj: dict[str, Any]) -> None:
-        answer = self._pool.request("POST", path, body=json.dumps(obj), headers=self._headers)
-        if answer.status != 201:
-            raise DrkitError(f"{path}: {answer.status} {answer.data[:200]!r}")
+        response = self._pool.request("POST", path, body=json.dumps(obj), headers=self._headers)
+        if response.status != 201:
+            raise DrkitError(f"{path}: {response.status} {response.data[:200]!r}")

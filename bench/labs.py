@@ -1,4 +1,4 @@
-"""A lab for the time of a measurement."""
+"""Temporary labs for benchmarks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _LAB_SECONDS = 3600.0
 
 @contextmanager
 def lab(world: World, *options: str) -> Iterator[dict[str, Any]]:
-    """What ``drkit lab status`` says of a lab that was brought up with these options, and is removed after the body."""
+    """Start a lab with these options, yield its status document, and remove the lab on exit."""
     name, env = f"bench-{os.getpid()}", environment(world)
     try:
         yield json.loads(run([DRKIT, "lab", "up", "--name", name, *options, "--json"], env, _LAB_SECONDS))
@@ -31,7 +31,7 @@ def lab(world: World, *options: str) -> Iterator[dict[str, Any]]:
 
 
 def environment(world: World) -> dict[str, str]:
-    """Who brings labs up. What a lab is built of is the user's, so that it is built once."""
-    kept = {key: os.environ[key] for key in ("HOME", "XDG_CACHE_HOME", "PATH") if key in os.environ}
+    """Return the environment for ``drkit lab``. It uses the user's cache, so that the lab is built only once."""
+    inherited = {key: os.environ[key] for key in ("HOME", "XDG_CACHE_HOME", "PATH") if key in os.environ}
     # The stand-ins, so that results are comparable with and without a container registry.
-    return {**kept, "DRKIT_LAB_REGISTRY": "none", "XDG_STATE_HOME": str(world.directory / "lab-state")}
+    return {**inherited, "DRKIT_LAB_REGISTRY": "none", "XDG_STATE_HOME": str(world.directory / "lab-state")}

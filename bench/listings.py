@@ -1,4 +1,4 @@
-"""Short commands: listing a vault with many archives, against Borg's own listing; and ``drkit --help``."""
+"""Benchmarks of short commands: ``drkit points`` against ``borg list``, and ``drkit --help``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,13 @@ BORG = "borg list --json"
 _TARGET = 2.0
 _HELP_SECONDS = 0.25
 _IN_A_POINT = 3
-"""Archives that a run makes here: the database, the globals, the descriptor."""
+"""The database, the globals and the descriptor."""
 
 
 class _Small(Drkit):
     """drkit with one tiny database and a vault in a local directory."""
 
     def vault(self) -> Path:
-        """The repository."""
         return self.world.directory / "points"
 
     def _configuration(self) -> dict[str, Any]:
@@ -41,40 +40,35 @@ class _Small(Drkit):
 
 
 def measure(world: World, book: Book, rounds: int, archives: int) -> None:
-    """Make the archives, one point after the other, then list them, with caches and without.
+    """Fill a vault with about ``archives`` archives, then list it with cold and warm caches.
 
-    Args:
-        world: where.
-        book: takes the measurements.
-        rounds: how often each listing is measured, at least three times.
-        archives: about how many the vault shall hold.
+    Each listing is measured at least three times.
     """
-    small = _Small(world, "points")
+    drkit = _Small(world, "points")
     points = -(-archives // _IN_A_POINT)
-    _fill(small, points)
+    _fill(drkit, points)
     env = {**world.environment("borg-list"), "BORG_PASSPHRASE": PASSPHRASE}
-    theirs = Program([borg(), "list", "--json", str(small.vault())], env)
-    ours = small.program("points", "--json")
-    for what in (COLD, WARM):
+    borg_list = Program([borg(), "list", "--json", str(drkit.vault())], env)
+    drkit_points = drkit.program("points", "--json")
+    for case in (COLD, WARM):
         for _ in range(max(3, rounds)):
-            for who, program in (("drkit", ours), (BORG, theirs)):
-                if what == COLD:
+            for tool, program in (("drkit", drkit_points), (BORG, borg_list)):
+                if case == COLD:
                     _forget(world, "points", "borg-list")
                 measured = world.meter.run([(program,)], world.directory)
                 listed = json.loads(measured.output)
-                book.add(what, who, measured)
-                _see(len(listed["points" if who == "drkit" else "archives"]), points, who)
+                book.add(case, tool, measured)
+                _see(len(listed["points" if tool == "drkit" else "archives"]), points, tool)
 
 
 def _fill(small: _Small, points: int) -> None:
-    print(f"making {points} recovery points", flush=True)
+    print(f"creating {points} recovery points", flush=True)
     backup = small.program("backup", "databases", "--json")
     for _ in range(points):
         run(list(backup.argv), dict(backup.env))
 
 
 def _forget(world: World, *names: str) -> None:
-    """Remove caches: drkit's own, and those of the Borg that it or the user calls."""
     for name in names:
         for cache in sorted(world.home(name).rglob(".cache")):
             shutil.rmtree(cache, ignore_errors=True)
@@ -86,7 +80,7 @@ def _see(found: int, points: int, who: str) -> None:
 
 
 def measure_help(world: World, book: Book, times: int) -> None:
-    """``drkit --help``, from start to end."""
+    """Measure the run time of ``drkit --help``."""
     program = Drkit(world).program()
     argv = [program.argv[0], "--help"]
     for _ in range(times):
@@ -94,11 +88,11 @@ def measure_help(world: World, book: Book, times: int) -> None:
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """Ratios, times, and the help."""
-    found: list[Figure] = []
-    for what in (WARM, COLD):
-        found += book.ratio(what, "drkit", BORG, title=f"{what}: drkit points / {BORG}", target=_TARGET)
-    for what in (WARM, COLD):
-        for who in ("drkit", BORG):
-            found += book.times(what, who, title=f"{what}: {who}")
-    return [*found, *book.times(HELP, "drkit", title="drkit --help", target=_HELP_SECONDS)]
+    """Return the time ratios and durations of the listings, and the duration of ``--help``."""
+    summary: list[Figure] = []
+    for case in (WARM, COLD):
+        summary += book.ratio(case, "drkit", BORG, title=f"{case}: drkit points / {BORG}", target=_TARGET)
+    for case in (WARM, COLD):
+        for tool in ("drkit", BORG):
+            summary += book.times(case, tool, title=f"{case}: {tool}")
+    return [*summary, *book.times(HELP, "drkit", title="drkit --help", target=_HELP_SECONDS)]

@@ -1,4 +1,4 @@
-"""Runs programs and measures them: time by the clock, processor time of everything concerned, peak memory."""
+"""Measurement of programs: wall-clock time, CPU time of all processes involved, and peak memory."""
 
 from __future__ import annotations
 
@@ -21,55 +21,55 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CORES = 2
-"""The work of everybody is divided by so many: what perfect use of two cores would take."""
+"""Total CPU time divided by this number is the ideal duration on two cores."""
 _SAMPLING_SECONDS = 0.25
 _QUIET_SECONDS = 15.0
 _IDLE = 0.15
-"""The machine counts as idle where all that runs on it needs no more than this part of one core."""
+"""The machine counts as idle if its total load is at most this fraction of one core."""
 _GLANCE_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
 class Program:
-    """A program to run: its arguments and its whole environment."""
+    """A command line with its complete environment."""
 
     argv: Sequence[str]
     env: Mapping[str, str]
     discard: bool = False
-    """What it prints is thrown away, not kept."""
+    """Whether to discard stdout."""
 
 
 Pipeline = tuple[Program, ...]
-"""Programs that run side by side, each reading what the one before it prints."""
+"""Programs connected by pipes."""
 
 
 @dataclass(frozen=True)
 class Measured:
-    """What one run took. Seconds and bytes."""
+    """The resource usage of one run, in seconds and bytes. The field names are stored in the results."""
 
     seconds: float
     work: Mapping[str, float]
-    """Processor time by who spent it: the programs and their children, PostgreSQL's server, sshd with borg serve."""
+    """CPU time by consumer: the programs with their children, the PostgreSQL server, sshd with borg serve."""
     others: float
-    """Processor time of everything else on the machine meanwhile; much of it spoils the figure."""
+    """CPU time of unrelated processes during the run. A high value makes the result unreliable."""
     own_peak: int
     """Peak memory of the first program itself."""
     peaks: Mapping[str, int]
-    """Peak memory of each program below it, by name."""
+    """Peak memory of each descendant, by program name."""
     output: str = field(default="", repr=False)
 
     @property
     def over_two_cores(self) -> float:
-        """Seconds that the same work takes where two cores never idle."""
+        """The duration of the same work on two fully used cores."""
         return sum(self.work.values()) / CORES
 
     @property
     def largest_child(self) -> tuple[str, int]:
-        """The program below it that took the most memory."""
+        """The name and peak memory of the largest descendant."""
         return max(self.peaks.items(), key=lambda item: item[1], default=("", 0))
 
     def as_json(self) -> dict[str, Any]:
-        """Every figure, without what the program printed."""
+        """Return all values except the program's output."""
         figures = asdict(self)
         del figures["output"]
         figures["seconds"] = round(self.seconds, 4)
@@ -80,7 +80,7 @@ class Measured:
 
 @dataclass
 class _Peaks:
-    """Watches a process and those below it; the kernel keeps the peaks, they only have to be read before the end."""
+    """Peak memory of a process tree. The kernel tracks each peak, but only until the process exits."""
 
     root: int
     own: int = 0
@@ -99,21 +99,21 @@ class _Peaks:
 
     def _watch(self) -> None:
         while not self._stop.wait(_SAMPLING_SECONDS):
-            for each in tree(self.root):
-                peak = peak_memory(each.pid)
-                if each.pid == self.root:
+            for member in tree(self.root):
+                peak = peak_memory(member.pid)
+                if member.pid == self.root:
                     self.own = max(self.own, peak)
                 else:
-                    self.children[each.name] = max(self.children.get(each.name, 0), peak)
+                    self.children[member.name] = max(self.children.get(member.name, 0), peak)
 
 
 class Meter:
-    """Measures runs on a machine where these servers are the only others concerned.
+    """A runner that measures programs together with the servers that work for them.
 
     Args:
-        servers: process ids of servers whose work counts, by name.
-        sessions: the one of them whose children are sessions that must have ended before anything is read.
-        patience: seconds to wait before each run, at the most, for others to leave the machine idle.
+        servers: process ids of the servers whose CPU time counts, by name.
+        sessions: the server whose child processes must exit before counters are read.
+        idle_timeout: maximum seconds to wait for an idle machine before each run.
     """
 
     def __init__(self, servers: Mapping[str, int], sessions: str, patience: float) -> None:
@@ -122,7 +122,7 @@ class Meter:
         self._patience = patience
 
     def beside(self, servers: Mapping[str, int]) -> Meter:
-        """One for which the work of these servers counts too."""
+        """Return a meter that also counts the CPU time of these servers."""
         sessions = next(name for name, pid in self._servers.items() if pid == self._sessions)
         return Meter({**self._servers, **servers}, sessions, self._patience)
 
@@ -130,36 +130,36 @@ class Meter:
         """Run pipelines one after the other and measure them as one.
 
         Args:
-            jobs: what to run.
-            directory: where what they print is kept for the time of the run.
+            jobs: the pipelines.
+            directory: the place for temporary output files.
 
         Raises:
-            DrkitError: a program failed; with its last words.
+            DrkitError: a program failed. The message includes the end of its stderr.
         """
         self._await_quiet()
         os.sync()
         self._await_idleness()
-        before, machine, began = self._work(), _not_ours(), time.monotonic()
-        own, output = 0, ""
+        before, machine, started = self._work(), _not_ours(), time.monotonic()
+        own_peak, output = 0, ""
         peaks: dict[str, int] = {}
         for job in jobs:
-            ended = _run(job, directory)
-            own = max(own, ended.own)
-            peaks.update({name: max(peak, peaks.get(name, 0)) for name, peak in ended.peaks.items()})
-            output += ended.output
-        seconds = time.monotonic() - began
+            result = _run(job, directory)
+            own_peak = max(own_peak, result.own)
+            peaks.update({name: max(peak, peaks.get(name, 0)) for name, peak in result.peaks.items()})
+            output += result.output
+        seconds = time.monotonic() - started
         self._await_quiet()
         after = self._work()
         work = {name: after[name] - before[name] for name in after}
         others = max(0.0, _not_ours() - machine - sum(work.values()))
-        return Measured(seconds, work, others, own, peaks, output)
+        return Measured(seconds, work, others, own_peak, peaks, output)
 
     def watch(self, body: Callable[[], None]) -> Measured:
-        """Measure what this process has done by programs that have ended when it returns; they have no peaks."""
+        """Measure a function whose child processes exit before it returns. Memory is not measured."""
         self._await_idleness()
-        before, machine, began = self._work(), _not_ours(), time.monotonic()
+        before, machine, started = self._work(), _not_ours(), time.monotonic()
         body()
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
         after = self._work()
         work = {name: after[name] - before[name] for name in after}
         return Measured(seconds, work, max(0.0, _not_ours() - machine - sum(work.values())), 0, {})
@@ -170,20 +170,20 @@ class Meter:
         return {"programs": usage.ru_utime + usage.ru_stime, **servers}
 
     def _await_idleness(self) -> None:
-        until = time.monotonic() + self._patience
-        while time.monotonic() < until:
-            began = machine_seconds()
-            time.sleep(_GLANCE_SECONDS)  # how much is used can only be seen over some time
-            if machine_seconds() - began <= _IDLE * _GLANCE_SECONDS:
+        deadline = time.monotonic() + self._patience
+        while time.monotonic() < deadline:
+            before = machine_seconds()
+            time.sleep(_GLANCE_SECONDS)  # load can only be measured over an interval
+            if machine_seconds() - before <= _IDLE * _GLANCE_SECONDS:
                 return
 
     def _await_quiet(self) -> None:
-        """Wait for sessions of the run before: borg serve ends a little after its client."""
-        until = time.monotonic() + _QUIET_SECONDS
+        """Wait for SSH sessions to end: borg serve exits shortly after its client."""
+        deadline = time.monotonic() + _QUIET_SECONDS
         while len(tree(self._sessions)) > 1:
-            if time.monotonic() > until:
-                raise DrkitError("a session of sshd does not end")
-            time.sleep(0.02)  # the kernel tells nobody but the parent when a process ends
+            if time.monotonic() > deadline:
+                raise DrkitError("timed out waiting for an sshd session to end")
+            time.sleep(0.02)  # only the parent is notified when a process exits
 
 
 def _not_ours() -> float:
@@ -198,24 +198,24 @@ class _Ended:
 
 
 def _run(job: Pipeline, directory: Path) -> _Ended:
-    with tempfile.TemporaryFile(dir=directory) as printed, tempfile.TemporaryFile(dir=directory) as said:
+    with tempfile.TemporaryFile(dir=directory) as output, tempfile.TemporaryFile(dir=directory) as stderr:
         children: list[subprocess.Popen[bytes]] = []
         try:
             for program in job:
-                children.append(_start(program, children, job, printed, said))
+                children.append(_start(program, children, job, output, stderr))
             peaks = _Peaks(children[0].pid)
             with peaks.watching():
                 statuses = [child.wait() for child in children]
         finally:
             for child in children:
                 process.stop(child)
-        said.seek(0)
+        stderr.seek(0)
         if any(statuses):
             raise DrkitError(
-                f"{_shown(job)} ended with {statuses}\n{process.tail(said.read().decode(errors='replace'))}"
+                f"{_shown(job)} exited with {statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
             )
-        printed.seek(0)
-        return _Ended(peaks.own, peaks.children, printed.read().decode(errors="replace"))
+        output.seek(0)
+        return _Ended(peaks.own, peaks.children, output.read().decode(errors="replace"))
 
 
 def _start(
@@ -228,7 +228,7 @@ def _start(
         program.argv, env=program.env, stdin=subprocess.DEVNULL if stdin is None else stdin, stdout=stdout, stderr=said
     )
     if stdin is not None:
-        stdin.close()  # the child has it; while we had it too, the program before would not see the child go
+        stdin.close()  # otherwise the upstream program gets no SIGPIPE when the child exits
     return child
 
 

@@ -1,9 +1,8 @@
-"""The README's table of what was predicted beside what was measured, from the verdicts kept in ``results/drills.json``.
+"""The README's table of predicted and measured outages: ``python -m bench.prediction_table`` prints it.
 
-``python -m bench.prediction_table`` prints it; ``python -m bench.drill_runs`` measures what it is made of. A row
-is a scenario, the load balancer's checks and a kind of question: the worst probe of that kind over new connections in
-each of the last runs that count. A run is inside where each of the kind's probes was within what was
-predicted for it, give or take that prediction's error and the drill's own.
+A row is a scenario, a health check setting and a probe kind. It describes the worst probe of that kind over new
+connections in the latest usable runs of ``results/drills.json``. A run is inside the error bar if every probe of the
+kind matched its prediction within the sum of the prediction error and the measurement error.
 """
 
 from __future__ import annotations
@@ -19,28 +18,28 @@ if TYPE_CHECKING:
 
     from bench.drill_results import Measured, Worst
 
-_HEAD = ("scenario", "checks", "asked", "predicted", "measured: median", "worst", "inside the error bar")
+_HEAD = ("scenario", "checks", "probe", "predicted", "measured: median", "worst", "inside the error bar")
 
 
 def rows(runs: Iterable[Measured]) -> Iterator[str]:
-    """A row for each scenario, setting and kind of which something was predicted, after the table's head."""
-    valid = sorted((each for each in runs if each.counts), key=lambda each: each.started)
+    """Yield the header, then a row for each scenario, setting and probe kind with a prediction."""
+    valid = sorted((run for run in runs if run.counts), key=lambda run: run.started)
     yield f"| {' | '.join(_HEAD)} |"
     yield "|---" * len(_HEAD) + "|"
-    for scenario in sorted({each.scenario for each in valid}):
-        for checks in sorted({each.checks for each in valid}, key=by_interval, reverse=True):
-            here = [each for each in valid if (each.scenario, each.checks) == (scenario, checks)]
-            for kind, asked in ASKED.items():
-                found = [each.worst[kind] for each in here if kind in each.worst]
-                found = [each for each in found if each.predicted is not None][-LAST:]
-                if found:
-                    yield f"| `{scenario}` | {checks} | {asked} | {' | '.join(_compared(found))} |"
+    for scenario in sorted({run.scenario for run in valid}):
+        for checks in sorted({run.checks for run in valid}, key=by_interval, reverse=True):
+            matching = [run for run in valid if (run.scenario, run.checks) == (scenario, checks)]
+            for kind, label in ASKED.items():
+                probes = [run.worst[kind] for run in matching if kind in run.worst]
+                probes = [probe for probe in probes if probe.predicted is not None][-LAST:]
+                if probes:
+                    yield f"| `{scenario}` | {checks} | {label} | {' | '.join(_compared(probes))} |"
 
 
 def _compared(found: Sequence[Worst]) -> Iterator[str]:
-    # Where pods stood when a drill began decides as well: runs of one setting may have been predicted differently.
-    yield " or ".join(dict.fromkeys(f"{each.predicted or 0:.1f} ± {each.predicted_error or 0:.1f} s" for each in found))
-    seconds = [each.seconds for each in found]
+    # Predictions depend on pod placement, so they can differ between runs with the same setting.
+    yield " or ".join(dict.fromkeys(f"{probe.predicted or 0:.1f} ± {probe.predicted_error or 0:.1f} s" for probe in found))
+    seconds = [probe.seconds for probe in found]
     yield f"{median(seconds):.1f} s"
     yield f"{max(seconds):.1f} s"
     yield f"{sum(map(_inside, found))} of {len(found)} runs"

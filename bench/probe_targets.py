@@ -1,7 +1,7 @@
-"""``python -m bench.probe_targets DIRECTORY``: what probes ask, in a process of its own, until its stdin ends.
+"""``python -m bench.probe_targets DIRECTORY``: serve probe targets until stdin is closed.
 
-Prints the ports as JSON: pages with and without TLS, a port that repeats what it is told, and DNS over TCP and UDP.
-``DIRECTORY`` gets the certificate, ``certificate.pem``, which is for ``NAME``.
+Prints the ports as JSON: HTTP, HTTPS, TCP echo, and DNS over TCP and UDP. The certificate for ``NAME`` is written to
+``DIRECTORY/certificate.pem``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PAGE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 1
 
 
 class _Page(asyncio.Protocol):
-    """A page, whatever is asked."""
+    """An HTTP server that sends the same response to every request."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -37,17 +37,16 @@ class _Page(asyncio.Protocol):
 
 
 class _Echo(_Page):
-    """What it is told."""
 
     def data_received(self, data: bytes) -> None:
         self._transport.write(data)
 
 
 def _answer(wire: bytes) -> bytes:
-    asked = dns.message.from_wire(wire)
-    answer = dns.message.make_response(asked)
-    answer.answer.append(dns.rrset.from_text(asked.question[0].name, 10, "IN", "A", "192.0.2.7"))
-    return answer.to_wire()
+    query = dns.message.from_wire(wire)
+    response = dns.message.make_response(query)
+    response.answer.append(dns.rrset.from_text(query.question[0].name, 10, "IN", "A", "192.0.2.7"))
+    return response.to_wire()
 
 
 class _DnsOverTcp(_Page):
@@ -68,10 +67,10 @@ async def _serve(directory: Path) -> None:
     loop = asyncio.get_running_loop()
     certificate, key = self_signed([NAME])
     (directory / "certificate.pem").write_text(certificate, encoding="ascii")
-    both = directory / "both.pem"
-    both.write_text(certificate + key, encoding="ascii")
+    bundle = directory / "both.pem"
+    bundle.write_text(certificate + key, encoding="ascii")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(both)
+    context.load_cert_chain(bundle)
     kinds: list[tuple[str, Callable[[], asyncio.Protocol], ssl.SSLContext | None]] = [
         ("http", _Page, None),
         ("https", _Page, context),

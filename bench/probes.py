@@ -1,6 +1,7 @@
-"""The prober: ten targets on loopback, each asked fifty times a second over new connections; how late, at what cost.
+"""Benchmark of the prober's scheduling delay and CPU usage.
 
-Real are PostgreSQL and TLS; pages, ports and names are answered by another process. The control probe is an eleventh.
+Ten loopback targets and the control probe each get 50 requests per second over new connections. PostgreSQL and TLS are
+real. A separate process answers HTTP, TCP and DNS.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def _targets() -> Iterator[_Targets]:
             assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
             line = child.stdout.readline()
             if not line:
-                raise DrkitError("the targets of the probes do not start")
+                raise DrkitError("the probe targets failed to start")
             certificate = (Path(directory) / "certificate.pem").read_text(encoding="ascii")
             yield _Targets(child.pid, json.loads(line), certificate)
         finally:
@@ -77,7 +78,7 @@ def _asked(world: World, targets: _Targets) -> list[Asking]:
 
     api = Access(f"https://{NAME}:6443", targets.certificate.encode(), "", Credentials())
     sql = Sql(world.postgres.address(DATABASE), "bench")
-    hows: list[tuple[str, How]] = [
+    requests: list[tuple[str, How]] = [
         (values.HTTP, Http(f"http://{NAME}/health", at("http"))),
         (values.HTTP, Http(f"http://{NAME}/ready", at("http"))),
         (values.HTTP, Http(f"https://{NAME}/health", at("https"), targets.certificate)),
@@ -91,65 +92,57 @@ def _asked(world: World, targets: _Targets) -> list[Asking]:
         (values.CONTROL, Control()),
     ]
     numbers = count(1)
-    return [Asking(Probe(f"{kind} {next(numbers)}", kind, NAME, _EVERY, _TIMEOUT, None), how) for kind, how in hows]
+    return [Asking(Probe(f"{kind} {next(numbers)}", kind, NAME, _EVERY, _TIMEOUT, None), request) for kind, request in requests]
 
 
 def measure(world: World, book: Book, rounds: int, seconds: float) -> None:
-    """Ask for so many seconds, in each round.
-
-    Args:
-        world: where.
-        book: takes the measurements.
-        rounds: how often.
-        seconds: how long each.
-    """
+    """Run the probes for ``seconds`` in each round."""
     world.recreate(DATABASE)
     world.execute(DATABASE, *SETUP)
     with _targets() as targets:
-        askings = _asked(world, targets)
+        probes = _asked(world, targets)
         meter = world.meter.beside({"targets": targets.pid})
         for number in range(rounds):
             path = world.directory / f"record-{number}"
-            measured = meter.watch(partial(_probe, path, askings, seconds))
-            book.add(WHAT, "drkit", measured, **_seen(path, len(askings)))
+            measured = meter.watch(partial(_probe, path, probes, seconds))
+            book.add(WHAT, "drkit", measured, **_seen(path, len(probes)))
 
 
 def _probe(path: Path, askings: Sequence[Asking], seconds: float) -> None:
     with Recorder(path, time.monotonic()) as recorder, start(path, recorder.start, askings):
-        time.sleep(seconds)  # that is what is measured
+        time.sleep(seconds)  # the probes run in the background
 
 
 def _seen(path: Path, probes: int) -> dict[str, float]:
-    """What the record says."""
     entries = list(read(path))
-    asked = [each for each in entries if isinstance(each, Asked)]
-    used = [each for each in entries if isinstance(each, Used)][-1]
-    if len({each.probe for each in asked}) != probes:
-        raise DrkitError("some of the probes have asked nothing")
-    failing = {each.probe for each in asked} - {each.probe for each in asked if each.outcome == OK}
+    requests = [entry for entry in entries if isinstance(entry, Asked)]
+    usage = [entry for entry in entries if isinstance(entry, Used)][-1]
+    if len({entry.probe for entry in requests}) != probes:
+        raise DrkitError("some probes sent no requests")
+    failing = {entry.probe for entry in requests} - {entry.probe for entry in requests if entry.outcome == OK}
     if failing:
         raise DrkitError(f"every request of these probes failed: {', '.join(sorted(failing))}")
-    late = sorted(each.sent - each.due for each in asked)
-    latency = sorted(each.at - each.due for each in asked)
+    delays = sorted(entry.sent - entry.due for entry in requests)
+    latency = sorted(entry.at - entry.due for entry in requests)
     return {
-        "questions": len(asked),
-        "not_ok": len([each for each in asked if each.outcome != OK]),
-        "late_p50_ms": round(1000 * late[len(late) // 2], 3),
-        "late_p99_ms": round(1000 * late[len(late) * 99 // 100], 3),
-        "late_worst_ms": round(1000 * late[-1], 3),
+        "questions": len(requests),
+        "not_ok": len([entry for entry in requests if entry.outcome != OK]),
+        "late_p50_ms": round(1000 * delays[len(delays) // 2], 3),
+        "late_p99_ms": round(1000 * delays[len(delays) * 99 // 100], 3),
+        "late_worst_ms": round(1000 * delays[-1], 3),
         "latency_p50_ms": round(1000 * latency[len(latency) // 2], 3),
-        "cores": round(used.cpu_seconds / used.wall_seconds, 3),
+        "cores": round(usage.cpu_seconds / usage.wall_seconds, 3),
     }
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """Lateness and cost."""
-    rounds = [each for each in book.raw if each["what"] == WHAT]
+    """Return the scheduling delay and the CPU usage."""
+    rounds = [record for record in book.raw if record["what"] == WHAT]
     if not rounds:
         return []
-    asked = f"probes: 10 targets, 50/s each, {sum(each['not_ok'] for each in rounds)} not ok"
+    title = f"probes: 10 targets, 50/s each, {sum(record['not_ok'] for record in rounds)} failed"
     return [
-        Figure(f"{asked}: 99 % leave within", _MILLISECONDS, [each["late_p99_ms"] for each in rounds], _LATEST_MS),
-        Figure("probes: half leave within", _MILLISECONDS, [each["late_p50_ms"] for each in rounds]),
-        Figure("probes: processor", " cores", [each["cores"] for each in rounds], _MOST_CORES),
+        Figure(f"{title}: p99 send delay", _MILLISECONDS, [record["late_p99_ms"] for record in rounds], _LATEST_MS),
+        Figure("probes: median send delay", _MILLISECONDS, [record["late_p50_ms"] for record in rounds]),
+        Figure("probes: CPU", " cores", [record["cores"] for record in rounds], _MOST_CORES),
     ]

@@ -1,4 +1,4 @@
-"""What the kernel says of running processes: who started whom, processor time, peak memory (proc(5))."""
+"""Process ancestry, CPU time and peak memory, read from proc(5)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class Process:
-    """A process as ``/proc/<pid>/stat`` has it."""
+    """A process as described by ``/proc/<pid>/stat``."""
 
     pid: int
     parent: int
     name: str
     seconds: float
-    """Processor time, user and system, its own and that of the children that it has waited for."""
+    """User and system CPU time, including that of reaped children."""
 
 
 def _read(pid: int) -> Process | None:
@@ -26,7 +26,7 @@ def _read(pid: int) -> Process | None:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The name stands in parentheses and may hold any character, parentheses too.
+    # The name is in parentheses and may contain any character, including parentheses.
     head, _, rest = text.rpartition(")")
     fields = rest.split()
     ticks = sum(int(field) for field in fields[11:15])
@@ -34,36 +34,36 @@ def _read(pid: int) -> Process | None:
 
 
 def tree(root: int) -> list[Process]:
-    """``root`` and its descendants, ``root`` first; empty where it is gone."""
-    found = [
+    """Return ``root`` followed by its descendants, or an empty list if ``root`` has exited."""
+    processes = [
         process for entry in Path("/proc").iterdir() if entry.name.isdigit() and (process := _read(int(entry.name)))
     ]
     children = defaultdict(list)
-    for process in found:
+    for process in processes:
         children[process.parent].append(process)
-    reached = [process for process in found if process.pid == root]
-    for process in reached:
-        reached += children[process.pid]
-    return reached
+    members = [process for process in processes if process.pid == root]
+    for process in members:
+        members += children[process.pid]
+    return members
 
 
 def processor_seconds(root: int) -> float:
-    """Processor time of ``root``, of all below it, and of those below it that have ended and were waited for."""
+    """Return the CPU time of ``root`` and its descendants, including reaped ones."""
     return sum(process.seconds for process in tree(root))
 
 
 def machine_seconds() -> float:
-    """Processor time that all processes and the kernel have used since the machine started."""
+    """Return the CPU time that all processes and the kernel have used since boot."""
     fields = Path("/proc/stat").read_text(encoding="ascii").split(maxsplit=8)[1:8]
     user, nice, system, _idle, _waiting, interrupts, soft_interrupts = map(int, fields)
     return (user + nice + system + interrupts + soft_interrupts) / _TICKS
 
 
 def peak_memory(pid: int) -> int:
-    """The most resident memory that a process had since its program was started, in bytes; 0 where it is gone.
+    """Return a process's peak resident memory since exec in bytes, or 0 if the process has exited.
 
-    ``ru_maxrss`` would not do: of a child it is the largest of itself and all its children, and it begins with
-    what the parent had at the fork.
+    ``ru_maxrss`` is unsuitable: it is the maximum over a child and all its descendants, and starts at the parent's size
+    at the fork.
     """
     try:
         for line in Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace").splitlines():

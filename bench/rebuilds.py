@@ -1,6 +1,6 @@
-"""A whole cluster that lost every node: how long ``drkit restore`` takes until it answers and every proof is equal.
+"""Benchmark of the recovery time after the loss of every node, including verification.
 
-The lab's cluster with its sample workload, on new servers of the stand-in for Hetzner's API: ``drkit lab rehearse``.
+``drkit lab rehearse`` restores the lab cluster with its sample workload to new servers of the Hetzner stand-in.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ _MOST_SECONDS = 300.0
 
 
 def measure(world: World, book: Book, rounds: int) -> None:
-    """Rehearse in both modes, ``rounds`` times; each time in a lab of its own."""
+    """Rehearse a restore ``rounds`` times in both modes, each time in a new lab."""
     name, env = f"bench-{os.getpid()}", environment(world)
     for _ in range(rounds):
         for mode in MODES:
             rehearsal = Program([DRKIT, "lab", "rehearse", "--name", name, "--mode", mode, "--json"], env)
             try:
                 measured = world.meter.run([(rehearsal,)], world.directory)
-                found = json.loads(measured.output)
-                if not found["proofs_equal"]:
-                    raise DrkitError(f"mode {mode}: the proofs are not equal")
+                report = json.loads(measured.output)
+                if not report["proofs_equal"]:
+                    raise DrkitError(f"mode {mode}: the restored data does not match its fingerprints")
             finally:
                 run([DRKIT, "lab", "down", "--name", name], env)
-            book.add(f"rehearsal, mode {mode}", "drkit", measured, mode=mode, rto_seconds=found["rto_seconds"])
+            book.add(f"rehearsal, mode {mode}", "drkit", measured, mode=mode, rto_seconds=report["rto_seconds"])
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """What a restore took, without what the rehearsal does before it and after."""
-    taken = {mode: [each["rto_seconds"] for each in book.raw if each.get("mode") == mode] for mode in MODES}
+    """Return the recovery times, excluding the rehearsal's setup and cleanup."""
+    durations = {mode: [record["rto_seconds"] for record in book.raw if record.get("mode") == mode] for mode in MODES}
     return [
-        Figure(f"whole cluster lost, mode {mode}: until it answers and is proven", SECONDS, values, _MOST_SECONDS)
-        for mode, values in taken.items()
+        Figure(f"cluster restore, mode {mode}: until healthy and verified", SECONDS, values, _MOST_SECONDS)
+        for mode, values in durations.items()
         if values
     ]

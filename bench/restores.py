@@ -1,4 +1,4 @@
-"""Restores of one database, against ``pg_restore`` from a local file."""
+"""Benchmark of restoring one database: drkit against pg_restore and borgmatic."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _DATABASE = DATABASES[0]
 
 
 def measure(world: World, book: Book, rounds: int) -> None:
-    """Each way in turn. Every one ends with the same rows in a database that was not there, or empty, before."""
+    """Measure each restore method. All load the same rows into a new or empty database."""
     drkit, borgmatic = Drkit(world), Borgmatic(world, default_compression())
     dump = world.directory / "one.dump"
     for tool in (drkit, borgmatic):
         tool.fresh()
         tool.backup()
     size_of_dump(world, _DATABASE, dump)
-    ways: dict[str, Callable[[], list[Pipeline]]] = {
+    methods: dict[str, Callable[[], list[Pipeline]]] = {
         "drkit": lambda: [(drkit.program("restore", "--to", SPARE, "--only", f"database/{_DATABASE}", "--json"),)],
         FROM_FILE: lambda: [(_pg_restore(world, str(dump)),)],
         FROM_VAULT: lambda: [_from_vault(world, drkit)],
@@ -42,16 +42,16 @@ def measure(world: World, book: Book, rounds: int) -> None:
     }
     for number in range(1, rounds + 1):
         print(f"restore, round {number} of {rounds}", flush=True)
-        for who, jobs in ways.items():
-            _turn(world, book, who, jobs())
+        for method, jobs in methods.items():
+            _turn(world, book, method, jobs())
     dump.unlink()
 
 
 def _turn(world: World, book: Book, who: str, jobs: Sequence[Pipeline]) -> None:
     if who == "drkit":
-        world.drop(SPARE)  # drkit makes the database itself
+        world.drop(SPARE)  # drkit creates the database itself
     elif who == BORGMATIC:
-        world.recreate(_DATABASE)  # borgmatic restores to where the dump is from
+        world.recreate(_DATABASE)  # borgmatic restores into the original database
     else:
         world.recreate(SPARE)
     world.settle()
@@ -81,14 +81,14 @@ def _see_rows(world: World, database: str) -> None:
     with world.postgres.dsn(database).connect() as connection:
         row = connection.execute("select count(*) from accounts").fetchone()
     if row is None or row[0] != world.rows:
-        raise DrkitError(f"{database} has {row} rows after the restore, not {world.rows}")
+        raise DrkitError(f"{database} has {row} rows after the restore, expected {world.rows}")
 
 
 def figures(book: Book) -> Sequence[Figure]:
-    """The ratio that counts, the others, and the times."""
-    found = book.ratio(RESTORE, "drkit", FROM_FILE, title=f"restore: drkit / {FROM_FILE}", target=_TARGET)
+    """Return the time ratios and the durations."""
+    summary = book.ratio(RESTORE, "drkit", FROM_FILE, title=f"restore: drkit / {FROM_FILE}", target=_TARGET)
     for against in (FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
-        found += book.ratio(RESTORE, "drkit", against, title=f"restore: drkit / {against}")
-    for who in ("drkit", FROM_FILE, FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
-        found += book.times(RESTORE, who, title=f"restore: {who}")
-    return found
+        summary += book.ratio(RESTORE, "drkit", against, title=f"restore: drkit / {against}")
+    for method in ("drkit", FROM_FILE, FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
+        summary += book.times(RESTORE, method, title=f"restore: {method}")
+    return summary

@@ -1,4 +1,4 @@
-"""The tools that are compared: each makes its backups of both databases into a repository of its own on the box."""
+"""The compared backup tools. Each backs up both databases to its own repository on the Storage Box."""
 
 from __future__ import annotations
 
@@ -24,69 +24,68 @@ ROOT = Path(__file__).parent.parent
 _ENCRYPTION = "repokey-blake2"
 _DEADLINE = 600.0
 _WHOLE = 0.98
-"""How much of its size a dump in an archive has to have to count as whole."""
+"""The fraction of its expected size at which an archived dump counts as complete."""
 
 
 def default_compression() -> str:
-    """How drkit compresses when nothing is configured."""
+    """Return drkit's default compression setting."""
     return str(VaultConfig.model_fields["compression"].default)
 
 
 def run(argv: list[str], env: dict[str, str], deadline: float = _DEADLINE) -> str:
-    """Run a program that is not measured; what it prints.
+    """Run a program without measuring it and return its stdout.
 
     Raises:
-        DrkitError: it failed.
+        DrkitError: the program failed.
     """
-    done = process.run(argv, deadline=deadline, env=env)
-    if done.status != 0:
-        raise DrkitError(f"{' '.join(argv[:3])} ended with {done.status}\n{process.tail(done.stderr)}")
-    return done.stdout.decode()
+    result = process.run(argv, deadline=deadline, env=env)
+    if result.status != 0:
+        raise DrkitError(f"{' '.join(argv[:3])} exited with {result.status}\n{process.tail(result.stderr)}")
+    return result.stdout.decode()
 
 
 class Tool(Protocol):
-    """A way to back up both databases."""
+    """A tool that backs up both databases."""
 
     @property
     def name(self) -> str:
-        """What it is called in the results."""
+        """The tool's name in the results."""
         ...
 
     def fresh(self) -> float:
-        """Begin anew, without repository and caches; seconds that making a repository took apart from the backup."""
+        """Remove the repository and caches. Return the seconds spent creating a new repository, if any."""
         ...
 
     def backup(self) -> Measured:
-        """Back up, measured."""
+        """Run and measure one backup."""
         ...
 
     def check(self, least: dict[str, int]) -> None:
-        """See that the newest backup holds every dump. Raises ``DrkitError`` where it does not."""
+        """Raise ``DrkitError`` unless the newest backup contains every dump."""
         ...
 
 
 @dataclass
 class Drkit:
-    """drkit with its defaults. The repository is made by the first backup itself."""
+    """drkit with default settings. The first backup creates the repository."""
 
     world: World
     name: str = "drkit"
     executable: Path = Path(sys.executable).with_name("drkit")  # noqa: RUF009 - paths are immutable
 
     def fresh(self) -> float:
-        """Nothing is made apart from the backup."""
         self.world.forget(self.name)
         self.environment()
         return 0.0
 
     def environment(self) -> dict[str, str]:
-        """Its environment, with the secrets that its configuration names."""
+        """Return drkit's environment, including the secrets that its configuration refers to."""
         postgres = self.world.postgres
         secrets = {f"BENCH_{name.upper()}": postgres.address(name) for name in (*DATABASES, TINY, SPARE)}
         return {**self.world.environment(self.name), **secrets, "BENCH_PASSPHRASE": PASSPHRASE}
 
     def program(self, *arguments: str, config: str = "drkit.json") -> Program:
-        """A call of drkit."""
+        """Write the configuration and return a drkit command that uses it."""
         file = self.world.home(self.name) / config
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(self._configuration()))  # JSON is YAML
@@ -105,24 +104,22 @@ class Drkit:
         }
 
     def backup(self) -> Measured:
-        """``drkit backup``."""
         return self.world.meter.run([(self.program("backup", "--json"),)], self.world.directory)
 
     def check(self, least: dict[str, int]) -> None:
-        """Its own report says the sizes."""
         listed = json.loads(run(list(self.program("points", "--json").argv), self.environment()))
         newest = listed["points"][0]
         sizes = {source["name"]: source["size"] for source in newest["sources"]}
         _see({name: sizes.get(f"database/{name}", 0) for name in least}, least, self.name)
 
     def archive(self, database: str) -> str:
-        """The newest archive of a database, by the name that Borg knows."""
+        """Return the name of a database's newest Borg archive."""
         listed = json.loads(run([borg(), "list", "--json", self.world.box.url(self.name)], self.by_hand()))
-        wanted = slug(f"database/{database}")
-        return str([entry["name"] for entry in listed["archives"] if entry["name"].endswith(f".{wanted}")][-1])
+        suffix = slug(f"database/{database}")
+        return str([entry["name"] for entry in listed["archives"] if entry["name"].endswith(f".{suffix}")][-1])
 
     def by_hand(self) -> dict[str, str]:
-        """The environment in which one calls Borg on drkit's repository."""
+        """Return the environment for running Borg directly on drkit's repository."""
         return _borg_environment(self.world, "borg-on-drkit")
 
 
@@ -135,7 +132,6 @@ class Borgmatic:
 
     @property
     def name(self) -> str:
-        """Told apart by the compression."""
         return f"borgmatic {self.compression}"
 
     @property
@@ -143,13 +139,12 @@ class Borgmatic:
         return slug(self.name)
 
     def fresh(self) -> float:
-        """``borgmatic repo-create``, timed."""
         self.world.forget(self._directory)
         program = self.program("repo-create", "--encryption", _ENCRYPTION)
         return self.world.meter.run([(program,)], self.world.directory).seconds
 
     def program(self, *arguments: str) -> Program:
-        """A call of borgmatic."""
+        """Write the configuration and return a borgmatic command that uses it."""
         env = self.world.environment(self._directory)
         file = self.world.home(self._directory) / "borgmatic.json"
         file.write_text(json.dumps(self._configuration()))
@@ -157,38 +152,36 @@ class Borgmatic:
         return Program([str(venv() / "bin" / "borgmatic"), "--config", str(file), *arguments], env)
 
     def _configuration(self) -> dict[str, Any]:
-        world = self.world
+        testbed = self.world
         common = {
             "hostname": "127.0.0.1",
-            "port": world.postgres.port,
+            "port": testbed.postgres.port,
             "username": "postgres",
-            "password": world.postgres.password,
+            "password": testbed.postgres.password,
             "format": "custom",
             "compression": 0,
-            "pg_dump_command": world.client("pg_dump"),
-            "pg_restore_command": world.client("pg_restore"),
-            "psql_command": world.client("psql"),
+            "pg_dump_command": testbed.client("pg_dump"),
+            "pg_restore_command": testbed.client("pg_restore"),
+            "psql_command": testbed.client("psql"),
         }
         return {
-            "repositories": [{"path": world.box.url(self._directory)}],
+            "repositories": [{"path": testbed.box.url(self._directory)}],
             "local_path": borg(),
-            "ssh_command": world.remote_shell(),
+            "ssh_command": testbed.remote_shell(),
             "encryption_passphrase": PASSPHRASE,
             "compression": self.compression,
             "postgresql_databases": [{"name": name, **common} for name in DATABASES],
         }
 
     def backup(self) -> Measured:
-        """``borgmatic create``."""
         return self.world.meter.run([(self.program("create"),)], self.world.directory)
 
     def restore(self, database: str) -> Program:
-        """``borgmatic restore`` of the newest archive, into the database that it is from."""
-        port = str(self.world.postgres.port)  # asked for, borgmatic finds no dump of a server with a port otherwise
+        """Return the command that restores the newest archive into the original database."""
+        port = str(self.world.postgres.port)  # borgmatic does not find the dump without --original-port
         return self.program("restore", "--archive", "latest", "--database", database, "--original-port", port)
 
     def check(self, least: dict[str, int]) -> None:
-        """Borg lists what is in the archive."""
         env, url = _borg_environment(self.world, self._directory), self.world.box.url(self._directory)
         newest = run([borg(), "list", "--last", "1", "--format", "{archive}", url], env)
         lines = run([borg(), "list", "--format", "{size} {path}{NL}", f"{url}::{newest}"], env).splitlines()
@@ -198,14 +191,13 @@ class Borgmatic:
 
 @dataclass
 class ByHand:
-    """``pg_dump | borg create`` for each database, as one would type it. The repository is made apart."""
+    """``pg_dump | borg create`` for each database in turn, after a separate ``borg init``."""
 
     world: World
     compression: str
 
     @property
     def name(self) -> str:
-        """Told apart by the compression."""
         return f"pg_dump | borg create {self.compression}"
 
     @property
@@ -213,14 +205,12 @@ class ByHand:
         return slug(f"by-hand {self.compression}")
 
     def fresh(self) -> float:
-        """``borg init``, timed."""
         self.world.forget(self._directory)
         argv = [borg(), "init", "--encryption", _ENCRYPTION, self.world.box.url(self._directory)]
         program = Program(argv, _borg_environment(self.world, self._directory))
         return self.world.meter.run([(program,)], self.world.directory).seconds
 
     def backup(self) -> Measured:
-        """One database after the other."""
         return self.world.meter.run([self._pipeline(database) for database in DATABASES], self.world.directory)
 
     def _pipeline(self, database: str) -> Pipeline:
@@ -230,29 +220,27 @@ class ByHand:
         return dump, Program([borg(), "create", "--compression", self.compression, archive, "-"], env)
 
     def check(self, least: dict[str, int]) -> None:
-        """The exit statuses have said it."""
+        """Do nothing: the exit statuses have been checked."""
 
 
 @dataclass
 class DumpAlone:
-    """``pg_dump`` of each database to nowhere: what no backup can be quicker than, one after the other."""
+    """``pg_dump > /dev/null`` for each database in turn: the lower bound for a sequential backup."""
 
     world: World
     name: str = "pg_dump > /dev/null"
 
     def fresh(self) -> float:
-        """It keeps nothing."""
         return 0.0
 
     def backup(self) -> Measured:
-        """One database after the other."""
         env = {**self.world.environment("by-hand"), **self.world.libpq()}
         argv = [self.world.client("pg_dump"), "-Fc", "-Z0"]
         jobs = [(Program([*argv, database], env, discard=True),) for database in DATABASES]
         return self.world.meter.run(jobs, self.world.directory)
 
     def check(self, least: dict[str, int]) -> None:
-        """There is nothing to look at."""
+        """Do nothing: no backup is stored."""
 
 
 def _borg_environment(world: World, name: str) -> dict[str, str]:
@@ -260,23 +248,23 @@ def _borg_environment(world: World, name: str) -> dict[str, str]:
 
 
 def _see(sizes: dict[str, int], least: dict[str, int], tool: str) -> None:
-    wrong = [name for name, size in least.items() if sizes[name] < size * _WHOLE]
-    if wrong:
-        raise DrkitError(f"{tool}: the backup lacks {', '.join(wrong)}, or holds less of it than a dump has")
+    incomplete = [name for name, size in least.items() if sizes[name] < size * _WHOLE]
+    if incomplete:
+        raise DrkitError(f"{tool}: dumps are missing or truncated in the backup: {', '.join(incomplete)}")
 
 
 def venv() -> Path:
-    """The virtual environment that borgmatic is in."""
+    """Return the path of borgmatic's virtual environment."""
     return ROOT / "build" / "bench-venv"
 
 
 def install_borgmatic() -> None:
-    """Make that environment, unless it holds the right version already."""
+    """Install the pinned borgmatic version into its own virtual environment, if needed."""
     python = venv() / "bin" / "python"
-    ask = "from importlib.metadata import version; print(version('borgmatic'))"
+    version_script = "from importlib.metadata import version; print(version('borgmatic'))"
     if python.exists():
-        done = subprocess.run([str(python), "-c", ask], check=False, capture_output=True, text=True)
-        if done.stdout.strip() == BORGMATIC:
+        result = subprocess.run([str(python), "-c", version_script], check=False, capture_output=True, text=True)
+        if result.stdout.strip() == BORGMATIC:
             return
     print(f"installing borgmatic {BORGMATIC} into build/{venv().name}", file=sys.stderr)
     subprocess.run([sys.executable, "-m", "venv", "--clear", str(venv())], check=True)

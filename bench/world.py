@@ -1,4 +1,4 @@
-"""What is measured on: a PostgreSQL server with data, a box behind sshd, and a place for each tool's own files."""
+"""The benchmark environment: a populated PostgreSQL server, a Storage Box, and a home for each tool."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 DATABASES = ("one", "two")
 TINY = "tiny"
 SPARE = "spare"
-"""The database that restores make; there is none of this name otherwise."""
-PASSPHRASE = "correct horse battery staple"  # noqa: S105 - of repositories that live as long as the benchmark
+"""The target database of restores."""
+PASSPHRASE = "correct horse battery staple"  # noqa: S105 - for temporary repositories
 SETTINGS = {"autovacuum": "off"}
-"""Beside the lab's own: a vacuum that starts when it likes would fall on one side of a pair."""
+"""Added to the lab's settings. An autovacuum would slow down only one of the compared tools."""
 
 _ROWS_TABLES = """
 create table accounts (aid integer not null, bid integer not null, abalance integer not null, filler char(84) not null);
@@ -43,7 +43,7 @@ _FILLER = "substr(md5(random()::text) || md5(random()::text) || md5(random()::te
 
 @dataclass(frozen=True)
 class World:
-    """Everything that a measurement needs."""
+    """The servers, directories and meter that all benchmarks share."""
 
     directory: Path
     postgres: LabPostgres
@@ -53,11 +53,11 @@ class World:
     """Rows of the large table of each database."""
 
     def home(self, name: str) -> Path:
-        """A tool's own home directory."""
+        """Return a tool's home directory."""
         return self.directory / "homes" / name
 
     def environment(self, name: str) -> dict[str, str]:
-        """A tool's environment: the common one, and a home in which alone it keeps caches and state."""
+        """Return an environment that confines a tool's caches and state to its home directory."""
         home = self.home(name)
         (home / "tmp").mkdir(parents=True, exist_ok=True)
         common = process.clean_environment()
@@ -70,16 +70,16 @@ class World:
         }
 
     def forget(self, name: str) -> None:
-        """Remove a tool's home and its repository: what it runs next is a first run."""
+        """Remove a tool's home directory and repository, so that its next backup is a first run."""
         for path in (self.home(name), self.box.storage / name):
             shutil.rmtree(path, ignore_errors=True)
 
     def client(self, program: str) -> str:
-        """The path of one of PostgreSQL's programs, the same for every tool."""
+        """Return the path of a PostgreSQL client program. All tools use the same one."""
         return programs.client(program, self.postgres.major)
 
     def libpq(self) -> dict[str, str]:
-        """How PostgreSQL's programs find the server when a person calls them."""
+        """Return the libpq environment variables for the server."""
         return {
             "PGHOST": "127.0.0.1",
             "PGPORT": str(self.postgres.port),
@@ -88,9 +88,9 @@ class World:
         }
 
     def remote_shell(self) -> str:
-        """SSH as one has to call it to reach the box, with everything else as OpenSSH has it by default."""
-        known = f"-o UserKnownHostsFile={self.box.known_hosts} -o StrictHostKeyChecking=yes"
-        return f"ssh -o BatchMode=yes -o IdentitiesOnly=yes -i {self.box.key} {known}"
+        """Return the ssh command for the Storage Box, with OpenSSH's defaults for all other options."""
+        host_key_options = f"-o UserKnownHostsFile={self.box.known_hosts} -o StrictHostKeyChecking=yes"
+        return f"ssh -o BatchMode=yes -o IdentitiesOnly=yes -i {self.box.key} {host_key_options}"
 
     def execute(self, database: str, *statements: str) -> None:
         """Run statements, each in a transaction of its own."""
@@ -103,22 +103,22 @@ class World:
         self.execute("postgres", "checkpoint")
 
     def drop(self, database: str) -> None:
-        """Drop a database, if it is there."""
+        """Drop a database if it exists."""
         self.execute("postgres", f'drop database if exists "{database}" with (force)')
 
     def recreate(self, database: str) -> None:
-        """An empty database in the place of whatever was there."""
+        """Create an empty database, replacing any existing one."""
         self.drop(database)
         self.execute("postgres", f'create database "{database}" template template0')
 
 
 @contextmanager
 def world(rows: int, patience: float) -> Iterator[World]:
-    """Set it all up for the time of the body, and leave nothing behind.
+    """Start the servers and create the data. Remove everything on exit.
 
     Args:
-        rows: of the large table of each database; 4.5 million make 0.45 GB of dump.
-        patience: seconds to wait before each run, at the most, for others to leave the machine idle.
+        rows: the size of each database's large table; 4.5 million give a dump of 0.45 GB.
+        idle_timeout: maximum seconds to wait for an idle machine before each run.
     """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drkit-bench-")))
@@ -126,9 +126,9 @@ def world(rows: int, patience: float) -> Iterator[World]:
         postgres = stack.enter_context(servers.server(directory, settings=SETTINGS))
         box = stack.enter_context(boxes.box(directory))
         meter = Meter(_pids(directory, box), sessions="sshd", patience=patience)
-        made = World(directory, postgres, box, meter, rows)
-        _fill(made)
-        yield made
+        testbed = World(directory, postgres, box, meter, rows)
+        _fill(testbed)
+        yield testbed
 
 
 def _pids(directory: Path, box: LabBox) -> Mapping[str, int]:
@@ -138,15 +138,16 @@ def _pids(directory: Path, box: LabBox) -> Mapping[str, int]:
 
 
 def _fill(made: World) -> None:
-    """Tables as pgbench makes them, but with a filler that does not compress away; pgbench's is blanks."""
+    """Create pgbench's tables with random filler, because pgbench's blanks would compress to nothing."""
     for number, database in enumerate(DATABASES, 1):
         made.recreate(database)
         branches = max(1, made.rows // 100_000)
         made.execute(
             database,
-            f"select setseed({number / 10})",  # other rows in each: Borg stores the same ones once
+            f"select setseed({number / 10})",  # Borg would deduplicate identical databases
             _ROWS_TABLES,
-            f"insert into accounts select i, (i - 1) / 100000 + 1, 0, {_FILLER} from generate_series(1, {made.rows}) i",
+            f"insert into accounts select i, (i - 1) / 100000 + 1, 0, {_FILLER}"
+            f" from generate_series(1, {made.rows}) i",
             f"insert into tellers select i, (i - 1) / 10 + 1, 0, null from generate_series(1, {branches * 10}) i",
             f"insert into branches select i, 0, null from generate_series(1, {branches}) i",
             "alter table accounts add primary key (aid)",
@@ -157,25 +158,25 @@ def _fill(made: World) -> None:
 
 
 def update(made: World, share: float = 0.01) -> None:
-    """Give a share of the rows, chosen at random, another balance and filler."""
+    """Change the balance and filler of a random fraction of the rows."""
     for database in DATABASES:
         made.execute(
             database,
             f"update accounts set abalance = abalance + 1, filler = {_FILLER} where random() < {share}",
-            # What the next reader would otherwise do for all that come after it.
+            # Otherwise the next reader would pay for the cleanup.
             "vacuum analyze",
         )
 
 
 def size_of_dump(made: World, database: str, into: Path) -> int:
-    """Dump a database into a file as every tool here does; its size in bytes."""
+    """Dump a database to a file with the options that all tools use, and return the size in bytes."""
     argv = [made.client("pg_dump"), "-Fc", "-Z0", "--file", str(into), database]
-    done = process.run(argv, deadline=600, env={**made.environment("by-hand"), **made.libpq()})
-    if done.status != 0:
-        raise DrkitError(process.tail(done.stderr))
+    result = process.run(argv, deadline=600, env={**made.environment("by-hand"), **made.libpq()})
+    if result.status != 0:
+        raise DrkitError(process.tail(result.stderr))
     return into.stat().st_size
 
 
 def borg() -> str:
-    """The Borg that every tool here uses."""
+    """Return the path of the Borg executable that all tools use."""
     return os.fspath(find_borg())

@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: One client loses its way to the API
+title: One agent cannot reach the API server
 why: >-
-  Where there is only one server, an agent that does not reach it has to stand it: half a minute is shorter than any
-  grace period, so nothing may happen.
+  With a single server, an agent has to tolerate a short loss of the API. 30 s is less than any grace period, so
+  nothing should fail.
 suite: [nightly]
 probes:
-  # The fault is between that node and one server: nobody else sees it.
+  # The fault affects only the traffic between that node and one server.
   - {kind: kube-api, window: 1s}
   - {kind: http, window: 1s}
   - {kind: sql-write, window: 1s}

@@ -1,13 +1,13 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: The control plane loses its power
+title: The control plane loses power
 why: >-
-  The claim of the reference cluster: with its only server down nothing can be scheduled or promoted, and what runs goes
-  on running.
+  Tests a claim of the reference cluster: while its only server is down, nothing can be scheduled or promoted, but
+  running workloads keep serving.
 suite: [nightly, claims]
 probes:
   - {kind: http, window: 15s}
   - {kind: sql-write, window: 15s}
-  # Watched, and not judged: with one server it is gone as long as the fault is there.
+  # Recorded but not judged: with one server, the API is down for the duration of the fault.
   - {kind: kube-api}
 faults:
   - {fault: power-off, on: {node: control-plane}, lasts: 90s}

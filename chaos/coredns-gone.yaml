@@ -1,12 +1,12 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: CoreDNS is gone
+title: All CoreDNS pods are killed
 why: >-
-  All instances at once: names resolve again as soon as new ones run, and pages need no name meanwhile.
+  Names resolve again as soon as new pods run, and HTTP requests do not depend on DNS in the meantime.
 suite: [nightly]
 probes:
-  # Deployments make new pods at once; the images are there already.
+  # The Deployment creates new pods at once, and the images are already pulled.
   - {kind: dns, window: 30s}
-  # Connections that are open need no name. What connects anew for each request does: then this window is exceeded.
+  # Open connections need no DNS. An application that reconnects for each request exceeds this window.
   - {kind: http, window: 5s}
 faults:
   - {fault: delete-pod, on: {pod: coredns, which: all}, lasts: 60s, options: {grace: 0}}

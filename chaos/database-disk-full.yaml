@@ -1,13 +1,13 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The disk of the primary's node is full
 why: >-
-  PostgreSQL stops when its write-ahead log has no room, and must lose nothing of what it had acknowledged. A replica
-  has the same data, and often as little room: no reason to fail over.
+  PostgreSQL stops when it cannot write its WAL, and must not lose acknowledged writes. A failover is not expected:
+  a replica has the same data and often just as little space.
 suite: [weekly]
 probes:
-  # Writes are gone for as long as the disk is full, and until PostgreSQL has recovered.
+  # Writes fail until space is free again and PostgreSQL has recovered.
   - {kind: sql-write, window: 2m}
-  # Watched: reading may go on.
+  # Recorded but not judged: reads may keep working.
   - {kind: sql-read}
   - {kind: http}
 faults:
@@ -15,5 +15,5 @@ faults:
   - {fault: fill-disk, on: {node: with-primary}, lasts: 60s, options: {path: /var/lib/rancher, leave_bytes: 0}}
 hold: [no acknowledged write lost, one primary]
 settle: 10m
-# What was evicted, or could not write, does not always come back by itself: nothing for a cluster that people need.
+# Unsafe in production: pods that were evicted or could not write do not always recover on their own.
 lab_only: true

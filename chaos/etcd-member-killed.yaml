@@ -1,12 +1,12 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: A member of etcd is killed
+title: An etcd member is killed
 why: >-
-  etcd comes back by itself, with all that it had acknowledged, and no user of the cluster notices.
+  etcd restarts automatically with all acknowledged writes, and applications are not affected.
 suite: [nightly]
 probes:
   - {kind: http, window: 1s}
   - {kind: sql-write, window: 1s}
-  # Where etcd is embedded, k3s dies with it and is started again by systemd: 5 s of waiting, and then its start.
+  # Embedded etcd takes k3s down with it. systemd restarts k3s after 5 s.
   - {kind: kube-api, window: 60s}
 faults:
   - {fault: kill-process, on: {node: etcd}, lasts: 60s, options: {process: etcd, signal: KILL}}

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: k3s is restarted on a server
 why: >-
-  Containers outlive k3s: with the API gone for some seconds, nobody who uses the applications notices.
+  Containers keep running without k3s, so a few seconds of API downtime do not affect applications.
 suite: [nightly]
 probes:
   - {kind: http, window: 1s}

@@ -1,17 +1,17 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: k3s is upgraded on every node
 why: >-
-  An upgrade restarts k3s node by node and lays its packaged manifests anew: what was patched at run time, such as the
-  replicas of CoreDNS, is lost unless somebody keeps it.
+  An upgrade restarts k3s node by node and reapplies its packaged manifests. Manual patches, such as the CoreDNS
+  replica count, are lost unless they are made persistent.
 suite: [upgrades]
 probes:
   - {kind: http, window: 5s}
   - {kind: sql-write, window: 5s}
-  # CoreDNS with three replicas is rolled without a gap. With the one that k3s ships there is a gap.
+  # Three CoreDNS replicas roll without downtime. The single replica that k3s ships does not.
   - {kind: dns, window: 5s}
   - {kind: kube-api, window: 60s}
 faults:
-  # Servers first, as k3s demands. Each node gets 2 minutes, and the next one waits half a minute more.
+  # Servers first, as k3s requires. Each node gets 2 minutes, with a pause of 30 s between nodes.
   - {fault: upgrade-k3s, on: {node: any, which: each}, after: 30s, lasts: 2m}
 hold: [no acknowledged write lost, one primary, patches kept]
 settle: 10m

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: A worker has no memory left
+title: A worker runs out of memory
 why: >-
-  The kubelet evicts, or the kernel kills, what may be killed; the rest of the cluster carries its work.
+  Pods are evicted by the kubelet or killed by the kernel, and the rest of the cluster takes over their load.
 suite: [weekly]
 probes:
   - {kind: http, window: 15s}
@@ -9,5 +9,5 @@ probes:
 faults:
   - {fault: press-memory, on: {node: worker}, lasts: 60s, options: {leave_bytes: 64Mi}}
 hold: [no acknowledged write lost, one primary]
-# Whom the kernel kills is not ours to choose: it may be what the undo needs.
+# Unsafe in production: the OOM killer may pick a process that the revert needs.
 lab_only: true

@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: A worker cannot reach the API, and all else works
+title: A worker is isolated from the API only
 why: >-
-  The cluster takes the node for dead and moves its pods, while these still answer: users must not notice either.
+  The cluster considers the node dead and reschedules its pods while they are still serving. Users must not notice.
 suite: [weekly]
 probes:
-  # Its pods answer until others do: there is never a time without any.
+  # The old pods serve until their replacements are ready.
   - {kind: http, window: 5s}
   - {kind: sql-write, window: 5s}
 faults:

@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: One client loses its way to one of several API servers
+title: One agent cannot reach one of several API servers
 why: >-
-  An agent's own proxy has to leave a server after more than one failure in 10 s, and to lead the agent to another one.
-  Nobody else may notice.
+  After more than one failure in 10 s, the agent's local proxy must switch to another server.
+  Other clients must not be affected.
 suite: [three-servers]
 probes:
-  # What kubelet asks on that node, by the same way.
+  # Takes the same route as the kubelet on that node.
   - {kind: kube-api, at: client, window: 15s}
   - {kind: kube-api, window: 1s}
   - {kind: http, window: 1s}

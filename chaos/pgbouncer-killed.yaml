@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: A PgBouncer is killed
 why: >-
-  With two instances of the pooler, clients lose the connections of one of them and find the other.
+  With two pooler instances, clients that lose their connection reconnect to the other instance.
 suite: [nightly]
 probes:
   # Sessions through that PgBouncer break at once. New connections are sent to it until its endpoint is removed.

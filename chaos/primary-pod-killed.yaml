@@ -1,17 +1,17 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The PostgreSQL primary's pod is killed
 why: >-
-  The operator promotes the replica where the node is alive and only PostgreSQL died.
+  The operator promotes the replica when PostgreSQL dies on a healthy node.
 suite: [nightly]
 probes:
-  # No node is lost and no lease has to run out: less than with a dead worker.
+  # Shorter than for a dead worker, because no node lease has to expire.
   - {kind: sql-write, window: 20s}
   - {kind: sql-read, window: 20s}
-  # A page that needs no database does not notice; one that does has the window of a write.
+  # Pages that use the database need the same window as writes.
   - {kind: http, window: 20s}
 faults:
-  # grace 0 is a crash, as near as the kubelet lets it: PostgreSQL gets no time to hand over. The API keeps the pod until
-  # its processes have ended, so that no replica is promoted beside a primary that still writes.
+  # grace 0 is the closest to a crash that the kubelet allows: there is no time for a switchover. The pod object remains
+  # until its processes have exited, so no replica is promoted while the primary still writes.
   - {fault: delete-pod, on: {pod: primary}, lasts: 60s, options: {grace: 0}}
 expect: [promoted]
 hold: [no acknowledged write lost, one primary]

@@ -1,17 +1,17 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: The network between nodes is slow, and loses packets
+title: The network between nodes is slow and loses packets
 why: >-
-  Slowness alone must not make anything fail over: leases and health checks have to tolerate what a bad day of a data
-  centre looks like.
+  Latency alone must not trigger a failover. Leases and health checks have to tolerate a degraded data center
+  network.
 suite: [weekly]
 probes:
-  # Answers are late; questions fail where several packets in a row were lost. A page takes a dozen ways to and fro
-  # between application and database, and a session answers one question after the other: none is asked faster.
+  # Requests fail when several packets in a row are lost. The probe rate is low because a page needs a dozen round
+  # trips to the database and a session handles one request at a time.
   - {kind: http, window: 5s, every: 1s, timeout: 5s}
   - {kind: sql-write, window: 5s, every: 1s, timeout: 5s}
   - {kind: kube-api, window: 5s}
 faults:
-  # Where the kernel has no netem a program on the node holds the packets back; the drill says which it was.
+  # Without netem in the kernel, a program on the node delays the packets. The drill reports which method it used.
   - fault: slow-network
     on: {node: worker}
     lasts: 60s

@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The primary fails, and then its successor
 why: >-
-  A failover is over only when the next one would work too: the old primary has to be back as a replica within a minute
-  and a half.
+  A failover is complete only when the next one would work too: the old primary must rejoin as a replica within
+  90 seconds.
 suite: [weekly]
 probes:
   # Each of the two outages has this window.
@@ -11,7 +11,7 @@ probes:
   - {kind: http, window: 30s}
 faults:
   - {fault: delete-pod, on: {pod: primary}, lasts: 30s, options: {grace: 0}}
-  # Whom faults hit is chosen before the first one: this replica is the primary by then.
+  # Targets are chosen before the first fault. By the second, this replica is the primary.
   - {fault: delete-pod, on: {pod: replica}, after: 90s, lasts: 60s, options: {grace: 0}}
 expect: [promoted]
 hold: [no acknowledged write lost, one primary]

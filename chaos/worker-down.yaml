@@ -1,19 +1,19 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: A worker loses its power
+title: A worker loses power
 why: >-
-  The claim of the reference cluster: one of two workers may go, and every page answers again within 15 s.
+  Tests a claim of the reference cluster: when one of two workers fails, every page responds again within 15 s.
 suite: [nightly, claims]
 probes:
-  # Pages: as soon as the load balancer finds the target dead. Hetzner's default check (every 15 s, 10 s timeout,
-  # 3 retries) takes up to 55 s for that, the quickest one (3/1/3) about 10 s: the former cannot keep this window.
+  # Pages recover when the load balancer marks the target unhealthy. Hetzner's default check (every 15 s, 10 s timeout,
+  # 3 retries) takes up to 55 s and cannot meet this window. The fastest check (3/1/3) takes about 10 s.
   - {kind: http, window: 15s}
-  # New connections go to one of two PgBouncers. The dead one leaves the service only when its node is found dead: after
+  # New connections go to one of two PgBouncers. The dead one is removed from the Service only after
   # the node controller's grace period (50 s since Kubernetes 1.32). The long-lived session may be lost once.
   - {kind: sql-write, window: 60s}
   - {kind: kube-api, window: 1s}
 faults:
-  # Of the workers, one that does not have the primary: that is `worker-with-primary-down`.
+  # Picks a worker without the primary. See `worker-with-primary-down` for the other case.
   - {fault: power-off, on: {node: worker}, lasts: 2m}
-# Its pods start elsewhere: grace period and then tolerationSeconds (300 s unless a pod says less: 10 s does here).
+# Pods are rescheduled after the grace period plus tolerationSeconds (300 s by default, 10 s in the reference cluster).
 expect: [rescheduled]
 hold: [no acknowledged write lost, one primary]

@@ -1,1 +1,1 @@
-"""The demonstration that ``make demo`` runs: a shop's database is backed up, lost, restored and compared."""
+"""The demos: back up, destroy and restore a database or a cluster, and run a failover drill."""

@@ -1,4 +1,4 @@
-"""Runs a demonstration: ``python -m demo shop|cluster|drill``. Exit code 0 only if every act proved what it should."""
+"""``python -m demo shop|cluster|drill``: run a demo. The exit code is 0 only if every step passed."""
 
 from __future__ import annotations
 
@@ -22,41 +22,41 @@ _INTERRUPTED = 130
 
 
 def _shop(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with stage(left) as made:
-        play = acts.ShopPlay(made, terminal, played)
-        for act in acts.ALL:
-            act(play)
+    with stage(left) as site:
+        demo = acts.ShopPlay(site, terminal, played)
+        for step in acts.ALL:
+            step(demo)
 
 
 def _cluster(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with lab.stage(left, terminal) as made:
-        play = cluster.ClusterPlay(made, terminal, played)
-        for act in cluster.ALL:
-            act(play)
+    with lab.stage(left, terminal) as site:
+        demo = cluster.ClusterPlay(site, terminal, played)
+        for step in cluster.ALL:
+            step(demo)
 
 
 def _drill(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with lab.stage(left, terminal) as made:
-        play = cluster.ClusterPlay(made, terminal, played)
-        for act in drill.ALL:
-            act(play)
+    with lab.stage(left, terminal) as site:
+        demo = cluster.ClusterPlay(site, terminal, played)
+        for step in drill.ALL:
+            step(demo)
 
 
 SCENES: dict[str, Scene] = {"shop": _shop, "cluster": _cluster, "drill": _drill}
 
 
 def main(scene: Scene) -> int:
-    """Play every act of a scene, take everything down, and tell what was proven."""
+    """Run a demo, clean up, print a summary and return the exit code."""
     _forget_the_users_own()
     processes.adopt_orphans()
     processes.listen()
     terminal = Terminal()
-    played: list[Act] = []
-    left = Left(new_directory())
-    began = time.monotonic()
+    steps: list[Act] = []
+    leftovers = Left(new_directory())
+    started = time.monotonic()
     status = 0
     try:
-        scene(left, terminal, played)
+        scene(leftovers, terminal, steps)
     except KeyboardInterrupt:
         terminal.line("\ninterrupted", "red")
         status = _INTERRUPTED
@@ -67,35 +67,35 @@ def main(scene: Scene) -> int:
         terminal.line(f"\nerror: {error.message}", "red")
         terminal.line(f"hint: {error.hint}" if error.hint else "")
         status = error.exit_code
-    return _summary(terminal, played, left, time.monotonic() - began, status)
+    return _summary(terminal, steps, leftovers, time.monotonic() - started, status)
 
 
 def _forget_the_users_own() -> None:
-    """Settings of libpq and Borg that are meant for the user's own servers and vaults."""
+    """Unset libpq and Borg variables, which refer to the user's real servers and vaults."""
     for name in [name for name in os.environ if name.startswith(("PG", "BORG_"))]:
         del os.environ[name]
 
 
 def _summary(terminal: Terminal, played: list[Act], left: Left, seconds: float, status: int) -> int:
-    """Say what was proven, and whether anything remains; returns the exit code."""
+    """Print the result of each step and of the cleanup, and return the exit code."""
     terminal.line()
-    terminal.line("What was proven", "bold")
-    rows = [["", "ACT", "TOOK", "PROVEN"]]
-    rows += [["ok" if act.ok else "FAILED", act.title, f"{act.seconds:.1f} s", act.proven] for act in played]
+    terminal.line("Summary", "bold")
+    rows = [["", "STEP", "TIME", "RESULT"]]
+    rows += [["ok" if step.ok else "FAILED", step.title, f"{step.seconds:.1f} s", step.proven] for step in played]
     rows.append(
         [
             "ok" if left.nothing else "FAILED",
-            "Leave nothing behind",
+            "Clean up",
             "",
-            left.said or f"no process of ours is alive, {left.directory} is gone"
+            left.said or f"all processes stopped, {left.directory} removed"
             if left.nothing
-            else f"left: {', '.join(left.stubborn) or left.directory}",
+            else f"left behind: {', '.join(left.stubborn) or left.directory}",
         ]
     )
     terminal.table(rows, numbers=(2,))
-    proven = status == 0 and left.nothing
-    verdict = "everything was proven" if proven else "NOT everything was proven"
-    terminal.line(f"{verdict}, in {seconds:.1f} s", "green" if proven else "red")
+    passed = status == 0 and left.nothing
+    verdict = "all steps passed" if passed else "the demo FAILED"
+    terminal.line(f"{verdict} in {seconds:.1f} s", "green" if passed else "red")
     return status or int(not left.nothing)
 
 

@@ -1,4 +1,4 @@
-"""What a database is, down to the last byte, asked of PostgreSQL alone: nothing here comes from drkit's own proofs."""
+"""Comparison of databases with plain SQL queries, independent of drkit's fingerprints."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     Connection = psycopg.Connection[tuple[Any, ...]]
 
 Portrait = dict[str, dict[str, str]]
-"""Kind of thing → its name → its value, or a digest of it."""
+"""Object kind → object name → value or digest."""
 
 TABLES = "tables"
 LARGE_OBJECTS = "large objects"
@@ -128,7 +128,7 @@ _QUERIES = {
 
 @dataclass(frozen=True)
 class Compared:
-    """One kind of thing: how many there were, and the names of those that are not as they were."""
+    """The result for one kind of object: the original count, and the names of objects that differ."""
 
     kind: str
     count: int
@@ -136,17 +136,17 @@ class Compared:
 
 
 def portray(database: Connection) -> Portrait:
-    """Everything that is compared, of the database at the other end."""
+    """Return a snapshot of a database's data, schema, privileges and roles."""
     database.execute(_SETTINGS)
     names = [str(name) for (name,) in database.execute(_WITH_ROWS)]
-    portrait = {TABLES: {name: _digest(database, name) for name in names}}
+    snapshot = {TABLES: {name: _digest(database, name) for name in names}}
     for kind, query in _QUERIES.items():
-        portrait[kind] = {str(name): str(value) for name, value in database.execute(query)}
-    return portrait
+        snapshot[kind] = {str(name): str(value) for name, value in database.execute(query)}
+    return snapshot
 
 
 def _digest(database: Connection, table: str) -> str:
-    """Number of rows, and the MD5 over the texts of all of them in order."""
+    """Return the row count and the MD5 of the sorted rows as text."""
     row = database.execute(
         f"""select count(*), md5(string_agg(line, E'\\n' order by line collate "C"))
               from (select this.*::text as line from only {table} as this) as lines"""
@@ -156,12 +156,12 @@ def _digest(database: Connection, table: str) -> str:
 
 
 def rows(portrait: Portrait) -> int:
-    """How many rows its tables have together."""
+    """Return the total number of rows in a snapshot."""
     return sum(int(value.partition(" ")[0]) for value in portrait[TABLES].values())
 
 
 def compare(was: Portrait, now: Portrait) -> list[Compared]:
-    """Kind by kind, what is not as it was, in either direction."""
+    """Return the added, removed and changed objects of each kind."""
     return [
         Compared(
             kind,

@@ -1,4 +1,4 @@
-"""The shop: its roles, its two databases, a day of business, and the disaster. All of it is made on the server."""
+"""The demo shop's roles and databases: creating, changing and dropping them."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ Connection = psycopg.Connection[tuple[Any, ...]]
 
 @dataclass(frozen=True)
 class Shop:
-    """What was made, as far as others need to know it."""
+    """Facts about the created databases."""
 
     password: str
-    """The application's."""
+    """The password of the application's role."""
     extensions: tuple[str, ...]
     rows: int
     size: int
@@ -40,12 +40,12 @@ class Shop:
 
 
 def connect(postgres: LabPostgres, database: str) -> Connection:
-    """A new connection as the server's superuser; every statement is a transaction."""
+    """Open a superuser connection in autocommit mode."""
     return psycopg.connect(postgres.address(database), autocommit=True)
 
 
 def build(postgres: LabPostgres) -> Shop:
-    """Make both databases; a few seconds."""
+    """Create the roles and both databases."""
     password = secrets.token_urlsafe(12)
     with connect(postgres, "postgres") as server:
         _make_roles(server, password)
@@ -67,13 +67,13 @@ def build(postgres: LabPostgres) -> Shop:
 
 
 def change(postgres: LabPostgres) -> None:
-    """A day of business: new, changed and deleted rows, a new table, a new and a changed document."""
+    """Simulate a day of business: change rows and large objects, and add a table."""
     with connect(postgres, SHOP) as database:
         _run(database, "changes.sql")
 
 
 def destroy(postgres: LabPostgres) -> None:
-    """The disaster: the database is dropped, and every role that it had with it."""
+    """Drop the shop database and all its roles."""
     with connect(postgres, "postgres") as server:
         server.execute(f"drop database {SHOP} with (force)")
         for role in _ROLES:
@@ -93,16 +93,16 @@ def _make_roles(server: Connection, password: str) -> None:
 
 
 def _extend(database: Connection) -> tuple[str, ...]:
-    """Make the useful extensions that this machine has, and the domain that depends on which it has."""
+    """Create the available extensions and the email domain that depends on them. Return their names."""
     rows = database.execute(
         "select name from pg_available_extensions where name = any(%s) order by 1", [list(_USEFUL_EXTENSIONS)]
     )
-    found = tuple(str(name) for (name,) in rows)
-    for name in found:
+    available = tuple(str(name) for (name,) in rows)
+    for name in available:
         database.execute(sql.SQL("create extension {}").format(sql.Identifier(name)))
-    text = "citext" if "citext" in found else "text"
+    text = "citext" if "citext" in available else "text"
     database.execute(f"create domain public.email_address as {text} check (position('@' in value::text) > 1)")
-    return found
+    return available
 
 
 def _run(database: Connection, script: str) -> None:
@@ -110,17 +110,17 @@ def _run(database: Connection, script: str) -> None:
 
 
 def _measure(postgres: LabPostgres, databases: Iterable[str]) -> tuple[int, int]:
-    """Rows and bytes, as the statistics and the disk have them."""
+    """Return the estimated row count and the size on disk in bytes."""
     rows = size = 0
     for name in databases:
         with connect(postgres, name) as database:
             database.execute("analyze")
-            found = database.execute(
+            totals = database.execute(
                 """select coalesce(sum(greatest(reltuples, 0)) filter (where relkind = 'r'), 0)::bigint,
                           pg_database_size(current_database())
                      from pg_class where relnamespace not in
                           (select oid from pg_namespace where nspname ~ '^pg_' or nspname = 'information_schema')"""
             ).fetchone()
-        assert found is not None  # noqa: S101 - an aggregate has one row
-        rows, size = rows + int(found[0]), size + int(found[1])
+        assert totals is not None  # noqa: S101 - an aggregate has one row
+        rows, size = rows + int(totals[0]), size + int(totals[1])
     return rows, size

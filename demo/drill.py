@@ -1,4 +1,4 @@
-"""The acts with a drill, in order."""
+"""The drill demo: kill the PostgreSQL primary and measure the outage."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ _SCENARIO = "primary-pod-killed"
 
 
 def plan(play: ClusterPlay) -> None:
-    """What would be done, and nothing done."""
-    with play.act("What a drill would do, and what speaks against it") as act:
+    """Show the drill's plan without changing anything."""
+    with play.act("Plan the drill and run its safety checks") as step:
         play.drkit("drill", "run", _SCENARIO, "--plan")
-        act.proven = "whom it hits, what is asked, what the settings make one expect"
+        step.proven = "targets, probes and predicted outage shown"
 
 
 def run(play: ClusterPlay) -> None:
-    """The drill, and its verdict."""
-    with play.act("The PostgreSQL primary is killed: how long would users have noticed?") as act:
+    """Run the drill and check its verdict."""
+    with play.act("Kill the PostgreSQL primary and measure the outage") as step:
         play.drkit("drill", "run", _SCENARIO, also={_EXCEEDED})
         verdict = play.stage.ask("drill", "report", also={_EXCEEDED})
-        promoted = [each for each in verdict["happened"] if each["what"] == "promoted"]
+        promoted = [event for event in verdict["happened"] if event["what"] == "promoted"]
         (ledger,) = verdict["ledgers"]
         if not promoted or ledger["lost"] or not ledger["acknowledged"]:
-            raise ActFailed(f"the drill did not show what it should: {promoted}, {ledger}")
-        longest = max(each["longest"] for each in verdict["series"])
+            raise ActFailed(f"expected a promotion and acknowledged writes without loss: {promoted}, {ledger}")
+        longest = max(series["longest"] for series in verdict["series"])
         written, first = ledger["acknowledged"], promoted[0]
-        act.proven = (
-            f"{first['who']} promoted after {first['after']:.1f} s, users noticed {longest:.1f} s at most, "
+        step.proven = (
+            f"{first['who']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
             f"none of {written} acknowledged writes lost"
         )
         play.keep(Path(verdict["files"]["page"]), "drill.html")

@@ -1,4 +1,4 @@
-"""The stage of the cluster: a lab in containers with its sample workload, and the configuration that comes with it."""
+"""The environment of the cluster and drill demos: a lab in containers."""
 
 from __future__ import annotations
 
@@ -31,63 +31,58 @@ _LAB_SETTINGS = re.compile(r"DRKIT_LAB_\w+|SSL_CERT_\w+|GOPROXY|\w+_(proxy|PROXY
 
 @dataclass(frozen=True)
 class Lab:
-    """A lab, and drkit as its user would run it: in the directory of the lab's own ``drkit.yaml``."""
+    """A lab, with drkit running in the directory of the lab's ``drkit.yaml``."""
 
     directory: Path
     name: str
 
     @property
     def files(self) -> Path:
-        """Where the lab's configuration, keys and secrets are."""
+        """The directory with the lab's configuration, keys and secrets."""
         return self.directory / "state" / "drkit" / "labs" / self.name
 
     def drkit(self, *arguments: str) -> int:
-        """Run the real command; its status."""
         return run(arguments, self.files if self.files.exists() else self.directory, self._environment(arguments))
 
     def ask(self, *arguments: str, also: Collection[int] = ()) -> Any:
-        """What a command answers with ``--json``.
-
-        Args:
-            arguments: of the command.
-            also: exit codes that are as good as 0.
+        """Run a drkit command with ``--json`` and return the parsed output.
 
         Raises:
-            ActFailed: it did not succeed.
+            StepFailed: the exit code is neither 0 nor in ``tolerated``.
         """
         argv = [str(Path(sys.executable).with_name("drkit")), *arguments, "--json"]
-        done = subprocess.run(
+        result = subprocess.run(
             argv, env=self._environment(arguments), cwd=self.files, capture_output=True, text=True, check=False
         )
-        if done.returncode != 0 and done.returncode not in also:
-            raise ActFailed(f"`drkit {' '.join(arguments)}` ended with exit code {done.returncode}: {done.stderr}")
-        return json.loads(done.stdout)
+        if result.returncode != 0 and result.returncode not in also:
+            raise ActFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stderr}")
+        return json.loads(result.stdout)
 
     def in_container(self, member: str, argv: Sequence[str]) -> str:
-        """What a program prints in the container of one of the lab's members.
+        """Run a program in one of the lab's containers and return its output.
 
         Raises:
-            ActFailed: it did not succeed.
+            StepFailed: the program failed.
         """
         container = engine.connect().containers.get(f"drkit-lab-{self.name}-{member}")
-        status, said = inside.run_in(container, *argv)
+        status, output = inside.run_in(container, *argv)
         if status != 0:
-            raise ActFailed(f"`{' '.join(argv)}` ended with exit code {status}: {said}")
-        return said
+            raise ActFailed(f"`{' '.join(argv)}` exited with code {status}: {output}")
+        return output
 
     def left(self) -> list[str]:
-        """The containers, volumes and networks that carry the lab's label."""
-        found = engine.connect()
-        mine: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={self.name}"}
-        names = [each.name for each in found.containers.list(all=True, filters=mine)]
-        names += [each.name for each in found.volumes.list(filters=mine)]
-        names += [each.name for each in found.networks.list(filters=mine)]
+        """Return the names of the containers, volumes and networks with the lab's label."""
+        client = engine.connect()
+        filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={self.name}"}
+        names = [container.name for container in client.containers.list(all=True, filters=filters)]
+        names += [volume.name for volume in client.volumes.list(filters=filters)]
+        names += [network.name for network in client.networks.list(filters=filters)]
         return [str(name) for name in names]
 
     def _environment(self, arguments: Sequence[str]) -> dict[str, str]:
         env = environment(self.directory)
         if arguments[0] == "lab":
-            # What was built once is kept for the next lab; it is the machine's and not the demonstration's.
+            # Use the user's cache, so that later labs can reuse the build.
             env["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
             env.update({name: value for name, value in os.environ.items() if _LAB_SETTINGS.fullmatch(name)})
         return env
@@ -95,15 +90,15 @@ class Lab:
 
 @contextmanager
 def stage(left: Left, terminal: Terminal) -> Iterator[Lab]:
-    """A lab that is not up yet, and is gone after the body, however that ends."""
-    made = Lab(left.directory, f"demo-{os.getpid()}")
+    """Yield a lab that has not been started, and always remove it on exit."""
+    lab = Lab(left.directory, f"demo-{os.getpid()}")
     (left.directory / "tmp").mkdir()
     try:
-        yield made
+        yield lab
     finally:
         processes.shield()
-        terminal.command(f"drkit lab down --name {made.name}")
-        made.drkit("lab", "down", "--name", made.name)
-        left.stubborn = (*processes.end_descendants(), *made.left())
+        terminal.command(f"drkit lab down --name {lab.name}")
+        lab.drkit("lab", "down", "--name", lab.name)
+        left.stubborn = (*processes.end_descendants(), *lab.left())
         shutil.rmtree(left.directory, ignore_errors=True)
-        left.said = f"no container, volume or network of the lab is there, {left.directory} is gone"
+        left.said = f"containers, volumes, networks and {left.directory} removed"

@@ -1,4 +1,4 @@
-"""How acts are run: each is timed, and ends with what it proved or with what went wrong."""
+"""The demo runner, which times each step and records its result."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from demo.terminal import Terminal
 
 KEPT = Path(__file__).resolve().parent.parent / "build"
-"""Pictures stay there when everything else is taken down; git does not look at it."""
-NEVER_ENDED = "was not played to its end"
+"""HTML reports stay here after the cleanup. Git ignores the directory."""
+NEVER_ENDED = "did not finish"
 
 
 class ActFailed(Exception):
-    """An act did not end as it should have; says how."""
+    """A step had an unexpected result."""
 
 
 @dataclass
 class Act:
-    """One act: what it proved, once it has, and how long it took."""
+    """One step of a demo, with its result and duration."""
 
     title: str
     proven: str = NEVER_ENDED
@@ -35,10 +35,10 @@ class Act:
 
 
 class Stage(Protocol):
-    """Where drkit is set up."""
+    """An environment in which drkit is configured."""
 
     def drkit(self, *arguments: str) -> int:
-        """Run the real command as a user would, its output going where ours goes; its status."""
+        """Run drkit with its output on the demo's stdout, and return the exit code."""
         ...
 
 
@@ -47,7 +47,7 @@ S = TypeVar("S", bound=Stage)
 
 @dataclass
 class Play(Generic[S]):
-    """All acts so far."""
+    """A running demo and the steps that it has started."""
 
     stage: S
     terminal: Terminal
@@ -55,48 +55,43 @@ class Play(Generic[S]):
 
     @contextmanager
     def act(self, title: str) -> Iterator[Act]:
-        """One act, for the time of the body, which says in the end what it proved.
-
-        Raises:
-            ActFailed: as the body does.
-        """
-        this = Act(title)
-        self.acts.append(this)
+        """Print a heading and time the block, which sets the step's result or raises ``StepFailed``."""
+        step = Act(title)
+        self.acts.append(step)
         self.terminal.heading(title)
-        began = time.monotonic()
+        started = time.monotonic()
         try:
-            yield this
-            this.ok = True
+            yield step
+            step.ok = True
         except ActFailed as error:
-            this.proven = str(error)
+            step.proven = str(error)
             raise
         finally:
-            this.seconds = time.monotonic() - began
+            step.seconds = time.monotonic() - started
 
     def keep(self, page: Path, name: str) -> None:
-        """Put a page where it outlives the play, under this name, and say where."""
+        """Copy an HTML report to a directory that survives the cleanup, and print its path."""
         KEPT.mkdir(exist_ok=True)
         shutil.copyfile(page, KEPT / name)
-        self.terminal.line(f"the picture, for a browser: {KEPT / name}", "green")
+        self.terminal.line(f"HTML report: {KEPT / name}", "green")
 
     def drkit(self, *arguments: str, expected: int = 0, also: Collection[int] = ()) -> float:
-        """Show and run a command; returns the seconds that it took.
+        """Print and run a drkit command, and return its duration in seconds.
 
         Args:
-            arguments: of the command.
-            expected: its exit code.
-            also: other exit codes that are as good: what a machine's speed decides.
+            expected: the expected exit code.
+            tolerated: other accepted exit codes, for results that depend on the machine's speed.
 
         Raises:
-            ActFailed: it ended with another exit code.
+            StepFailed: the command exited with any other code.
         """
-        words = shlex.join(["drkit", *arguments])
-        self.terminal.command(words)
-        began = time.monotonic()
+        command = shlex.join(["drkit", *arguments])
+        self.terminal.command(command)
+        started = time.monotonic()
         status = self.stage.drkit(*arguments)
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
         if status != expected and status not in also:
-            raise ActFailed(f"`{words}` ended with exit code {status}, expected {expected}")
+            raise ActFailed(f"`{command}` exited with code {status}, expected {expected}")
         if expected:
-            self.terminal.line(f"exit code {status}, as it should be", "green")
+            self.terminal.line(f"exit code {status}, as expected", "green")
         return seconds

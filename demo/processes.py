@@ -1,4 +1,4 @@
-"""Our own processes: found by their ancestry, so that what lost its parent on the way is found as well."""
+"""Signal handling and cleanup of the demo's descendant processes, including orphans."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _GRACE_SECONDS = 10.0
 
 
 def adopt_orphans() -> None:
-    """From now on no descendant can slip away by outliving its parent."""
+    """Become the parent of any descendant whose own parent exits."""
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def listen() -> None:
-    """Make each signal that ends a program an interruption, so that everything is taken down on the way out."""
+    """Turn termination signals into ``KeyboardInterrupt``, so that the cleanup runs."""
     for number in _SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves them
+        if signal.getsignal(number) is not signal.SIG_IGN:  # respect nohup
             signal.signal(number, _interrupted)
 
 
 def shield() -> None:
-    """Ignore such signals from now on: taking down must not be cut short."""
+    """Ignore termination signals, so that the cleanup is not interrupted."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
@@ -44,12 +44,12 @@ def _interrupted(_: int, __: FrameType | None) -> None:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether there is a process of this number."""
+    """Return whether a process with this id exists."""
     return Path(f"/proc/{pid}").exists()
 
 
 def descendants() -> tuple[int, ...]:
-    """Our children, their children and so on; those that have ended are reaped first."""
+    """Reap exited children and return the ids of all remaining descendants."""
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
@@ -59,30 +59,30 @@ def descendants() -> tuple[int, ...]:
             with suppress(OSError):
                 # The program's name, in parentheses, may hold anything; the fields after it are numbers.
                 parents[int(entry.name)] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-    found: set[int] = {os.getpid()}
-    while more := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= more
-    return tuple(sorted(found - {os.getpid()}))
+    pids: set[int] = {os.getpid()}
+    while children := {pid for pid, parent in parents.items() if parent in pids} - pids:
+        pids |= children
+    return tuple(sorted(pids - {os.getpid()}))
 
 
 def end_descendants() -> tuple[str, ...]:
-    """Wait until all have ended; kill those that do not, by their numbers, and name them."""
+    """Wait for all descendants to exit. Kill those that do not, and return their ids and names."""
     if not _gone_within(_GRACE_SECONDS):
-        stubborn = tuple(f"{pid} ({_name(pid)})" for pid in descendants())
+        killed = tuple(f"{pid} ({_name(pid)})" for pid in descendants())
         for pid in descendants():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         _gone_within(_GRACE_SECONDS)
-        return stubborn
+        return killed
     return ()
 
 
 def _gone_within(seconds: float) -> bool:
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while descendants():
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return False
-        time.sleep(0.05)  # the kernel tells of the end of children, and not of theirs
+        time.sleep(0.05)  # there is no notification when a grandchild exits
     return True
 
 
@@ -90,4 +90,4 @@ def _name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except OSError:
-        return "ended meanwhile"
+        return "already exited"

@@ -1,5 +1,5 @@
--- A small shop, as its database might have grown over two years. Everything is made on the server from one seed, so
--- that each run backs up the same data. Before it run: the roles, the extensions and the domain public.email_address.
+-- A small shop's database with two years of orders. The data is generated from a fixed seed, so that every run backs
+-- up the same data. The roles, the extensions and the domain public.email_address must exist already.
 
 select setseed(0.271828);
 set client_min_messages = warning;
@@ -16,7 +16,7 @@ create type catalogue.order_status as enum ('new', 'paid', 'shipped', 'returned'
 
 alter default privileges for role shop_owner in schema catalogue grant select on tables to reporting;
 
--- Words to make texts of ------------------------------------------------------------------------------------------
+-- Random text generators ------------------------------------------------------------------------------------------
 
 create function pg_temp.word(kind text) returns text language sql volatile as $$
     select words[1 + floor(random() * array_length(words, 1))::int] from (select case kind
@@ -150,7 +150,7 @@ create table "Büro / Süd"."empty, and stays so" ();
 
 analyze public.orders, public.order_lines;
 
--- What is computed ------------------------------------------------------------------------------------------------
+-- Views and triggers ----------------------------------------------------------------------------------------------
 
 create view public.open_orders with (security_barrier) as
 select number, placed_at, customer, total from public.orders where status in ('new', 'on hold: ask "Lena"');

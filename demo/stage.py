@@ -1,4 +1,4 @@
-"""The stage: a temporary directory, a PostgreSQL, a box for the vault, and drkit as a user would have set it up."""
+"""The environment of the database demo: a temporary directory, PostgreSQL and a Storage Box stand-in."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
 
 _PATIENCE_SECONDS = 60.0
-"""How long an interrupted drkit may take to undo what it had begun."""
+"""How long an interrupted drkit may take to clean up."""
 _KEPT = ("PATH", "HOME", "USER", "LOGNAME", "TERM", "LANG", "LC_ALL", "LC_CTYPE", "NO_COLOR", "COLUMNS", "LINES")
 _OPEN_TO_OTHERS = 0o711
-"""PostgreSQL, which refuses to be root, has to reach its directory below ours."""
+"""PostgreSQL refuses to run as root, so another user must be able to reach its data directory."""
 
 _CONFIGURATION = """\
 cluster: {{name: corner-shop}}
@@ -39,15 +39,15 @@ vaults:
     ssh: {{key: box/client_key, known_hosts: box/known_hosts}}
     keep: {{daily: 7, weekly: 4}}
 
-signing_key: {{file: secrets/signing.key}}      # made by the first backup
-proofs: content                               # a checksum for each table, not its row count alone
+signing_key: {{file: secrets/signing.key}}      # created by the first backup
+proofs: content                               # a checksum for each table, in addition to its row count
 
 databases:
   - {{name: shop, dsn: {{file: secrets/shop.dsn}}}}
   - {{name: shop_staging, dsn: {{file: secrets/shop_staging.dsn}}}}
 
 clusters:
-  spare:                                      # where a restore goes
+  spare:                                      # the restore target
     databases:
       - {{name: shop, dsn: {{file: secrets/spare.dsn}}}}
 """
@@ -55,7 +55,7 @@ clusters:
 
 @dataclass(frozen=True)
 class Stage:
-    """Everything that an act needs."""
+    """The directory and servers of the database demo."""
 
     directory: Path
     postgres: LabPostgres
@@ -63,22 +63,21 @@ class Stage:
 
     @property
     def repository(self) -> Path:
-        """Where the box has the vault's files; drkit itself knows only the box's address."""
+        """The vault's directory on the Storage Box. drkit reaches it only over SSH."""
         return self.box.storage / "vault"
 
     def configure(self, name: str, url: str) -> str:
-        """Write a configuration for the vault at ``url``; returns its text."""
+        """Write a configuration for the vault at ``url`` and return its text."""
         text = _CONFIGURATION.format(url=url)
         (self.directory / name).write_text(text, encoding="utf-8")
         return text
 
     def drkit(self, *arguments: str) -> int:
-        """Run the real command in the directory of its configuration, its output going where ours goes; its status."""
         return run(arguments, self.directory, environment(self.directory))
 
 
 def run(arguments: Sequence[str], directory: Path, env: Mapping[str, str]) -> int:
-    """Run the real command in this directory to its end; its status."""
+    """Run drkit in ``directory`` and return the exit code."""
     child = process.spawn(
         [str(Path(sys.executable).with_name("drkit")), *arguments],
         env=env,
@@ -93,7 +92,7 @@ def run(arguments: Sequence[str], directory: Path, env: Mapping[str, str]) -> in
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """The user's own, without what would lead drkit to the user's own state, servers and agents."""
+    """Return an environment that isolates drkit from the user's state, servers and SSH agent."""
     return {
         **{name: os.environ[name] for name in _KEPT if name in os.environ},
         "PYTHONUNBUFFERED": "1",
@@ -106,33 +105,33 @@ def environment(directory: Path) -> dict[str, str]:
 
 @dataclass
 class Left:
-    """What was found when everything had been taken down; filled in at the end of ``stage``."""
+    """The processes, containers and files that remain after the cleanup."""
 
     directory: Path
     pids: tuple[int, ...] = ()
     stubborn: tuple[str, ...] = ()
-    """Processes that had to be killed, and containers that are still there."""
+    """Processes that had to be killed, and containers that still exist."""
     said: str = ""
-    """What to say instead of the usual where nothing remains."""
+    """Replaces the default message for a successful cleanup."""
 
     @property
     def nothing(self) -> bool:
-        """Whether nothing remains, and went by itself."""
+        """Whether nothing remains and no process had to be killed."""
         return not self.stubborn and not self.directory.exists() and not any(map(processes.is_alive, self.pids))
 
 
 @contextmanager
 def stage(left: Left) -> Iterator[Stage]:
-    """Set everything up for the time of the body, and take it down again, however the body ends."""
+    """Start the servers and write the secrets. Always remove everything on exit."""
     directory = left.directory
     try:
-        with ExitStack() as running:
-            postgres = running.enter_context(server(directory))
-            vault = running.enter_context(box(directory))
-            made = Stage(directory, postgres, vault)
-            _write_secrets(made)
+        with ExitStack() as stack:
+            postgres = stack.enter_context(server(directory))
+            vault = stack.enter_context(box(directory))
+            site = Stage(directory, postgres, vault)
+            _write_secrets(site)
             left.pids = processes.descendants()
-            yield made
+            yield site
             processes.shield()
     finally:
         processes.shield()
@@ -157,10 +156,10 @@ def _write_secrets(made: Stage) -> None:
 
 
 def new_directory() -> Path:
-    """A directory of our own; as root, where an unprivileged PostgreSQL can come."""
+    """Create a temporary directory that an unprivileged PostgreSQL server can reach."""
     parent = Path(tempfile.gettempdir()).resolve()
     if os.geteuid() == 0 and not all(path.stat().st_mode & 0o001 for path in (parent, *parent.parents)):
-        parent = Path("/var/tmp")  # noqa: S108 - mkdtemp makes the directory below it, privately
+        parent = Path("/var/tmp")  # noqa: S108 - mkdtemp creates a private subdirectory
     directory = Path(tempfile.mkdtemp(prefix="drkit-demo-", dir=parent))
     directory.chmod(_OPEN_TO_OTHERS)
     return directory

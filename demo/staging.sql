@@ -1,4 +1,4 @@
--- A second database on the same server: smaller, and with nobody's rights but its owner's.
+-- A second, smaller database on the same server, without grants to other roles.
 
 select setseed(0.314159);
 set jit = off;

@@ -1,4 +1,4 @@
-"""What the demonstration says: headings, commands and tables, coloured on a terminal and plain everywhere else."""
+"""Demo output: headings, commands and tables, colored only on a terminal."""
 
 from __future__ import annotations
 
@@ -13,38 +13,37 @@ _STYLES = {"bold": "1", "dim": "2", "red": "1;31", "green": "32", "cyan": "36"}
 
 
 class Terminal:
-    """Writes to stdout, a line at a time, so that a log has everything in the order in which it happened."""
+    """A writer that flushes each line to stdout, to keep it in order with the output of child processes."""
 
     def __init__(self) -> None:
         self._coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
         self._headings = 0
 
     def heading(self, text: str) -> None:
-        """The beginning of an act."""
+        """Print the numbered heading of a step."""
         self._headings += 1
         self.line()
         self.line(self._styled(f"{self._headings}. {text}", "bold"))
 
     def line(self, text: str = "", style: str = "") -> None:
-        """A line, as it is."""
         print(self._styled(text, style) if style else text, flush=True)
 
     def command(self, words: str) -> None:
-        """A command that is about to run."""
+        """Print a command that is about to run."""
         self.line()
         self.line(self._styled(f"$ {words}", "cyan"))
 
     def listing(self, text: str) -> None:
-        """A file's content, set off from the rest."""
+        """Print a file's content, indented and dimmed."""
         for line in text.splitlines():
             self.line(f"    {line}", "dim")
 
     def table(self, rows: Sequence[Sequence[str]], numbers: Sequence[int] = ()) -> None:
-        """Columns as wide as they need to be.
+        """Print a table with aligned columns.
 
         Args:
-            rows: the first is the heading. A cell in the first column that says ``ok`` or ``FAILED`` is coloured.
-            numbers: the columns that are set flush right.
+            rows: the header, then the data. ``ok`` and ``FAILED`` in the first column are colored.
+            right_aligned: the indexes of right-aligned columns.
         """
         widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
         for number, row in enumerate(rows):

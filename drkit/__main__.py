@@ -1,4 +1,4 @@
-"""``python -m drkit``, for those who start drkit by the interpreter that they run in."""
+"""Entry point for ``python -m drkit``."""
 
 from drkit.cli.main import main
 

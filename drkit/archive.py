@@ -1,7 +1,7 @@
-"""Tar archives as streams: written so that equal contents give equal bytes, read without trusting them.
+"""Streaming tar: write reproducible archives and read untrusted ones.
 
-The reader takes what GNU tar, busybox and this module write. Nothing that grows with the data is held in memory but the
-names; what a hostile archive could do with its names ("..", absolute ones, one name twice) ends the reading.
+The reader accepts the output of GNU tar, BusyBox and this module, and keeps only entry names in memory. It rejects
+absolute names, ".." and duplicates.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 _BLOCK = tarfile.BLOCKSIZE
 _PIECE = 256 * 1024
 _LONGEST_HEADER_BYTES = 64 * 1024
-"""Long names and extended headers come in blocks of their own. Linux ends a path at 4096 bytes."""
+"""The limit for long names and extended headers. A Linux path has at most 4096 bytes."""
 _END = bytes(_BLOCK)
 _MODE_BITS = 0o7777
 
 
 class Source(Protocol):
-    """Where bytes come from; a ``drkit.vault.port.Reader`` is one."""
+    """A readable byte stream."""
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the end."""
+        """Return up to ``size`` bytes, or none at the end of the stream."""
         ...
 
 
 class Kind(Enum):
-    """What an entry is; ``OTHER`` are hard links, devices and pipes."""
+    """The type of an entry. ``OTHER`` covers hard links, devices and pipes."""
 
     FILE = "file"
     DIRECTORY = "directory"
@@ -43,10 +43,13 @@ class Kind(Enum):
 
 @dataclass(frozen=True)
 class Entry:
-    """One thing in an archive.
+    """The metadata of an archive member.
 
-    ``name`` is relative, without "." and ".."; bytes that are not UTF-8 are surrogates, as in ``os.fsdecode``. ``mode``
-    holds permission bits alone, ``target`` where a symbolic link leads. A file has ``size`` bytes, all else none.
+    Attributes:
+        name: a relative path without "." or "..". Invalid UTF-8 becomes surrogates, as in ``os.fsdecode``.
+        size: 0 unless the entry is a file.
+        mode: permission bits only.
+        target: the target of a symbolic link.
     """
 
     name: str
@@ -59,7 +62,7 @@ class Entry:
 
 
 class Content:
-    """The bytes of the entry that was read last; what nobody reads is passed over."""
+    """The content of the current entry. Unread bytes are skipped."""
 
     def __init__(self, exactly: Callable[[int], bytes], size: int) -> None:
         self._exactly = exactly
@@ -67,39 +70,37 @@ class Content:
         self._padding = -size % _BLOCK
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the entry's end.
+        """Return up to ``size`` bytes, or none at the end of the entry.
 
         Raises:
-            VerificationFailed: the archive ends before.
+            VerificationFailed: the archive is truncated.
         """
         block = self._exactly(min(size, self._left, _PIECE))
         self._left -= len(block)
         return block
 
     def whole(self, limit: int) -> bytes:
-        """What is left of it.
+        """Return the rest of the entry.
 
         Raises:
-            VerificationFailed: that is more than ``limit`` bytes, or the archive ends before.
+            VerificationFailed: more than ``limit`` bytes remain, or the archive is truncated.
         """
         if self._left > limit:
             raise VerificationFailed(f"an entry of {self._left} bytes; at most {limit} were expected")
         return b"".join(iter(lambda: self.read(_PIECE), b""))
 
     def skip(self) -> None:
-        """Go on to what follows."""
+        """Skip the rest of the entry and its padding."""
         while self.read(_PIECE):
             pass
         self._exactly(self._padding)
 
 
 def entries(source: Source) -> Iterator[tuple[Entry, Content]]:
-    """The entries of an archive in their order; each one's content can be read until the next is asked for.
-
-    The source is read to its end.
+    """Yield each entry with a reader that is valid until the next entry. Reads ``source`` to its end.
 
     Raises:
-        VerificationFailed: it is no tar archive, is cut short, or an entry's name is unsafe or there twice.
+        VerificationFailed: the archive is malformed or truncated, or has an unsafe or duplicate name.
     """
     return _Reading(source).entries()
 
@@ -114,16 +115,16 @@ class _Reading:
             content = Content(self._exactly, entry.size)
             if entry.name:  # "./", which tar writes for the directory that it was started in
                 if entry.name in self._names:
-                    raise VerificationFailed(f"the archive holds {entry.name!r} twice")
+                    raise VerificationFailed(f"the archive contains {entry.name!r} twice")
                 self._names.add(entry.name)
                 yield entry, content
             content.skip()
-        # Programs that write tar fill their last record with zeros.
+        # Drain the zeros that pad the last record.
         while self._source.read(_PIECE):
             pass
 
     def _next(self) -> Entry | None:
-        """The next entry with what the headers before it say of it; nothing at the archive's end."""
+        """Return the next entry with its extended headers applied, or None at the end of the archive."""
         extended: dict[str, str] = {}
         while True:
             header = self._header()
@@ -148,7 +149,7 @@ class _Reading:
         try:
             return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
-            raise VerificationFailed(f"not a tar archive, or a damaged one: {error}") from None
+            raise VerificationFailed(f"not a tar archive, or a damaged one: {error}") from error
 
     def _extension(self, size: int) -> bytes:
         if not 0 <= size <= _LONGEST_HEADER_BYTES:
@@ -166,23 +167,23 @@ class _Reading:
         while len(block) < size:
             more = self._source.read(size - len(block))
             if not more:
-                raise VerificationFailed("the archive is cut short")
+                raise VerificationFailed("the archive is truncated")
             block += more
         return block
 
 
 def _records(text: bytes) -> dict[str, str]:
-    """The records of an extended header: a length, a key, "=", a value, a line feed (pax(1), "pax Extended Header")."""
-    found = {}
+    """Parse "LENGTH KEY=VALUE" lines (pax(1), "pax Extended Header")."""
+    records = {}
     while text:
         digits, _, _ = text.partition(b" ")
         length = int(digits) if digits.isdigit() else 0
         key, separator, value = text[len(digits) + 1 : length - 1].partition(b"=")
         if not separator or text[length - 1 : length] != b"\n":
             raise VerificationFailed("the archive has a malformed extended header")
-        found[key.decode("utf-8", "surrogateescape")] = value.decode("utf-8", "surrogateescape")
+        records[key.decode("utf-8", "surrogateescape")] = value.decode("utf-8", "surrogateescape")
         text = text[length:]
-    return found
+    return records
 
 
 _KINDS = {
@@ -197,7 +198,7 @@ def _entry(header: tarfile.TarInfo, extended: dict[str, str]) -> Entry:
     kind = _KINDS.get(header.type, Kind.OTHER)
     size = extended.get("size", str(header.size))
     if not size.isdecimal() or any(key.startswith("GNU.sparse") for key in extended):
-        raise VerificationFailed("the archive has an entry of a form that is not read")
+        raise VerificationFailed("the archive has an entry in an unsupported format")
     name = extended.get("path", header.name)
     return Entry(
         name=checked_name(name, directory=kind is Kind.DIRECTORY),
@@ -211,10 +212,10 @@ def _entry(header: tarfile.TarInfo, extended: dict[str, str]) -> Entry:
 
 
 def checked_name(name: str, *, directory: bool = False) -> str:
-    """A name as an entry may have it, without a leading "./"; empty for a directory "." itself.
+    """Return a safe entry name without a leading "./". The directory "." becomes an empty string.
 
     Raises:
-        VerificationFailed: it is absolute, empty, leads elsewhere, or no file can have it.
+        VerificationFailed: the name is absolute, empty, contains NUL, or has a "." or ".." component.
     """
     plain = name.removeprefix("./")
     if directory:
@@ -228,23 +229,20 @@ def checked_name(name: str, *, directory: bool = False) -> str:
 
 
 class Writer:
-    """Writes an archive: give the entries in the order wanted, then ``close`` it.
-
-    No times and no names of users go in, so that equal contents give equal bytes.
-    """
+    """Writes entries in the given order, without times or user names, so that equal contents give equal bytes."""
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
         self.write = write
-        """Takes an entry's content, between ``begin`` and ``end``."""
+        """Writes an entry's content between ``begin`` and ``end``."""
 
     def add(self, entry: Entry, content: bytes = b"") -> None:
-        """Write an entry whose content is in memory; ``entry.size`` does not count."""
+        """Write an entry whose content is in memory; ``entry.size`` is ignored."""
         self.begin(entry, len(content))
         self.write(content)
         self.end(len(content))
 
     def begin(self, entry: Entry, size: int) -> None:
-        """Write an entry's header: exactly ``size`` bytes are to be written by the caller, then ``end`` called."""
+        """Write an entry's header. The caller must then write exactly ``size`` bytes and call ``end``."""
         types = {Kind.FILE: tarfile.REGTYPE, Kind.DIRECTORY: tarfile.DIRTYPE, Kind.SYMLINK: tarfile.SYMTYPE}
         header = tarfile.TarInfo(entry.name)
         header.type = types[entry.kind]
@@ -253,9 +251,9 @@ class Writer:
         self.write(header.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape"))
 
     def end(self, size: int) -> None:
-        """Fill up after an entry of ``size`` bytes."""
+        """Write the padding after an entry of ``size`` bytes."""
         self.write(bytes(-size % _BLOCK))
 
     def close(self) -> None:
-        """Mark the archive's end; whoever gave ``write`` closes what is behind it."""
+        """Write the end-of-archive marker. The underlying stream stays open."""
         self.write(_END + _END)

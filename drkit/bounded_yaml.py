@@ -1,8 +1,7 @@
-"""YAML that somebody else has written, within bounds: no file of one page fills the memory, or the day.
+"""Load untrusted YAML with limits on depth and size.
 
-The parser's time and stack grow with the collections that are open at a time, and aliases multiply: a file of one page
-can stand for billions of values. A real configuration is some levels deep and has hundreds of values; a kubeconfig of
-many clusters has thousands.
+Deep nesting exhausts the parser's time and stack, and aliases can expand one page to billions of values. A real
+configuration has a few levels and hundreds of values; a large kubeconfig has thousands.
 """
 
 from __future__ import annotations
@@ -16,23 +15,22 @@ if TYPE_CHECKING:
     from ruamel.yaml import YAML
 
 DEEPEST = 32
-"""Collections in one another."""
 MOST_VALUES = 50_000
 
 
 class OutOfBounds(MarkedYAMLError):
-    """It is deeper or has more values than these."""
+    """A document exceeds ``MAX_DEPTH`` or ``MAX_VALUES``."""
 
     def __init__(self, what: str, mark: Any = None) -> None:
         super().__init__(problem=what, problem_mark=mark)
 
 
-_DEEP = f"more than {DEEPEST} collections in one another"
+_DEEP = f"more than {DEEPEST} levels of nesting"
 _MANY = f"more than {MOST_VALUES} values"
 
 
 class _Bounded(Composer):
-    """Gives up at the first value too many: a composer is asked for each while the rest is still to be parsed."""
+    """Stops at the first node over a limit, before the rest of the document is parsed."""
 
     _open = 0
     _values = 0
@@ -41,40 +39,39 @@ class _Bounded(Composer):
         self._open += 1
         self._values += 1
         if self._open > DEEPEST + 1 or self._values > MOST_VALUES:
-            what = _MANY if self._values > MOST_VALUES else _DEEP
-            raise OutOfBounds(what, self.parser.peek_event().start_mark)
-        found = super().compose_node(parent, index)
+            problem = _MANY if self._values > MOST_VALUES else _DEEP
+            raise OutOfBounds(problem, self.parser.peek_event().start_mark)
+        node = super().compose_node(parent, index)
         self._open -= 1
-        return found
+        return node
 
 
 def load(text: str | bytes, loader: YAML) -> Any:
-    """What a text holds.
+    """Parse one YAML document.
 
     Args:
-        text: one document.
-        loader: a new one, by ``pure`` Python: its settings count, and it is the one to write the document with.
+        loader: a new ``pure`` loader. Use the same instance to write the document back.
 
     Raises:
-        YAMLError: it is no YAML, or ``OutOfBounds``.
+        YAMLError: the text is malformed, or exceeds a limit (``OutOfBounds``).
     """
     loader.Composer = _Bounded
     try:
-        found = loader.load(text)
+        document = loader.load(text)
     except (RecursionError, ValueError, LookupError, TypeError, AttributeError) as error:
-        # The parser has endings of its own for what it never expected, such as an integer without a digit.
+        # ruamel.yaml raises built-in errors for some inputs, such as an integer without digits.
         raise YAMLError((str(error).splitlines() or ["malformed"])[0]) from None
-    _see(found, 0, [MOST_VALUES])
-    return found
+    _see(document, 0, [MOST_VALUES])
+    return document
 
 
 def _see(value: Any, depth: int, budget: list[int]) -> None:
-    """See that it is in bounds with all that its aliases stand for."""
+    """Check the limits with all aliases expanded."""
     budget[0] -= 1
     if budget[0] < 0:
-        raise OutOfBounds(f"{_MANY}, since aliases stand for many each")
+        raise OutOfBounds(f"{_MANY} after expanding aliases")
     if depth > DEEPEST:
-        raise OutOfBounds(f"{_DEEP}, since aliases stand for more")
+        raise OutOfBounds(f"{_DEEP} after expanding aliases")
     if isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
-            _see(each, depth + 1, budget)
+        for child in value.values() if isinstance(value, dict) else value:
+            _see(child, depth + 1, budget)

@@ -1,4 +1,4 @@
-"""``drkit check``: each thing that drkit will need, tried for real, side by side, without changing anything."""
+"""Collect the checks that apply to a configuration and run them concurrently."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from drkit import process
 from drkit.checks import credentials, databases, hetzner, metrics, scratch, targets, tokens, vault_access, vaults
-from drkit.checks.pages import looks as pages
+from drkit.checks.pages import looks
 from drkit.checks.result import Look, Result
 from drkit.checks.together import Together
 from drkit.config.load import read_text
@@ -26,20 +26,15 @@ _SELF_TEST_SECONDS = 60.0
 
 
 def everything(config: Config, file: Path | None = None) -> list[Result]:
-    """All checks, in the order in which a backup needs things.
-
-    Args:
-        config: what ``drkit.yaml`` says.
-        file: where it is.
-    """
-    together = Together()
-    first = [
+    """Run all checks and return the results in the order in which a backup depends on them."""
+    check_runner = Together()
+    basic_checks = [
         Look("borg", _borg, late_code=PreflightFailed.exit_code),
         *vaults.looks(config),
         Look("signing key", partial(_signing_key, config)),
     ]
-    begun = together.begin(first)
-    after = together.begin(
+    running_basic = check_runner.begin(basic_checks)
+    running_other = check_runner.begin(
         [
             *databases.looks(config),
             *vaults.places(config),
@@ -47,21 +42,22 @@ def everything(config: Config, file: Path | None = None) -> list[Result]:
             *tokens.looks(config),
             *targets.looks(config),
             *_drills(config, file),
-            *pages(config),
+            *looks(config),
             *scratch.looks(config),
             *metrics.looks(config),
         ]
     )
-    # The API is asked for the machines here, while those run.
-    cluster, wrong = _cluster(config)
-    running = together.begin(cluster)
-    found = [*(each.end() for each in begun), *wrong, *(each.end() for each in [*running, *after])]
+    # This lists the nodes through the API while the other checks run.
+    cluster, cluster_errors = _cluster(config)
+    running_cluster = check_runner.begin(cluster)
+    results = [*(check.end() for check in running_basic), *cluster_errors]
+    results += [check.end() for check in [*running_cluster, *running_other]]
     # Last, because a Storage Box accepts only ten connections at a time.
-    security = together.begin([*vault_access.looks(config), *credentials.looks(config, file)])
-    found += [check.end() for check in security]
+    security = check_runner.begin([*vault_access.looks(config), *credentials.looks(config, file)])
+    results += [check.end() for check in security]
     # After the other checks of the vaults, because it reads the topology from them.
-    found += [check.end() for check in together.begin(hetzner.offers(config))]
-    return found if file is None else [*found, _escrow(config, read_text(file))]
+    results += [check.end() for check in check_runner.begin(hetzner.offers(config))]
+    return results if file is None else [*results, _escrow(config, read_text(file))]
 
 
 def target_offers(config: Config) -> list[Result]:
@@ -74,22 +70,22 @@ def target_offers(config: Config) -> list[Result]:
 
 
 def _escrow(config: Config, text: str) -> Result:
-    """What fails here fails above too, where it counts."""
-    from drkit.keys.standing import stand  # noqa: PLC0415 - only the check wants all that it draws in
+    """Check the key escrow. Errors become warnings, because another check reports the same cause."""
+    from drkit.keys.standing import stand  # noqa: PLC0415 - slow to import
 
     try:
-        found = stand(config, text)
+        status = stand(config, text)
     except DrkitError as error:
-        return Result("escrow", ok=True, said=f"cannot be judged: {error.message}", hint=error.hint, warning=True)
-    return Result("escrow", ok=True, said=found.said, hint=found.hint, warning=not found.ok)
+        return Result("escrow", ok=True, said=f"cannot be checked: {error.message}", hint=error.hint, warning=True)
+    return Result("escrow", ok=True, said=status.said, hint=status.hint, warning=not status.ok)
 
 
 def _cluster(config: Config) -> tuple[list[Look], list[Result]]:
-    """What to try of the cluster, or why that cannot even be said."""
+    """Return the cluster checks, or a result that explains why there are none."""
     if config.cluster.kubeconfig is None and not config.cluster.servers:
-        said = "no cluster.kubeconfig and no cluster.servers: databases by connection string alone are backed up"
-        return [], [Result("cluster", ok=True, said=said, hint="add cluster: {kubeconfig: …}", warning=True)]
-    from drkit.checks import cluster  # noqa: PLC0415 - who backs up databases alone does not wait for it
+        message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
+        return [], [Result("cluster", ok=True, said=message, hint="add cluster: {kubeconfig: …}", warning=True)]
+    from drkit.checks import cluster  # noqa: PLC0415 - slow to import, and only needed with a cluster
 
     try:
         return cluster.looks(config), []
@@ -104,36 +100,36 @@ def _drills(config: Config, file: Path | None) -> list[Look]:
 
 
 def _borg() -> str:
-    """Borg's own self-test runs here, where its tenth of a second does not matter."""
-    done = process.run([find_borg(), "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
-    if done.status != 0:
-        raise PreflightFailed(f"borg does not work: {process.tail(done.stderr)}", "reinstall borgbackup")
-    return done.stdout.decode().strip()
+    """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
+    result = process.run([find_borg(), "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
+    if result.status != 0:
+        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", "reinstall borgbackup")
+    return result.stdout.decode().strip()
 
 
 def _signing_key(config: Config) -> str:
-    pinned = signing.verifier(config).keys
-    if not pinned:
-        return "none yet, the first backup makes it"
-    return f"pinned: {', '.join(sorted(pinned))}"
+    trusted = signing.verifier(config).keys
+    if not trusted:
+        return "none yet, the first backup creates it"
+    return f"trusted: {', '.join(sorted(trusted))}"
 
 
 def accept(config: Config, fingerprint: str) -> list[str]:
-    """Pin the host key with this fingerprint for every vault that offers it; returns the lines for known_hosts.
+    """Pin the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
 
     Raises:
-        HostKeyError: no vault offers it; nothing was changed.
+        HostKeyError: no vault offers the key.
     """
     remote = [vault for vault in config.vaults.values() if vault.is_remote]
     if not remote:
         raise UsageError("no vault is reached over SSH, so there is no host key to accept")
     accepted: list[str] = []
-    refused: HostKeyError | None = None
+    last_error: HostKeyError | None = None
     for vault in remote:
         try:
             accepted.append(hostkeys.accept(vault.url, vault.ssh, fingerprint).line)
         except HostKeyError as error:
-            refused = error
-    if not accepted and refused is not None:
-        raise refused
+            last_error = error
+    if not accepted and last_error is not None:
+        raise last_error
     return accepted

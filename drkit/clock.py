@@ -1,4 +1,4 @@
-"""The time, as a port: everything that asks for it takes a ``Clock``, so that tests own the time."""
+"""Clocks and timestamps. Code that needs the time takes a ``Clock``, so that tests can control it."""
 
 from __future__ import annotations
 
@@ -8,47 +8,45 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """What the rest of drkit knows of time."""
+    """A source of wall-clock and monotonic time."""
 
     def now(self) -> datetime:
-        """Wall-clock time in UTC."""
+        """Return the wall-clock time in UTC."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds from an arbitrary start; never goes back."""
+        """Return the seconds since an arbitrary start. The value never decreases."""
         ...
 
 
 class SystemClock:
-    """The machine's own clock."""
+    """The operating system's clock."""
 
     def now(self) -> datetime:
-        """Wall-clock time in UTC."""
         return datetime.now(UTC)
 
     def monotonic(self) -> float:
-        """Seconds since an arbitrary start; never goes back."""
         return time.monotonic()
 
 
 def to_text(moment: datetime) -> str:
-    """``moment`` as RFC 3339 in UTC with whole seconds, as descriptors and JSON output hold it."""
+    """Format a time as RFC 3339 in UTC with whole seconds, for descriptors and JSON output."""
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def to_text_with_milliseconds(moment: datetime) -> str:
-    """The same with milliseconds, as journals, logs and the records of drills hold it."""
+    """Format a time as RFC 3339 in UTC with milliseconds, for journals, logs and drill records."""
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def from_text(text: str) -> datetime:
-    """The inverse of both; a time without a zone is taken as UTC.
+    """Parse an ISO 8601 time and convert it to UTC. A time without a zone is taken as UTC.
 
     Raises:
-        ValueError: ``text`` is no ISO 8601 time.
+        ValueError: ``text`` is not a valid time.
     """
     moment = datetime.fromisoformat(text)
     try:
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
-    except OverflowError:  # at the edges of what a calendar has, in another zone
-        raise ValueError(f"{text} is no time in UTC") from None
+    except OverflowError as error:  # the conversion crossed year 1 or 9999
+        raise ValueError(f"{text} is out of range in UTC") from error

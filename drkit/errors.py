@@ -1,4 +1,4 @@
-"""The one tree of errors: each carries the exit code that scripts rely on and a hint that says what to do next."""
+"""The exception hierarchy. Each error carries a stable exit code and a hint about what to do next."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ EXIT_CODES: dict[int, str] = {
     0: "done",
     1: "unexpected error",
     2: "usage",
-    3: "done in part; what failed is named",
+    3: "partial failure",
     4: "configuration",
     10: "vault unreachable, host key unknown or changed, or no repository",
-    11: "locked: a vault, or the scheduler",
+    11: "vault or scheduler locked",
     12: "wrong passphrase or key",
     13: "verification failed",
     14: "target not empty or already alive",
@@ -24,22 +24,22 @@ EXIT_CODES: dict[int, str] = {
     21: "drill verdict: data lost",
     22: "drill invalid: the steady state did not hold, the fault was not confirmed, or the prober was impaired",
     23: "audit findings",
-    130: "interrupted, undone",
+    130: "interrupted, reverted",
 }
 
 
 class DrkitError(Exception):
-    """Root of the tree.
+    """Base class of all expected errors.
 
     Args:
-        message: what happened, in one sentence, with the values that matter.
-        hint: what the user does next; empty where the message says it already.
-        passes: whether this one passes by itself, where its class does not say so.
+        message: what failed and why, in one sentence.
+        hint: what the user should do next, unless the message makes that obvious.
+        transient: marks this instance as transient even if its class is not.
     """
 
     exit_code: ClassVar[int] = 1
     passes: bool = False
-    """Whether it is of a kind that passes by itself, as a network that is down does: then trying again can help."""
+    """Whether a retry may succeed, as after a network outage."""
     unreadable: SourceEntry | None = None
     """The copy of a source that could not be read, if that is the cause: another copy can help."""
 
@@ -52,19 +52,19 @@ class DrkitError(Exception):
 
 
 class UsageError(DrkitError):
-    """The command line asks for something that makes no sense."""
+    """The command line is invalid."""
 
     exit_code = 2
 
 
 class SourceFailed(DrkitError):
-    """One source could not be backed up; the others are not concerned."""
+    """One source could not be backed up. Other sources are unaffected."""
 
     exit_code = 3
 
 
 class StartAgain(SourceFailed):
-    """A source was disturbed by what passes: started once more, it may be read whole."""
+    """A transient failure interrupted a source. Reading it again from the start may succeed."""
 
     passes = True
 
@@ -76,19 +76,19 @@ class BackupFailed(DrkitError):
 
 
 class NodeUnreachable(SourceFailed):
-    """A node does not answer over SSH, or does not let drkit in."""
+    """A node does not respond over SSH, or rejects the login."""
 
     passes = True
 
 
 class KubeUnreachable(SourceFailed):
-    """The cluster's API does not answer."""
+    """The Kubernetes API does not respond."""
 
     passes = True
 
 
 class Cause(NamedTuple):
-    """One of the reasons that an API gives, as it spells them."""
+    """An entry of ``details.causes`` in a Kubernetes Status response."""
 
     reason: str
     """Such as ``FieldManagerConflict``."""
@@ -97,13 +97,11 @@ class Cause(NamedTuple):
 
 
 class KubeRefused(SourceFailed):
-    """The cluster's API answered with an error.
+    """The Kubernetes API returned an error.
 
     Args:
-        status: HTTP's, such as 403.
-        said: the server's own words, which are the message's end; they may quote values of the object.
-        causes: what it names one by one; likewise.
-        passes: see ``DrkitError``.
+        status: the HTTP status code.
+        server_message: the API server's own message. Like ``causes``, it may quote values from the object.
     """
 
     def __init__(
@@ -123,30 +121,30 @@ class KubeRefused(SourceFailed):
 
 
 class KubeExpired(KubeRefused):
-    """The continuation of a list is gone (410): what was read so far is not the whole."""
+    """A list's continue token expired (410), so the items read so far are incomplete."""
 
 
 class ConfigurationError(DrkitError):
-    """``drkit.yaml`` or a secret it names is not as expected; the message begins with file:line:column."""
+    """``drkit.yaml`` or a secret that it refers to is missing or invalid."""
 
     exit_code = 4
 
 
 class VaultUnreachable(DrkitError):
-    """The vault did not answer, or there is no repository where one should be."""
+    """The vault does not respond, or its repository is missing."""
 
     exit_code = 10
     passes = True
 
 
 class NoRepository(VaultUnreachable):
-    """The place answers, and holds no Borg repository."""
+    """The vault's location is reachable but contains no Borg repository."""
 
     passes = False
 
 
 class RepositoryExists(DrkitError):
-    """There is a Borg repository already where one should be made."""
+    """The Borg repository to be created already exists."""
 
 
 class HostKeyError(VaultUnreachable):
@@ -156,35 +154,35 @@ class HostKeyError(VaultUnreachable):
 
 
 class ConnectionCut(VaultUnreachable):
-    """The connection to the vault broke after it had worked."""
+    """An established connection to the vault was lost."""
 
 
 class VaultFull(DrkitError):
-    """The vault has no room left (disk or quota)."""
+    """The vault's disk or quota is full."""
 
     exit_code = 3
 
 
 class VaultLocked(DrkitError):
-    """Another process holds the vault."""
+    """Another process holds the vault's lock."""
 
     exit_code = 11
 
 
 class SchedulerRuns(DrkitError):
-    """Another process runs the cluster's jobs."""
+    """Another scheduler is running for this cluster."""
 
     exit_code = 11
 
 
 class WrongKey(DrkitError):
-    """The passphrase or a key does not open or sign what it should."""
+    """A passphrase or key is wrong or missing."""
 
     exit_code = 12
 
 
 class VerificationFailed(DrkitError):
-    """Something is not what its descriptor, signature or checksum says."""
+    """Data does not match its descriptor, signature or checksum."""
 
     exit_code = 13
 
@@ -194,38 +192,38 @@ class VaultRolledBack(VerificationFailed):
 
 
 class TargetNotEmpty(DrkitError):
-    """The target of a restore holds something, or is in use; nothing was touched."""
+    """The restore target contains data or is in use. Nothing was changed."""
 
     exit_code = 14
 
 
 class NoSuchPoint(DrkitError):
-    """No recovery point, or no archive in it, answers the request."""
+    """No recovery point or archive matches the request."""
 
     exit_code = 15
 
 
 class PreflightFailed(DrkitError):
-    """Something that the work needs is missing; named before anything was changed."""
+    """A precondition is not met. Nothing was changed."""
 
     exit_code = 16
 
 
 class ClusterBusy(PreflightFailed):
-    """Another drkit works on this cluster."""
+    """Another drkit process is working on this cluster."""
 
 
 class RestoreFailed(DrkitError):
-    """A step of a restore failed; ``--resume`` goes on from there."""
+    """A restore step failed. ``--resume`` continues from that step."""
 
     exit_code = 1
 
 
 class ProviderFailed(RestoreFailed):
-    """Who has the servers refused something, or does not answer.
+    """The provider rejected a request or does not respond.
 
     Args:
-        code: the provider's own word for it, such as ``resource_limit_exceeded``; empty where it gave none.
+        code: the provider's error code, if any, such as ``resource_limit_exceeded``.
     """
 
     def __init__(self, message: str, hint: str = "", code: str = "") -> None:
@@ -234,22 +232,22 @@ class ProviderFailed(RestoreFailed):
 
 
 class FaultFailed(DrkitError):
-    """A drill's fault could not be done, or not be undone, as it should be: the drill proves nothing."""
+    """A fault could not be injected or reverted, which invalidates the drill."""
 
     exit_code = 22
 
 
 class ProberFailed(DrkitError):
-    """What asks during a drill could not, or died: the drill proves nothing."""
+    """The prober failed or died, which invalidates the drill."""
 
     exit_code = 22
 
 
 class NotDelivered(DrkitError):
-    """Who collects metrics, or takes messages, did not take them."""
+    """Metrics or a notification could not be delivered."""
 
 
 class Interrupted(DrkitError):
-    """A signal ended the work; what was begun has been undone."""
+    """A signal interrupted the operation, and its changes were reverted."""
 
     exit_code = 130

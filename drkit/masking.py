@@ -1,7 +1,7 @@
-"""Keeps secrets out of everything that is printed, logged or reported.
+"""Mask secrets in everything that is printed, logged or reported.
 
-The register is one for the process on purpose: a secret must be masked wherever it surfaces, in another program's
-last words or in a traceback too, and no caller may be able to forget to pass it along.
+The registry is deliberately global. A secret can surface anywhere, including a child's stderr or a traceback, and
+masking must not depend on callers passing the registry along.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from urllib.parse import quote, quote_plus
 
 _MASK: Final = "***"
 _SHORTEST: Final = 4
-"""Shorter values would blank out ordinary words; a passphrase of under four characters is no secret."""
+"""Masking shorter values would blank out ordinary words."""
 
 _FIELD_NAME: Final = re.compile(r"[a-z_]+")
 
@@ -21,18 +21,18 @@ _secrets: set[str] = set()
 
 
 def register(secret: str) -> str:
-    """Remember ``secret`` as something to mask, and return it unchanged."""
+    """Register ``secret`` for masking and return it unchanged."""
     if len(secret) >= _SHORTEST:
-        # As it is, as a JSON document shows it, and as it stands in an address.
+        # Also register the JSON-escaped and URL-encoded forms.
         _secrets.update((secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]))
-        # "replace": a variable may hold bytes that are no UTF-8.
+        # An environment variable may contain invalid UTF-8.
         _secrets.update(quote(secret, safe, errors="replace") for safe in ("/", ""))
         _secrets.add(quote_plus(secret, errors="replace"))
     return secret
 
 
 def mask(text: str) -> str:
-    """``text`` with every registered secret replaced, longest first so that none shows through another."""
+    """Replace every registered secret in ``text``, longest first in case one contains another."""
     for secret in sorted(_secrets, key=len, reverse=True):
         text = text.replace(secret, _MASK)
     return text

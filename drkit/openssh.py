@@ -1,4 +1,4 @@
-"""What every call of OpenSSH has in common: which host keys are believed, and which key is offered. Pure."""
+"""SSH host keys: scan, pin, and pass them to OpenSSH."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def trust(ssh: Ssh | VaultSsh) -> list[str]:
-    """The options of ``ssh_config`` that pin the host keys and the identity where they are configured."""
+    """Return the ``ssh_config`` options that restrict OpenSSH to the configured known_hosts file and key."""
     options = []
     if ssh.known_hosts is not None:
         options += [f"UserKnownHostsFile={_literal(ssh.known_hosts)}", "GlobalKnownHostsFile=none"]
@@ -21,6 +21,6 @@ def trust(ssh: Ssh | VaultSsh) -> list[str]:
 
 
 def _literal(path: Path) -> str:
-    """A path as a value of ``ssh_config``, where ``%`` begins a token, and quotes keep spaces."""
+    """Quote a path for ``ssh_config``, where ``%`` starts a token."""
     escaped = str(path).replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'

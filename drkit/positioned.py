@@ -1,6 +1,7 @@
-"""YAML files that people write, checked by a model: a complaint names file, line, column, key and what was expected.
+"""Validate YAML files against a pydantic model. Errors name the file, line, column, key and expected value.
 
-All that is wrong in a file is told at once. No complaint repeats a value: it may be a secret in the wrong place.
+All errors are reported at once. Neither messages nor chained exceptions quote a value, which could be a misplaced
+secret.
 """
 
 from __future__ import annotations
@@ -28,19 +29,18 @@ _EXPECTED = {
     "extra_forbidden": "unknown key; expected one of the documented keys",
     "missing": "missing; this key is required",
 }
-Checked = TypeVar("Checked", bound=BaseModel)
+ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 @dataclass(frozen=True)
 class Sort:
-    """What a file is meant to be, as complaints say it.
+    """The wording of error messages for one type of file.
 
     Attributes:
         noun: such as ``configuration``.
-        keys: some that stand in it, such as ``cluster, vaults and databases``.
-        hint: where its shape is shown.
-        missing: what helps where there is no such file.
-        tags: what pydantic puts into an error's location beside the keys that stand in the file.
+        example_keys: such as ``cluster, vaults and databases``.
+        hint: where the format is documented.
+        tags: parts of pydantic's error locations that are not keys in the file.
     """
 
     noun: str
@@ -50,30 +50,30 @@ class Sort:
     tags: Collection[str] = ()
 
 
-def load(path: Path, sort: Sort, model: type[Checked]) -> Checked:
-    """Read a file and check it.
+def load(path: Path, sort: Sort, model: type[ModelT]) -> ModelT:
+    """Read and validate a file.
 
     Raises:
-        ConfigurationError: it cannot be read, is no YAML, or is not of the expected shape.
+        ConfigurationError: the file is unreadable or invalid.
     """
     return checked(path, read_text(path, sort), sort, model)
 
 
-def checked(path: Path, text: str, sort: Sort, model: type[Checked]) -> Checked:
-    """Check a text that ``path`` has, or is called by in complaints. Raises as ``load``."""
+def checked(path: Path, text: str, sort: Sort, model: type[ModelT]) -> ModelT:
+    """Validate ``text`` like ``load``, using ``path`` only in error messages."""
     document = _parse(path, text, sort)
     try:
         return model.model_validate(_plain(document))
     except ValidationError as error:
-        shape = model.model_json_schema()
-        raise ConfigurationError("\n".join(_complaints(path, document, error, sort, shape)), sort.hint) from None
+        schema = model.model_json_schema()
+        raise ConfigurationError("\n".join(_complaints(path, document, error, sort, schema)), sort.hint) from None
 
 
 def read_text(path: Path, sort: Sort) -> str:
-    """A file as it is written.
+    """Return the text of a file.
 
     Raises:
-        ConfigurationError: it cannot be read, or is no text of a bearable size.
+        ConfigurationError: the file is unreadable, too large or not UTF-8.
     """
     try:
         with path.open("rb") as file:
@@ -81,12 +81,12 @@ def read_text(path: Path, sort: Sort) -> str:
         if len(raw) > _LARGEST_BYTES:
             raise ConfigurationError(f"{path}:1:1: larger than {_LARGEST_BYTES} bytes; expected a {sort.noun} file")
         return raw.decode()
-    except FileNotFoundError:
-        raise ConfigurationError(f"{path}: there is no such file", sort.missing) from None
+    except FileNotFoundError as error:
+        raise ConfigurationError(f"{path}: no such file", sort.missing) from error
     except UnicodeDecodeError:
         raise ConfigurationError(f"{path}:1:1: expected text in UTF-8") from None
     except OSError as error:
-        raise ConfigurationError(f"{path}: cannot be read: {error.strerror}") from None
+        raise ConfigurationError(f"{path}: cannot be read: {error.strerror}") from error
 
 
 def _parse(path: Path, text: str, sort: Sort) -> CommentedMap:
@@ -110,8 +110,8 @@ def _parse(path: Path, text: str, sort: Sort) -> CommentedMap:
             f"{path}:{line}:{column}: control character U+{ord(text[error.position]):04X}; expected printable text"
         ) from None
     except YAMLError as error:
-        said = (str(error).splitlines() or ["malformed"])[0]
-        raise ConfigurationError(f"{path}:1:1: {said}; expected YAML") from None
+        reason = (str(error).splitlines() or ["malformed"])[0]
+        raise ConfigurationError(f"{path}:1:1: {reason}; expected YAML") from None
     if not isinstance(document, CommentedMap):
         raise ConfigurationError(f"{path}:1:1: expected keys such as {sort.keys}", sort.hint)
     return document
@@ -122,7 +122,6 @@ def _at(path: Path, mark: Any) -> str:
 
 
 def _plain(node: Any) -> Any:
-    """Plain dicts, lists and scalars."""
     if isinstance(node, CommentedMap):
         return {str(key): _plain(value) for key, value in node.items()}
     if isinstance(node, CommentedSeq):
@@ -133,48 +132,48 @@ def _plain(node: Any) -> Any:
 def _complaints(
     path: Path, document: CommentedMap, error: ValidationError, sort: Sort, shape: dict[str, Any]
 ) -> list[str]:
-    found = []
+    messages = []
     details = error.errors(include_url=False, include_input=False)
-    # An unknown key first: a mistyped one is also a missing one, and the typing is what the user has to look at.
+    # Unknown keys come first: a typo also causes a missing key, and the typo is what the user must fix.
     for detail in sorted(details, key=lambda detail: detail["type"] != "extra_forbidden"):
         location = [part for part in detail["loc"] if part != "[key]"]
         expected = _EXPECTED.get(detail["type"]) or _sentence(detail["msg"])
-        if detail["type"] == "extra_forbidden" and (known := _keys(shape, location[:-1])):
-            expected = f"unknown key; expected one of {', '.join(known)}"
+        if detail["type"] == "extra_forbidden" and (allowed := _keys(shape, location[:-1])):
+            expected = f"unknown key; expected one of {', '.join(allowed)}"
         if detail["type"].startswith("union_tag_"):
-            # The key by which the form is told is missing, or has a word that no form has.
+            # The union's discriminator is missing or has an unknown value.
             location.append(detail["ctx"]["discriminator"].strip("'"))
             expected = _EXPECTED["missing"]
             if detail["type"] == "union_tag_invalid":
                 expected = f"expected one of {detail['ctx']['expected_tags'].replace(chr(39), '')}"
         line, column, key = _position(document, location, sort.tags)
-        found.append(f"{path}:{line}:{column}: {key or 'document'}: {expected}")
-    return found
+        messages.append(f"{path}:{line}:{column}: {key or 'document'}: {expected}")
+    return messages
 
 
 def _keys(shape: dict[str, Any], location: list[Any]) -> list[str]:
-    """The keys that a place of the document can have, by the model's JSON schema; of a union those of all its forms."""
-    forms = _forms(shape, shape)
+    """Return the keys that the JSON schema allows at ``location``, across all members of a union."""
+    variants = _forms(shape, shape)
     for part in location:
-        below: list[dict[str, Any]] = []
-        for form in forms:
-            if part in form.get("properties", {}):
-                below += _forms(form["properties"][part], shape)
-            elif isinstance(part, int) and "items" in form:
-                below += _forms(form["items"], shape)
-            else:  # a mapping whose keys are names of the user's; where these have a pattern, it stands under that
-                named = [form.get("additionalProperties"), *form.get("patternProperties", {}).values()]
-                below += [each for schema in named if isinstance(schema, dict) for each in _forms(schema, shape)]
-        forms = below or forms  # pydantic names a union's member, too
-    return sorted({key for form in forms for key in form.get("properties", {})})
+        children: list[dict[str, Any]] = []
+        for variant in variants:
+            if part in variant.get("properties", {}):
+                children += _forms(variant["properties"][part], shape)
+            elif isinstance(part, int) and "items" in variant:
+                children += _forms(variant["items"], shape)
+            else:  # a mapping with user-defined keys
+                value_schemas = [variant.get("additionalProperties"), *variant.get("patternProperties", {}).values()]
+                children += [child for schema in value_schemas if isinstance(schema, dict) for child in _forms(schema, shape)]
+        variants = children or variants  # the location may also name a union member
+    return sorted({key for variant in variants for key in variant.get("properties", {})})
 
 
 def _forms(schema: dict[str, Any], shape: dict[str, Any]) -> list[dict[str, Any]]:
-    """A schema without references, and each of its alternatives."""
+    """Resolve references and flatten unions into a list of schemas."""
     if "$ref" in schema:
         return _forms(shape["$defs"][schema["$ref"].rpartition("/")[2]], shape)
     alternatives = [*schema.get("anyOf", ()), *schema.get("oneOf", ()), *schema.get("allOf", ())]
-    return [form for each in alternatives for form in _forms(each, shape)] if alternatives else [schema]
+    return [variant for alternative in alternatives for variant in _forms(alternative, shape)] if alternatives else [schema]
 
 
 def _sentence(message: str) -> str:
@@ -183,20 +182,20 @@ def _sentence(message: str) -> str:
 
 
 def _position(document: CommentedMap, location: list[Any], tags: Collection[str]) -> tuple[int, int, str]:
-    """Line and column (from 1) of the deepest part of ``location`` that stands in the file, and its dotted name."""
+    """Return the 1-based line and column of the deepest part of ``location`` in the file, and its dotted name."""
     node: Any = document
     line, column = 0, 0
     names: list[str] = []
     for depth, part in enumerate(location, 1):
-        leads_on = isinstance(node, CommentedMap) and isinstance(node.get(part), CommentedMap | CommentedSeq)
-        if part in tags and depth < len(location) and not leads_on:
+        is_collection = isinstance(node, CommentedMap) and isinstance(node.get(part), CommentedMap | CommentedSeq)
+        if part in tags and depth < len(location) and not is_collection:
             continue
         if isinstance(node, CommentedMap) and part in node:
             line, column = node.lc.key(part)
         elif isinstance(node, CommentedSeq) and isinstance(part, int) and part < len(node):
             line, column = node.lc.item(part)
         elif isinstance(node, CommentedMap | CommentedSeq):
-            names.append(str(part))  # a missing key: the position is that of the mapping which lacks it
+            names.append(str(part))  # a missing key: use the position of its parent
             break
         else:
             break  # pydantic names union members here; the file has no such part

@@ -1,7 +1,7 @@
-"""Other programs: started so that they cannot outlive drkit, ended by a deadline, their last words kept.
+"""Run child processes that cannot outlive drkit, with timeouts and captured stderr.
 
-Linux ends a child whose parent died only where it was asked to (``prctl(2)``, PR_SET_PDEATHSIG); ``setpriv`` of
-util-linux asks for it between fork and exec, which Python cannot do safely in a program with threads.
+Linux kills a child with its parent only if the child has set PR_SET_PDEATHSIG (``prctl(2)``). A threaded Python program
+cannot do that safely between fork and exec, so children are started through util-linux's ``setpriv``.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
 DRKIT = (sys.executable, "-P", "-m", "drkit")
-"""drkit itself, by the interpreter that runs it now; ``-P`` keeps it from importing what lies where it is started."""
+"""Runs drkit with the current interpreter. ``-P`` prevents imports from the working directory."""
 TAIL_LINES = 12
-"""How many of a program's last lines an error shows."""
+"""The number of trailing output lines in an error message."""
 _KEPT_LINES = 200
 
 _INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", "BORG_HOST_ID")
-"""``BORG_HOST_ID``: which pod this is; see ``drkit.vault.lock``."""
+"""``BORG_HOST_ID`` identifies the pod; see ``drkit.vault.lock``."""
 
 _children: set[subprocess.Popen[bytes]] = set()
 _register = threading.Lock()
@@ -40,12 +40,12 @@ _spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
 
 
 class DeadlineExceeded(Exception):
-    """A program did not end in time and was killed."""
+    """A program timed out and was killed."""
 
 
 @dataclass(frozen=True)
 class Completed:
-    """How a program ended: its status, what it printed, and its last words on stderr."""
+    """The exit status and output of a finished program."""
 
     status: int
     stdout: bytes
@@ -53,13 +53,13 @@ class Completed:
 
 
 def clean_environment() -> dict[str, str]:
-    """What other programs need of drkit's environment; secrets that came in through it are not passed on."""
-    kept = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-    return {**kept, "LANG": "C.UTF-8", "LC_ALL": "C.UTF-8"}
+    """Return a minimal environment for child processes, without the secrets that drkit's own may contain."""
+    inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    return {**inherited, "LANG": "C.UTF-8", "LC_ALL": "C.UTF-8"}
 
 
 def tail(text: str) -> str:
-    """The last lines of ``text``, without secrets, for an error message."""
+    """Return the last lines of ``text`` for an error message, with secrets masked."""
     lines = [line for line in text.splitlines() if line.strip()]
     return mask("\n".join(lines[-TAIL_LINES:]))
 
@@ -77,25 +77,21 @@ def spawn(
 ) -> subprocess.Popen[bytes]:
     """Start ``argv`` as a child that the kernel kills if drkit dies.
 
-    One thread starts all children: the kernel counts the thread that forked as the parent, and would end them with it.
+    One long-lived thread starts all children, because the kernel kills a child when the thread that forked it exits.
+    Arguments not listed here are those of ``subprocess.Popen``.
 
     Args:
-        argv: the program and its arguments; never a secret.
-        env: its whole environment; ``clean_environment`` when left out: drkit's own may hold secrets.
-        stdin: as for ``subprocess.Popen``; likewise ``stdout``, ``stderr``, ``pass_fds``, ``cwd``.
-        stdout: see ``stdin``.
-        stderr: see ``stdin``.
-        pass_fds: see ``stdin``.
-        user: an unprivileged user to run it as; needs root.
-        cwd: see ``stdin``.
+        argv: must not contain secrets.
+        env: the complete environment. Default: ``clean_environment()``.
+        user: an unprivileged user to run as; requires root.
 
     Raises:
-        FileNotFoundError: there is no such program.
-        KeyboardInterrupt: drkit is being ended and starts nothing new.
+        FileNotFoundError: the program does not exist.
+        KeyboardInterrupt: drkit is shutting down.
     """
     environment = clean_environment() if env is None else dict(env)
     if shutil.which(argv[0], path=environment.get("PATH")) is None:
-        raise FileNotFoundError(f"there is no program {argv[0]}")
+        raise FileNotFoundError(f"program not found: {argv[0]}")
     prefix = mortal(user)
 
     def start() -> subprocess.Popen[bytes]:
@@ -110,7 +106,7 @@ def spawn(
                 stderr=stderr,
                 pass_fds=tuple(pass_fds),
                 cwd=cwd,
-                # A group of its own: Ctrl-C reaches drkit alone, which then ends its children in the right order.
+                # In a separate group, the child misses Ctrl-C, so drkit can stop its children in order.
                 process_group=0,
             )
             _children.add(child)
@@ -120,28 +116,28 @@ def spawn(
 
 
 def mortal(user: str | None) -> list[str]:
-    """What a program is run by, so that it ends with its parent; as an unprivileged user, where one is named."""
-    other = [] if user is None else ["--reuid", user, "--regid", _group_of(user), "--clear-groups"]
-    return ["setpriv", "--pdeathsig", "KILL", *other, "--"]
+    """Return the command prefix that makes a program die with its parent, and optionally run as ``user``."""
+    switch_user = [] if user is None else ["--reuid", user, "--regid", _group_of(user), "--clear-groups"]
+    return ["setpriv", "--pdeathsig", "KILL", *switch_user, "--"]
 
 
 def _group_of(user: str) -> str:
-    import grp  # noqa: PLC0415 - rarely needed, and only on a machine where drkit is root
+    import grp  # noqa: PLC0415 - only needed when drkit runs as root
     import pwd  # noqa: PLC0415 - see above
 
     return grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name
 
 
 def forget(child: subprocess.Popen[bytes]) -> None:
-    """Take a child that was waited for off the list of those to end."""
+    """Stop tracking a child that has been waited for."""
     with _register:
         _children.discard(child)
 
 
 def stop(child: subprocess.Popen[bytes], patience: float = 5.0) -> None:
-    """End ``child``: politely, so that it can release its locks, and after ``patience`` seconds by force."""
+    """Send SIGTERM so that ``child`` can release its locks, then SIGKILL after ``grace_period`` seconds."""
     if child.poll() is None:
-        # Its whole group, which holds what it started in turn: ssh, the gate.
+        # Signal the process group to reach grandchildren such as ssh.
         with suppress(ProcessLookupError):
             os.killpg(child.pid, signal.SIGTERM)
         try:
@@ -158,7 +154,7 @@ def stop(child: subprocess.Popen[bytes], patience: float = 5.0) -> None:
 
 
 def stop_all() -> None:
-    """End every child and let no new one start; for the way out after a signal."""
+    """Stop all children and refuse to start new ones. Used for shutdown after a signal."""
     _ending.set()
     with _register:
         children = list(_children)
@@ -174,43 +170,35 @@ def stop_all() -> None:
 
 
 def ending() -> bool:
-    """Whether drkit is being ended: what its programs say now is of no interest."""
+    """Return whether drkit is shutting down, in which case errors from children are expected."""
     return _ending.is_set()
 
 
 def note_interrupt() -> None:
-    """Remember that a signal came: the exception that it raises is lost where it meets a finalizer."""
+    """Record a signal, because Python discards a ``KeyboardInterrupt`` that is raised in a finalizer."""
     _interrupted.set()
 
 
 def see_interrupt() -> None:
-    """For loops that wait long: end them after a signal, once.
-
-    Raises:
-        KeyboardInterrupt: one came.
-    """
+    """Raise ``KeyboardInterrupt`` once if a signal was recorded. Call this in long polling loops."""
     if _interrupted.is_set():
         _interrupted.clear()
         raise KeyboardInterrupt
 
 
 def forget_interrupt() -> None:
-    """The signal was seen; what follows undoes what it interrupted."""
+    """Clear a handled signal, so that it does not interrupt the cleanup."""
     _interrupted.clear()
 
 
 def pause(seconds: float) -> None:
-    """Wait, or not so long where drkit is being ended.
-
-    Raises:
-        KeyboardInterrupt: it is.
-    """
+    """Sleep, but raise ``KeyboardInterrupt`` as soon as drkit shuts down."""
     if _ending.wait(seconds):
         raise KeyboardInterrupt
 
 
 def start_again() -> None:
-    """Let children be started again after ``stop_all``: what was interrupted is now undone."""
+    """Allow new children after ``stop_all``, so that interrupted work can be reverted."""
     _ending.clear()
 
 
@@ -223,37 +211,32 @@ def run(
     pass_fds: Iterable[int] = (),
     user: str | None = None,
 ) -> Completed:
-    """Run ``argv`` to its end and return how it ended, whatever its status.
+    """Run ``argv`` to completion and return its result, whatever the exit status. See ``spawn`` for details.
 
     Args:
-        argv: the program and its arguments; never a secret.
-        deadline: seconds after which it is killed.
-        env: as for ``spawn``; likewise ``pass_fds`` and ``user``.
-        stdin: what to feed it.
-        pass_fds: see ``env``.
-        user: see ``env``.
+        deadline: seconds after which the program is killed.
 
     Raises:
-        DeadlineExceeded: it did not end in time.
-        FileNotFoundError: there is no such program.
+        DeadlineExceeded: the program timed out.
+        FileNotFoundError: the program does not exist.
     """
     feed = subprocess.DEVNULL if stdin is None else subprocess.PIPE
     child = spawn(argv, env=env, stdin=feed, pass_fds=pass_fds, user=user)
     try:
         stdout, stderr = child.communicate(stdin, timeout=deadline)
     except subprocess.TimeoutExpired:
-        raise DeadlineExceeded(f"{argv[0]} did not end within {deadline:.0f} s and was stopped") from None
+        raise DeadlineExceeded(f"{argv[0]} did not finish within {deadline:.0f} s and was stopped") from None
     finally:
         stop(child)
     return Completed(child.returncode, stdout, stderr.decode(errors="replace"))
 
 
 class TailReader:
-    """Reads a child's stderr to its end in a thread, keeping the last lines, so that the child never blocks on it."""
+    """Drains a child's stderr in a thread, so that the child never blocks, and keeps the last lines."""
 
     def __init__(self, stream: IO[bytes], on_line: Callable[[str], None] | None = None) -> None:
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
-        # A descriptor of its own: closing the stream while a thread reads from it would wait for that thread.
+        # Use a duplicate: closing a stream blocks while another thread reads from it.
         self._stream = os.fdopen(os.dup(stream.fileno()), "rb")
         self._on_line = on_line
         self._thread = threading.Thread(target=self._read, daemon=True)
@@ -268,6 +251,6 @@ class TailReader:
                     self._on_line(line)
 
     def text(self, wait: float = 2.0) -> str:
-        """What has been read, after waiting up to ``wait`` seconds for the end of the stream."""
+        """Return the buffered lines, after waiting up to ``wait`` seconds for the end of the stream."""
         self._thread.join(wait)
         return "\n".join(self._lines)

@@ -1,4 +1,4 @@
-"""A program at the far end of a stream."""
+"""A child process that consumes a stream on its stdin."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import IO, TYPE_CHECKING
 
 from drkit import process
 from drkit.errors import RestoreFailed
-from drkit.vault import gate
+from drkit.sources.passing import widen_pipe, write_all
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 
 class Sink:
-    """A program that reads an archive on its stdin; ``name`` is for messages, if a wrapper starts it."""
+    """A program that reads an archive from stdin. ``name`` replaces ``argv[0]`` in error messages."""
 
     def __init__(
         self,
@@ -38,54 +38,53 @@ class Sink:
         assert self.child.stdin is not None  # noqa: S101 - opened above
         assert self.child.stderr is not None  # noqa: S101 - spawn's default is a pipe
         self._stdin: IO[bytes] = self.child.stdin
-        gate.widen(self._stdin.fileno())
+        widen_pipe(self._stdin.fileno())
         self._last_words = process.TailReader(self.child.stderr)
 
     def write(self, block: bytes) -> None:
-        """Feed it.
+        """Write a block to stdin.
 
         Raises:
-            RestoreFailed: it is gone.
+            RestoreFailed: the program has exited.
         """
         try:
-            gate.write_all(self._stdin.fileno(), memoryview(block))
-        except BrokenPipeError:
-            raise self._failed() from None
+            write_all(self._stdin.fileno(), memoryview(block))
+        except BrokenPipeError as error:
+            raise self._failed() from error
 
     def offer(self, block: bytes) -> bool:
-        """Feed it, if it wants more; false where it has read what it needs and ended well.
+        """Write a block to stdin. Return False if the program has already exited successfully.
 
         Raises:
-            RestoreFailed: it ended otherwise.
+            RestoreFailed: the program failed.
         """
         try:
-            gate.write_all(self._stdin.fileno(), memoryview(block))
-        except BrokenPipeError:
+            write_all(self._stdin.fileno(), memoryview(block))
+        except BrokenPipeError as error:
             if self.child.wait() != 0:
-                raise self._failed() from None
+                raise self._failed() from error
             return False
         return True
 
     def finish(self) -> None:
-        """End its input and see that it ended well.
+        """Close stdin and wait for the program to exit.
 
         Raises:
-            RestoreFailed: it did not.
+            RestoreFailed: the program failed.
         """
         self._stdin.close()
         if self.child.wait() != 0:
             raise self._failed()
 
     def output(self) -> IO[bytes]:
-        """What it prints, through a descriptor of the caller's own, which ``stop`` does not close."""
+        """Return a duplicate of the program's stdout, which the caller must close."""
         assert self.child.stdout is not None  # noqa: S101 - opened with output
-        gate.widen(self.child.stdout.fileno())
+        widen_pipe(self.child.stdout.fileno())
         return os.fdopen(os.dup(self.child.stdout.fileno()), "rb", buffering=0)
 
     def _failed(self) -> RestoreFailed:
         status = self.child.wait()
-        return RestoreFailed(f"{self._program} ended with status {status}\n{process.tail(self._last_words.text())}")
+        return RestoreFailed(f"{self._program} exited with status {status}\n{process.tail(self._last_words.text())}")
 
     def stop(self) -> None:
-        """End it in any case."""
         process.stop(self.child)

@@ -1,4 +1,4 @@
-"""Where drkit keeps what it remembers on this machine, and its locks there."""
+"""drkit's files on this machine: state and cache directories, durable writes, locks and temporary directories."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
 
 def state_dir() -> Path:
-    """What must outlive the machine's reboot: journals, records of runs (XDG base directory rules)."""
+    """Return the XDG state directory, for journals and run records that must survive a reboot."""
     return _private(_base("XDG_STATE_HOME", ".local/state") / "drkit")
 
 
 def cache_dir() -> Path:
-    """What can be had again from the vault."""
+    """Return the XDG cache directory, for data that can be fetched from the vaults again."""
     return _private(_base("XDG_CACHE_HOME", ".cache") / "drkit")
 
 
 def _base(variable: str, below_home: str) -> Path:
-    named = os.environ.get(variable, "")
-    return Path(named) if named.startswith("/") else Path.home() / below_home
+    value = os.environ.get(variable, "")
+    return Path(value) if value.startswith("/") else Path.home() / below_home
 
 
 def _private(path: Path) -> Path:
@@ -37,23 +37,21 @@ def _private(path: Path) -> Path:
 
 
 def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None = None) -> None:
-    """Replace ``path`` by a file with ``text``; after a crash it is the old or the new.
+    """Replace ``path`` atomically and sync it to disk.
 
     Args:
-        path: the file; where it is a link, that is replaced.
-        text: what it shall hold.
-        mode: permission bits; by default its owner alone can read it.
-        like: a file whose owner and mode it gets instead.
+        path: if this is a symbolic link, the link itself is replaced.
+        like: a file whose owner and mode are copied, overriding ``mode``.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(handle, "w", encoding="utf-8") as file:
             if like is not None:
-                found = like.stat()
-                mode = stat.S_IMODE(found.st_mode)
-                if (found.st_uid, found.st_gid) != (os.geteuid(), os.getegid()):
-                    os.fchown(handle, found.st_uid, found.st_gid)
+                template = like.stat()
+                mode = stat.S_IMODE(template.st_mode)
+                if (template.st_uid, template.st_gid) != (os.geteuid(), os.getegid()):
+                    os.fchown(handle, template.st_uid, template.st_gid)
             file.write(text)
             file.flush()
             os.fchmod(handle, mode)
@@ -66,12 +64,12 @@ def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None
 
 
 def read_strings(path: Path) -> dict[str, str]:
-    """The JSON object of strings in ``path``; empty where it is not there or is none, as after a crash or by hand."""
+    """Return the JSON object of strings in ``path``, or an empty dict if the file is missing or corrupt."""
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        document = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return {}
-    return {str(key): str(value) for key, value in found.items()} if isinstance(found, dict) else {}
+    return {str(key): str(value) for key, value in document.items()} if isinstance(document, dict) else {}
 
 
 def sync_directory(path: Path) -> None:
@@ -92,15 +90,15 @@ def exclusive(
     waiting: Callable[[str], None],
     shared: Path | None = None,
 ) -> Iterator[None]:
-    """Hold the machine-wide lock ``name`` for the body; the kernel frees it when the holder dies, however it dies.
+    """Hold the machine-wide lock ``name``. The kernel releases it if the process dies.
 
     Args:
-        name: what is locked; any text without a slash.
-        doing: what the holder does, shown to whoever has to wait.
-        wait: seconds to wait for another holder.
-        refused: makes the error to raise when the time is over, from a description of the holder.
-        waiting: told once, with the same description, when there is something to wait for.
-        shared: the directory that those have in common who must wait for each other, where it is not ``state_dir()``.
+        name: any text without a slash.
+        activity: what the holder is doing, shown to waiting processes.
+        wait: seconds to wait for the lock.
+        make_error: builds the timeout error from a description of the holder.
+        on_wait: called once with that description if the lock is busy.
+        shared: a directory to use instead of ``state_dir()``, common to all competing processes.
     """
     directory = _private((shared or state_dir()) / "locks")
     with (directory / f"{name}.lock").open("a+", encoding="utf-8") as file:
@@ -115,14 +113,14 @@ def exclusive(
 
 
 def holder(name: str) -> str | None:
-    """Who holds the machine-wide lock ``name``, described; None where nobody does."""
+    """Describe the process that holds the lock ``name``, or return None if the lock is free."""
     try:
         file = (state_dir() / "locks" / f"{name}.lock").open(encoding="utf-8")
     except FileNotFoundError:
         return None
     with file:
         try:
-            # Shared, and for a moment: two who look do not take each other for holders.
+            # A shared lock, so that two concurrent queries do not mistake each other for the holder.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             return _describe(file)
@@ -130,19 +128,19 @@ def holder(name: str) -> str | None:
 
 
 def _acquire(file: IO[str], wait: float, refused: Callable[[str], Exception], waiting: Callable[[str], None]) -> None:
-    # flock has no time-out of its own, and a blocking call in a thread could not be taken back: so it is polled.
-    until = time.monotonic() + wait
-    told = False
+    # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
+    deadline = time.monotonic() + wait
+    notified = False
     while True:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            who = _describe(file)
-            if time.monotonic() >= until:
-                raise refused(who) from None
-            if not told:
-                waiting(who)
-                told = True
+            owner = _describe(file)
+            if time.monotonic() >= deadline:
+                raise refused(owner) from None
+            if not notified:
+                waiting(owner)
+                notified = True
             time.sleep(0.1)
         else:
             return
@@ -151,7 +149,7 @@ def _acquire(file: IO[str], wait: float, refused: Callable[[str], Exception], wa
 def _describe(file: IO[str]) -> str:
     file.seek(0)
     try:
-        who: dict[str, Any] = json.load(file)
-        return f"process {who['pid']} ({who['doing']}, since {who['since']})"
+        record: dict[str, Any] = json.load(file)
+        return f"process {record['pid']} ({record['doing']}, since {record['since']})"
     except (ValueError, KeyError, TypeError):
         return "another process"

@@ -19,7 +19,7 @@ _NAME = re.compile(r"drkit-(\d{1,9})-.+")
 
 @contextmanager
 def workspace(parent: Path) -> Iterator[Path]:
-    """A new directory below ``parent`` that only its owner can enter; what dead processes left there goes first."""
+    """Yield a private temporary directory under ``parent``, after removing those left by dead processes."""
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     remove_orphans(parent)
     directory = Path(tempfile.mkdtemp(prefix=f"drkit-{os.getpid()}-", dir=parent))
@@ -30,7 +30,7 @@ def workspace(parent: Path) -> Iterator[Path]:
 
 
 def remove_orphans(parent: Path) -> None:
-    """Remove workspaces below ``parent`` whose process is gone. Others' files, which look the same, are left alone."""
+    """Remove this user's workspaces under ``parent`` whose process no longer exists."""
     for directory in parent.glob("drkit-*"):
         match = _NAME.fullmatch(directory.name)
         with suppress(OSError):
@@ -49,7 +49,7 @@ def _remove(directory: Path) -> None:
 
 
 def alive(pid: int) -> bool:
-    """Whether there is a process with this number, whoever it belongs to."""
+    """Return whether a process with this id exists, regardless of its owner."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -1,9 +1,9 @@
 # promtool test rules rules.test.yml
-# One cluster that is well at first. Time begins at 0, so `time()` is how long a story has lasted.
+# Time starts at 0 in each test, so `time()` is the elapsed time.
 rule_files: [rules.yml]
 evaluation_interval: 5m
 tests:
-  - name: a cluster that is well, whose metrics are asked every five minutes, raises nothing
+  - name: a healthy cluster scraped every five minutes fires no alert
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0+300x300"}
@@ -47,7 +47,7 @@ tests:
         exp_samples:
           - {labels: 'drkit:source_age:seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', value: 3600}
 
-  - name: a source whose runs stop coming is too old after its limit, and well again after the next run
+  - name: a source alerts after its age limit and recovers with the next backup
     interval: 5m
     input_series:
       - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "9x200"}
@@ -61,11 +61,11 @@ tests:
           - exp_labels: {cluster: docfast, source: database/a, severity: critical}
             exp_annotations:
               summary: "docfast: the newest backup of database/a is 8h 0m 0s old"
-              description: "That is older than its vault's schedule allows: runs fail, or do not come."
+              description: "The backup is older than the vault's schedule allows. Backups are failing or not running."
               runbook: runbooks/alerts/backup-is-late.md
       - {eval_time: 9h, alertname: DrkitSourceTooOld, exp_alerts: []}
 
-  - name: a source without any backup is named as that, and not as one that is too old
+  - name: a source without a backup is reported as never backed up, not as too old
     interval: 5m
     input_series:
       - {series: 'drkit_source_copies{cluster="docfast",source="database/new"}', values: "0x50"}
@@ -79,20 +79,20 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/new, severity: critical}
             exp_annotations:
-              summary: "docfast: database/new has no whole backup"
-              description: "It is configured or was found, and no recovery point has it whole."
+              summary: "docfast: database/new has no complete backup"
+              description: "No recovery point contains a complete backup of this source."
               runbook: runbooks/alerts/backup-is-late.md
       - eval_time: 2h
         alertname: DrkitWouldBeLost
         exp_alerts:
           - exp_labels: {cluster: docfast, verdict: would be lost, severity: critical}
             exp_annotations:
-              summary: "docfast: nothing could bring back a part of it"
-              description: "`drkit status` says which, and why."
+              summary: "docfast: the cluster could not be fully restored"
+              description: "Run `drkit status` to see what is affected and why."
               runbook: runbooks/alerts/backup-is-late.md
       - {eval_time: 2h, alertname: DrkitSourceTooOld, exp_alerts: []}
 
-  - name: failures of a run, a vault, a restore, a drill and a job are told by their names
+  - name: failures of a backup, vault, restore, drill and job each fire their own alert
     interval: 5m
     input_series:
       - {series: 'drkit_source_result{cluster="docfast",source="manifests",result="partial"}', values: "1x100"}
@@ -110,15 +110,15 @@ tests:
           - exp_labels: {cluster: docfast, source: manifests, result: partial, severity: warning}
             exp_annotations:
               summary: "docfast: the last backup of manifests is partial"
-              description: "An older one is there; this becomes DrkitSourceTooOld when the next runs fail as well."
+              description: "If the next backups also fail, DrkitSourceTooOld will fire."
               runbook: runbooks/alerts/backup-is-late.md
       - eval_time: 7h
         alertname: DrkitVaultDown
         exp_alerts:
           - exp_labels: {cluster: docfast, vault: cluster, severity: critical}
             exp_annotations:
-              summary: "docfast: the vault cluster does not answer"
-              description: "Nothing can be backed up there, and nothing restored from there."
+              summary: "docfast: the vault cluster is unreachable"
+              description: "Backups to this vault and restores from it will fail."
               runbook: runbooks/alerts/vault-down.md
       - {eval_time: 5h, alertname: DrkitRestoreFailed, exp_alerts: []}
       - eval_time: 7h
@@ -126,33 +126,33 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, target: spare, severity: warning}
             exp_annotations:
-              summary: "docfast: the last restore to spare did not come to its end"
-              description: "Six hours after it was begun it is not finished."
-              runbook: runbooks/alerts/not-proven.md
+              summary: "docfast: the last restore to spare did not finish"
+              description: "The restore has been unfinished for six hours."
+              runbook: runbooks/alerts/not-verified.md
       - eval_time: 5m
         alertname: DrkitDrillLostData
         exp_alerts:
           - exp_labels: {cluster: docfast, scenario: worker-down, outcome: lost, severity: critical}
             exp_annotations:
               summary: "docfast: the drill worker-down lost acknowledged writes"
-              description: "The next failure of this kind may lose them too."
-              runbook: runbooks/alerts/drill-not-kept.md
+              description: "A real failure of this kind may also lose data."
+              runbook: runbooks/alerts/drill-failed.md
       - eval_time: 5m
         alertname: DrkitDrillExceeded
         exp_alerts:
           - exp_labels: {cluster: docfast, scenario: drain, outcome: exceeded, severity: warning}
             exp_annotations:
               summary: "docfast: the drill drain exceeded its window"
-              description: "A failure of this kind takes longer than was promised."
-              runbook: runbooks/alerts/drill-not-kept.md
+              description: "A failure of this kind causes a longer outage than the scenario allows."
+              runbook: runbooks/alerts/drill-failed.md
       - eval_time: 1h
         alertname: DrkitJobFailing
         exp_alerts:
           - exp_labels: {cluster: docfast, job_name: prune, kind: prune, severity: warning}
             exp_annotations:
-              summary: "docfast: the job prune fails"
-              description: "`drkit schedule show` says how its last run ended."
-              runbook: runbooks/alerts/does-not-run.md
+              summary: "docfast: the job prune is failing"
+              description: "Run `drkit schedule show` to see the result of the last run."
+              runbook: runbooks/alerts/jobs-not-running.md
       - {eval_time: 90m, alertname: DrkitJobMissed, exp_alerts: []}
       - eval_time: 100m
         alertname: DrkitJobMissed
@@ -160,10 +160,10 @@ tests:
           - exp_labels: {cluster: docfast, job_name: verify-deep, kind: verify-deep, severity: critical}
             exp_annotations:
               summary: "docfast: the job verify-deep did not run when it was due"
-              description: "The scheduler does not run, or its machine was off."
-              runbook: runbooks/alerts/does-not-run.md
+              description: "The scheduler is not running, or its machine was off."
+              runbook: runbooks/alerts/jobs-not-running.md
 
-  - name: what is old or unproven stays so while a vault is in use for an hour each day, and nothing is known of its sources
+  - name: age and verification alerts keep firing while the vault is locked for an hour a day
     interval: 5m
     input_series:
       - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11"}
@@ -177,18 +177,18 @@ tests:
           - exp_labels: {cluster: docfast, source: database/a, severity: critical}
             exp_annotations:
               summary: "docfast: the newest backup of database/a is 23h 45m 0s old"
-              description: "That is older than its vault's schedule allows: runs fail, or do not come."
+              description: "The backup is older than the vault's schedule allows. Backups are failing or not running."
               runbook: runbooks/alerts/backup-is-late.md
       - eval_time: 193h
         alertname: DrkitSourceNotProven
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
-              summary: "docfast: no backup of database/a was ever proven by a restore"
-              description: "It has been backed up for eight days, and no deep verification took it."
-              runbook: runbooks/alerts/not-proven.md
+              summary: "docfast: no backup of database/a has been verified by a restore"
+              description: "The source has had backups for eight days, but no deep verification has covered it."
+              runbook: runbooks/alerts/not-verified.md
 
-  - name: what nothing proves, what is kept nowhere else
+  - name: missing verification, missing escrow and uncovered volumes alert
     interval: 5m
     input_series:
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="any"}', values: "0x2400"}
@@ -205,36 +205,36 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
-              summary: "docfast: the last proof of a backup by a restore is 8d 2h 0m 0s old"
-              description: "`drkit verify --deep` does not run, does not end well, or was never run."
-              runbook: runbooks/alerts/not-proven.md
+              summary: "docfast: the last deep verification is 8d 2h 0m 0s old"
+              description: "`drkit verify --deep` is failing or not running."
+              runbook: runbooks/alerts/not-verified.md
       - {eval_time: 191h, alertname: DrkitSourceNotProven, exp_alerts: []}
       - eval_time: 193h
         alertname: DrkitSourceNotProven
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
-              summary: "docfast: no backup of database/a was ever proven by a restore"
-              description: "It has been backed up for eight days, and no deep verification took it."
-              runbook: runbooks/alerts/not-proven.md
+              summary: "docfast: no backup of database/a has been verified by a restore"
+              description: "The source has had backups for eight days, but no deep verification has covered it."
+              runbook: runbooks/alerts/not-verified.md
       - eval_time: 2h
         alertname: DrkitEscrowMissing
         exp_alerts:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
-              summary: "docfast: the escrow bundle is missing, or older than the keys"
-              description: "Whoever loses this machine cannot open the vaults."
-              runbook: runbooks/alerts/kept-nowhere-else.md
+              summary: "docfast: the escrow bundle is missing or older than the keys"
+              description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
+              runbook: runbooks/alerts/no-second-copy.md
       - eval_time: 25h
         alertname: DrkitUncoveredVolumes
         exp_alerts:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
-              summary: "docfast: 2 volumes have data that no source has"
-              description: "It would be lost with its node."
-              runbook: runbooks/alerts/kept-nowhere-else.md
+              summary: "docfast: 2 volumes are not backed up"
+              description: "The data on these volumes would be lost with their nodes."
+              runbook: runbooks/alerts/no-second-copy.md
 
-  - name: a scheduler that publishes after each job is missed when the next one should have ended, not before
+  - name: scheduler metrics are stale only after the next job should have ended
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0x200"}
@@ -248,10 +248,10 @@ tests:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
               summary: "docfast: drkit's metrics are 9h 0m 0s old"
-              description: "Nobody asks any more, so no other alert can be believed."
-              runbook: runbooks/alerts/does-not-run.md
+              description: "Metrics are no longer being collected, so the other drkit alerts are unreliable."
+              runbook: runbooks/alerts/jobs-not-running.md
 
-  - name: a job that takes long is waited for as long as it took before, and no longer
+  - name: the staleness threshold grows by the duration of the longest job
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0x300"}
@@ -266,10 +266,10 @@ tests:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
               summary: "docfast: drkit's metrics are 14h 0m 0s old"
-              description: "Nobody asks any more, so no other alert can be believed."
-              runbook: runbooks/alerts/does-not-run.md
+              description: "Metrics are no longer being collected, so the other drkit alerts are unreliable."
+              runbook: runbooks/alerts/jobs-not-running.md
 
-  - name: pods that push a part each are no jobs that did not come while they run
+  - name: running CronJob pods do not count as missed jobs
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast",vault="databases"}', values: "0x71 21600x71"}
@@ -281,7 +281,7 @@ tests:
       - {eval_time: 7h, alertname: DrkitMetricsStale, exp_alerts: []}
       - {eval_time: 7h, alertname: DrkitPodMissed, exp_alerts: []}
 
-  - name: a pod that never starts, since the node with its volume is gone
+  - name: a pod that never starts alerts after a day
     interval: 5m
     input_series:
       - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",part="everything-drkit",job_name="prune",kind="prune"}', values: "18000x400"}
@@ -292,11 +292,11 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, part: everything-drkit, job_name: prune, kind: prune, severity: critical}
             exp_annotations:
-              summary: "docfast: no pod of the job prune has ended for a day after its time"
-              description: "It waits for its volume or its node, hangs, or its CronJob is suspended or gone."
-              runbook: runbooks/alerts/does-not-run.md
+              summary: "docfast: no pod of the job prune finished within a day of its scheduled time"
+              description: "The pod is hung or waiting for its volume or node, or the CronJob is suspended or deleted."
+              runbook: runbooks/alerts/jobs-not-running.md
 
-  - name: a backup that was made with a clock that was ahead
+  - name: a backup dated in the future alerts
     interval: 5m
     input_series:
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/shop"}', values: "14400x60"}
@@ -306,8 +306,8 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/shop, severity: warning}
             exp_annotations:
-              summary: "docfast: the newest backup of database/shop is dated 3h 0m 0s ahead"
-              description: "A clock was wrong when it was made: until that time comes no backup counts as too old."
+              summary: "docfast: the newest backup of database/shop is dated 3h 0m 0s in the future"
+              description: "The clock was wrong during the backup. DrkitSourceTooOld cannot fire until that time has passed."
               runbook: runbooks/alerts/backup-is-late.md
       - {eval_time: 3h30m, alertname: DrkitDatedAhead, exp_alerts: []}
 
@@ -322,11 +322,11 @@ tests:
           - exp_labels: {cluster: docfast, vault: databases, severity: warning}
             exp_annotations:
               summary: "docfast: data that is backed up to vault databases shrank by half or more"
-              description: "drkit status names it. The last recovery point before the loss is kept until you accept the change."
+              description: "Run `drkit status` for details. The last recovery point before the loss is kept until you accept the change."
               runbook: runbooks/alerts/data-shrank.md
       - {eval_time: 2h, alertname: DrkitDataShrank, exp_alerts: []}
 
-  - name: metrics that nobody asks any more, and none at all
+  - name: stale and absent metrics alert
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0x30 _x50"}
@@ -338,14 +338,14 @@ tests:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
               summary: "docfast: drkit's metrics are 2h 30m 0s old"
-              description: "Nobody asks any more, so no other alert can be believed."
-              runbook: runbooks/alerts/does-not-run.md
+              description: "Metrics are no longer being collected, so the other drkit alerts are unreliable."
+              runbook: runbooks/alerts/jobs-not-running.md
       - {eval_time: 4h, alertname: DrkitMetricsAbsent, exp_alerts: []}
       - eval_time: 5h
         alertname: DrkitMetricsAbsent
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "there are no metrics of drkit at all"
-              description: "Nobody asks, or Prometheus does not get them: no other alert can come."
-              runbook: runbooks/alerts/does-not-run.md
+              summary: "drkit metrics are missing"
+              description: "drkit is not exporting metrics, or Prometheus is not scraping them. No other drkit alert can fire."
+              runbook: runbooks/alerts/jobs-not-running.md

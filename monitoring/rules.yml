@@ -1,8 +1,8 @@
-# Alerts on drkit's metrics (`drkit metrics`), for Prometheus's rule_files. Each names the page of runbooks/ that is about it.
-# The metrics themselves are asked every few minutes at most: `for` bridges two of them. Where `drkit schedule` publishes them
-# (`metrics:` in drkit.yaml) they come after each job: between two of those only times go on. Pods that push have the label
-# `part`, and `vault` at what they know of one. While a vault is in use nothing is known of its sources: their last values of
-# three hours bridge that.
+# Prometheus alerts for drkit's metrics. Add this file to `rule_files`. Each alert links to a page in runbooks/.
+#
+# Metrics are collected every few minutes at most, so `for` spans two collections. `drkit schedule` (`metrics:` in
+# drkit.yaml) publishes only after each job. CronJob pods push with the label `part`, or `vault` for vault metrics.
+# Source metrics are absent while a vault is locked; `last_over_time(...[3h])` covers that gap.
 groups:
   - name: drkit
     rules:
@@ -10,7 +10,7 @@ groups:
         expr: time() - (drkit_source_last_success_timestamp_seconds > 0)
 
       - record: drkit:job_longest:seconds
-        # Of two weeks, for some jobs come once in one; no longer than a run may take, if the machine died with it.
+        # Two weeks cover weekly jobs. Capped at the maximum run time, in case the machine died during a run.
         expr: >-
           clamp_max(max by (cluster) (max_over_time(
           (drkit_job_last_end_timestamp_seconds - drkit_job_last_start_timestamp_seconds)[15d:1h])), 12 * 3600)
@@ -20,8 +20,8 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: nothing could bring back a part of it"
-          description: "`drkit status` says which, and why."
+          summary: "{{ $labels.cluster }}: the cluster could not be fully restored"
+          description: "Run `drkit status` to see what is affected and why."
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitSourceNeverBackedUp
@@ -29,8 +29,8 @@ groups:
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.source }} has no whole backup"
-          description: "It is configured or was found, and no recovery point has it whole."
+          summary: "{{ $labels.cluster }}: {{ $labels.source }} has no complete backup"
+          description: "No recovery point contains a complete backup of this source."
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitSourceTooOld
@@ -42,7 +42,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: the newest backup of {{ $labels.source }} is {{ $value | humanizeDuration }} old"
-          description: "That is older than its vault's schedule allows: runs fail, or do not come."
+          description: "The backup is older than the vault's schedule allows. Backups are failing or not running."
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitSourceFailed
@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: the last backup of {{ $labels.source }} is {{ $labels.result }}"
-          description: "An older one is there; this becomes DrkitSourceTooOld when the next runs fail as well."
+          description: "If the next backups also fail, DrkitSourceTooOld will fire."
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitDataShrank
@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: data that is backed up to vault {{ $labels.vault }} shrank by half or more"
-          description: "drkit status names it. The last recovery point before the loss is kept until you accept the change."
+          description: "Run `drkit status` for details. The last recovery point before the loss is kept until you accept the change."
           runbook: runbooks/alerts/data-shrank.md
 
       - alert: DrkitVaultDown
@@ -67,8 +67,8 @@ groups:
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: the vault {{ $labels.vault }} does not answer"
-          description: "Nothing can be backed up there, and nothing restored from there."
+          summary: "{{ $labels.cluster }}: the vault {{ $labels.vault }} is unreachable"
+          description: "Backups to this vault and restores from it will fail."
           runbook: runbooks/alerts/vault-down.md
 
       - alert: DrkitNotProven
@@ -78,9 +78,9 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the last proof of a backup by a restore is {{ $value | humanizeDuration }} old"
-          description: "`drkit verify --deep` does not run, does not end well, or was never run."
-          runbook: runbooks/alerts/not-proven.md
+          summary: "{{ $labels.cluster }}: the last deep verification is {{ $value | humanizeDuration }} old"
+          description: "`drkit verify --deep` is failing or not running."
+          runbook: runbooks/alerts/not-verified.md
 
       - alert: DrkitSourceNotProven
         expr: >-
@@ -89,46 +89,46 @@ groups:
         for: 8d
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: no backup of {{ $labels.source }} was ever proven by a restore"
-          description: "It has been backed up for eight days, and no deep verification took it."
-          runbook: runbooks/alerts/not-proven.md
+          summary: "{{ $labels.cluster }}: no backup of {{ $labels.source }} has been verified by a restore"
+          description: "The source has had backups for eight days, but no deep verification has covered it."
+          runbook: runbooks/alerts/not-verified.md
 
       - alert: DrkitRestoreFailed
         expr: drkit_restore_success == 0
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the last restore to {{ $labels.target }} did not come to its end"
-          description: "Six hours after it was begun it is not finished."
-          runbook: runbooks/alerts/not-proven.md
+          summary: "{{ $labels.cluster }}: the last restore to {{ $labels.target }} did not finish"
+          description: "The restore has been unfinished for six hours."
+          runbook: runbooks/alerts/not-verified.md
 
       - alert: DrkitDrillLostData
         expr: drkit_drill_outcome{outcome="lost"} == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: the drill {{ $labels.scenario }} lost acknowledged writes"
-          description: "The next failure of this kind may lose them too."
-          runbook: runbooks/alerts/drill-not-kept.md
+          description: "A real failure of this kind may also lose data."
+          runbook: runbooks/alerts/drill-failed.md
 
       - alert: DrkitDrillExceeded
         expr: drkit_drill_outcome{outcome="exceeded"} == 1
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: the drill {{ $labels.scenario }} exceeded its window"
-          description: "A failure of this kind takes longer than was promised."
-          runbook: runbooks/alerts/drill-not-kept.md
+          description: "A failure of this kind causes a longer outage than the scenario allows."
+          runbook: runbooks/alerts/drill-failed.md
 
       - alert: DrkitJobFailing
         expr: drkit_job_failing == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the job {{ $labels.job_name }} fails"
-          description: "`drkit schedule show` says how its last run ended."
-          runbook: runbooks/alerts/does-not-run.md
+          summary: "{{ $labels.cluster }}: the job {{ $labels.job_name }} is failing"
+          description: "Run `drkit schedule show` to see the result of the last run."
+          runbook: runbooks/alerts/jobs-not-running.md
 
       - alert: DrkitJobMissed
-        # When it was asked, not now: a scheduler that publishes after each job alone is silent while a long one runs.
+        # Compare with the collection time, not time(): the scheduler publishes nothing while a long job runs.
         expr: >-
           max by (cluster) (drkit_collected_timestamp_seconds{vault=""})
           - on (cluster) group_right () drkit_job_next_due_timestamp_seconds{part=""} > 1800
@@ -136,26 +136,26 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: the job {{ $labels.job_name }} did not run when it was due"
-          description: "The scheduler does not run, or its machine was off."
-          runbook: runbooks/alerts/does-not-run.md
+          description: "The scheduler is not running, or its machine was off."
+          runbook: runbooks/alerts/jobs-not-running.md
 
       - alert: DrkitPodMissed
-        # It pushes when it ends, and tries for hours. Of a pod that never starts nothing else is heard.
+        # A pod pushes when it ends and may retry for hours. This is the only sign of a pod that never starts.
         expr: time() - drkit_job_next_due_timestamp_seconds{part!=""} > 86400
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: no pod of the job {{ $labels.job_name }} has ended for a day after its time"
-          description: "It waits for its volume or its node, hangs, or its CronJob is suspended or gone."
-          runbook: runbooks/alerts/does-not-run.md
+          summary: "{{ $labels.cluster }}: no pod of the job {{ $labels.job_name }} finished within a day of its scheduled time"
+          description: "The pod is hung or waiting for its volume or node, or the CronJob is suspended or deleted."
+          runbook: runbooks/alerts/jobs-not-running.md
 
       - alert: DrkitDatedAhead
         expr: drkit_source_last_success_timestamp_seconds - time() > 3600
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the newest backup of {{ $labels.source }} is dated {{ $value | humanizeDuration }} ahead"
-          description: "A clock was wrong when it was made: until that time comes no backup counts as too old."
+          summary: "{{ $labels.cluster }}: the newest backup of {{ $labels.source }} is dated {{ $value | humanizeDuration }} in the future"
+          description: "The clock was wrong during the backup. DrkitSourceTooOld cannot fire until that time has passed."
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitEscrowMissing
@@ -163,21 +163,21 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the escrow bundle is missing, or older than the keys"
-          description: "Whoever loses this machine cannot open the vaults."
-          runbook: runbooks/alerts/kept-nowhere-else.md
+          summary: "{{ $labels.cluster }}: the escrow bundle is missing or older than the keys"
+          description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
+          runbook: runbooks/alerts/no-second-copy.md
 
       - alert: DrkitUncoveredVolumes
         expr: drkit_uncovered_volumes > 0
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $value }} volumes have data that no source has"
-          description: "It would be lost with its node."
-          runbook: runbooks/alerts/kept-nowhere-else.md
+          summary: "{{ $labels.cluster }}: {{ $value }} volumes are not backed up"
+          description: "The data on these volumes would be lost with their nodes."
+          runbook: runbooks/alerts/no-second-copy.md
 
       - alert: DrkitMetricsStale
-        # Who publishes after each job alone has nothing to say until the next one is due, and has ended.
+        # The scheduler publishes only after a job, so allow time for the next job to start and finish.
         expr: >-
           time() - max by (cluster) (drkit_collected_timestamp_seconds) > 2 * 3600
           unless on (cluster) (
@@ -188,14 +188,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: drkit's metrics are {{ $value | humanizeDuration }} old"
-          description: "Nobody asks any more, so no other alert can be believed."
-          runbook: runbooks/alerts/does-not-run.md
+          description: "Metrics are no longer being collected, so the other drkit alerts are unreliable."
+          runbook: runbooks/alerts/jobs-not-running.md
 
       - alert: DrkitMetricsAbsent
         expr: absent(drkit_collected_timestamp_seconds)
         for: 2h
         labels: {severity: critical}
         annotations:
-          summary: "there are no metrics of drkit at all"
-          description: "Nobody asks, or Prometheus does not get them: no other alert can come."
-          runbook: runbooks/alerts/does-not-run.md
+          summary: "drkit metrics are missing"
+          description: "drkit is not exporting metrics, or Prometheus is not scraping them. No other drkit alert can fire."
+          runbook: runbooks/alerts/jobs-not-running.md

@@ -1,4 +1,4 @@
-"""Certificates for tests, real ones: signed, in PEM."""
+"""Signed X.509 certificates in PEM format for tests."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ if TYPE_CHECKING:
 
 
 class Authority:
-    """Signs certificates; signed by another one, or by itself."""
+    """A certificate authority, either self-signed or signed by another authority."""
 
     def __init__(self, name: str, ends: datetime, by: Authority | None = None) -> None:
         self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         self.key = ed25519.Ed25519PrivateKey.generate()
         signer = by or self
-        made = _unsigned(self.name, signer.name, self.key.public_key(), ends)
-        signed = made.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        builder = _unsigned(self.name, signer.name, self.key.public_key(), ends)
+        signed = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         self.pem = signed.sign(signer.key, None).public_bytes(serialization.Encoding.PEM)
 
     def sign(self, name: str, ends: datetime) -> bytes:
-        """A certificate of somebody, with a key that nobody keeps."""
+        """Return a leaf certificate. Its private key is discarded."""
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-        made = _unsigned(subject, self.name, ed25519.Ed25519PrivateKey.generate().public_key(), ends)
-        return made.sign(self.key, None).public_bytes(serialization.Encoding.PEM)
+        builder = _unsigned(subject, self.name, ed25519.Ed25519PrivateKey.generate().public_key(), ends)
+        return builder.sign(self.key, None).public_bytes(serialization.Encoding.PEM)
 
 
 def _unsigned(

@@ -1,4 +1,4 @@
-"""What all tests share: one PostgreSQL server and one lab for the session, a site and databases for each test."""
+"""Shared fixtures: one PostgreSQL server and one lab per session, a site and databases per test."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # xdist reads the marks in this same hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Deal the tests to processes so that what is dear is made once: those of a file stay together, and of the lab.
+    """Group tests by file for xdist, so that expensive fixtures are created only once.
 
-    Files that use the shared lab are one group. Those of the suite of k3s say themselves which of them share machines.
-    The lab's come first: they take longest, and the others fill the time in which they wait.
+    All files that use the shared lab form one group, and the k3s suite declares its own groups. Lab tests run first
+    because they take longest.
     """
     items.sort(key=lambda item: item.get_closest_marker("lab") is None)
-    of_the_lab = {item.path for item in items if "lab" in getattr(item, "fixturenames", ())}
+    lab_files = {item.path for item in items if "lab" in getattr(item, "fixturenames", ())}
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group("lab" if item.path in of_the_lab else str(item.path)))
+            item.add_marker(pytest.mark.xdist_group("lab" if item.path in lab_files else str(item.path)))
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +71,7 @@ def _hetzner_openapi() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def lab_directory() -> Iterator[Path]:
-    """A directory that unprivileged servers can enter, which pytest's own is not."""
+    """Yield a directory that unprivileged servers can enter, unlike pytest's temporary directories."""
     directory = Path(tempfile.mkdtemp(prefix="drkit-tests-"))
     directory.chmod(0o755)
     yield directory
@@ -80,25 +80,25 @@ def lab_directory() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
-    """A PostgreSQL server that the session's tests share; each test has databases of its own in it."""
+    """Run the shared PostgreSQL server. Each test creates its own databases in it."""
     with servers.server(lab_directory) as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def scratch_image(postgres: LabPostgres) -> str:
-    """An image with PostgreSQL of the server's version, as the configuration names it; skips where Docker is not."""
+    """Return a ``scratch_image`` setting for the server's version. Skip the test without Docker."""
     return stand_in_image.ensure(postgres.major)
 
 
 @pytest.fixture
 def database(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
-    """Makes databases and drops them after the test."""
-    made: list[str] = []
+    """Yield a factory for databases, which are dropped after the test."""
+    created: list[str] = []
 
     def make(script: str = "", name: str | None = None) -> str:
         chosen = name or f"test_{next(_numbers)}"
-        made.append(chosen)
+        created.append(chosen)
         with postgres.dsn("postgres").connect() as server:
             server.execute(sql.SQL("create database {}").format(sql.Identifier(chosen)))
         if script:
@@ -108,28 +108,28 @@ def database(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
 
     yield make
     with postgres.dsn("postgres").connect() as server:
-        for name in made:
+        for name in created:
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(name)))
 
 
 @pytest.fixture
 def absent(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
-    """Names databases that are not there; what a test makes under such a name is dropped after it."""
-    named: list[str] = []
+    """Yield a factory for unused database names. Databases with these names are dropped after the test."""
+    names: list[str] = []
 
     def name(chosen: str | None = None) -> str:
-        named.append(chosen or f"absent_{next(_numbers)}")
-        return named[-1]
+        names.append(chosen or f"absent_{next(_numbers)}")
+        return names[-1]
 
     yield name
     with postgres.dsn("postgres").connect() as server:
-        for each in itertools.chain(named, map(working_name, named)):
-            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(each)))
+        for database_name in itertools.chain(names, map(working_name, names)):
+            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(database_name)))
 
 
 @pytest.fixture
 def site(tmp_path: Path, postgres: LabPostgres) -> Site:
-    """A user's site without a configuration yet."""
+    """Return a user's working directory without a configuration."""
     return Site(tmp_path, postgres)
 
 
@@ -141,7 +141,7 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 
 @pytest.fixture
 def own_programs(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What ends every program of drkit's in this test ends those of this test: the session's servers go on."""
+    """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
     yield
     process.start_again()
@@ -149,7 +149,7 @@ def own_programs(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def box(lab_directory: Path) -> Iterator[LabBox]:
-    """A Storage Box stand-in of the test's own."""
+    """Run a Storage Box stand-in for this test."""
     directory = Path(tempfile.mkdtemp(prefix="box-", dir=lab_directory))
     with boxes.box(directory) as running:
         yield running
@@ -167,19 +167,19 @@ create view spent as select customer, sum(amount) as total from purchase group b
 
 @pytest.fixture
 def small(database: Callable[..., str]) -> str:
-    """A database with two small tables."""
+    """Create a database with two small tables."""
     return database(SMALL)
 
 
 @pytest.fixture(scope="session")
 def docker_engine() -> DockerClient:
-    """The Docker engine. Where there is none the tests that need it fail, and say what is missing."""
+    """Connect to Docker. Without an engine, dependent tests fail and are not skipped."""
     return engine.connect()
 
 
 @pytest.fixture(scope="session")
 def lab_user(docker_engine: DockerClient, lab_directory: Path) -> Iterator[LabUser]:
-    """Somebody who runs ``drkit lab``, and whose labs are gone after the session."""
+    """Yield a runner for ``drkit lab``, and remove its labs after the session."""
     from drkit.lab import containers  # noqa: PLC0415 - needs the package docker, which the fixture above checks
 
     for name in containers.labs(docker_engine):
@@ -196,13 +196,13 @@ def lab_user(docker_engine: DockerClient, lab_directory: Path) -> Iterator[LabUs
 
 @pytest.fixture(scope="session")
 def lab(lab_user: LabUser) -> dict[str, object]:
-    """The shared lab: one server, two agents, what ``drkit lab status --json`` says of it. Left as it was found."""
-    found: dict[str, object] = lab_user.run("up", "--json", name=lab_user.prefix).json()
-    return found
+    """Start the shared lab (one server, two agents) and return its status. Tests must revert their changes."""
+    status: dict[str, object] = lab_user.run("up", "--json", name=lab_user.prefix).json()
+    return status
 
 
 @pytest.fixture(scope="session")
 def workload(lab_user: LabUser, lab: dict[str, object]) -> dict[str, object]:
-    """The shared lab with the sample workload on it."""
-    found: dict[str, object] = lab_user.run("up", "--workload", "--json", name=lab_user.prefix).json()
-    return found
+    """Deploy the sample workload to the shared lab and return the lab's status."""
+    status: dict[str, object] = lab_user.run("up", "--workload", "--json", name=lab_user.prefix).json()
+    return status

@@ -1,4 +1,4 @@
-"""An export, made by the real source, for tests to look at."""
+"""Manifest exports for tests, produced by the real backup source."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Exported:
-    """What an export came to."""
+    """The archive and descriptor details of an export."""
 
     archive: bytes
     details: dict[str, Any]
 
     @property
     def files(self) -> dict[str, bytes]:
-        """By path."""
+        """The content of each file, by path."""
         return {entry.name: content.whole(entry.size) for entry, content in entries(io.BytesIO(self.archive))}
 
     @property
@@ -39,7 +39,7 @@ class Exported:
 
 
 def export(api: Api) -> Exported:
-    """Export all of a cluster."""
+    """Export all objects of a cluster."""
     with ManifestsSource(api).open() as stream:
         out = io.BytesIO()
         while block := os.read(stream.fileno(), 65536):

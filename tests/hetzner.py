@@ -1,4 +1,4 @@
-"""A small stand-in for the reading half of Hetzner Cloud's API: pages, refusals, record sets. Loopback only."""
+"""A small read-only stub of the Hetzner Cloud API on loopback, with pagination, errors and record sets."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ READER = "a-token-that-only-reads"
 
 
 class Api(ThreadingHTTPServer):
-    """Serves one project to whoever has the token."""
+    """A server for one project, with token authentication."""
 
     def __init__(self, project: Project) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.project = project
         self.refuse: dict[str, list[tuple[int, str]]] = {}
-        """Answers to give instead, by path, one request after the other: HTTP's status and the API's code."""
+        """Queued errors by path, one per request: the HTTP status and the API's error code."""
         self.asked: Counter[str] = Counter()
         self.posted = 0
 
     @property
     def endpoint(self) -> str:
-        """Its address, as ``hcloud`` wants it."""
+        """The endpoint URL for ``hcloud``."""
         return f"http://127.0.0.1:{self.server_address[1]}/v1"
 
 
@@ -51,7 +51,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._page(path, {"page": 1} | {key: int(values[0]) for key, values in parse_qs(parts.query).items()})
 
     def do_POST(self) -> None:
-        """Nothing is made here: what lacks its required fields is refused, and before that who may only read."""
+        """Reject every request: as forbidden for the read-only token, otherwise as invalid."""
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
         self.server.posted += 1
         if self.headers["Authorization"] == f"Bearer {READER}":
@@ -64,13 +64,13 @@ class _Handler(BaseHTTPRequestHandler):
         listed: list[dict[str, Any]] = self.server.project[collection]
         key = collection
         if rest:
-            zone = next(each for each in listed if str(each["id"]) == rest[0])
+            zone = next(item for item in listed if str(item["id"]) == rest[0])
             listed, key = zone["rrsets"], rest[1]
         page, size = query["page"], query["per_page"]
-        more = page + 1 if page * size < len(listed) else None
-        some = [{name: value for name, value in each.items() if name != "rrsets"} for each in listed]
-        pagination = {"page": page, "per_page": size, "next_page": more, "total_entries": len(listed)}
-        self._answer(200, {key: some[(page - 1) * size : page * size], "meta": {"pagination": pagination}})
+        next_page = page + 1 if page * size < len(listed) else None
+        items = [{name: value for name, value in item.items() if name != "rrsets"} for item in listed]
+        pagination = {"page": page, "per_page": size, "next_page": next_page, "total_entries": len(listed)}
+        self._answer(200, {key: items[(page - 1) * size : page * size], "meta": {"pagination": pagination}})
 
     def _refuse(self, status: int, code: str) -> None:
         self._answer(status, {"error": {"code": code, "message": f"refused: {code}", "details": {}}})
@@ -83,13 +83,13 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name that the base class gave it
-        """Say nothing: pytest shows what failed."""
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - named by the base class
+        """Suppress the request log."""
 
 
 @contextmanager
 def serving(project: Project) -> Iterator[Api]:
-    """The API, for the time of the body."""
+    """Serve the API in a background thread."""
     with Api(project) as api:
         thread = threading.Thread(target=api.serve_forever, daemon=True)
         thread.start()

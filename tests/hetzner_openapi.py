@@ -71,7 +71,7 @@ def recorded() -> Iterator[list[Exchange]]:
     with pytest.MonkeyPatch.context() as patch:
         if DOCUMENT.exists():
             patch.setattr(_Handler, "_body", reading)
-            patch.setattr(_Handler, "_answered", answering)
+            patch.setattr(_Handler, "_dispatch", answering)
         yield exchanges
 
 

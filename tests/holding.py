@@ -1,4 +1,4 @@
-"""What this process holds on to, for tests that do a thing very often."""
+"""Resource usage of the test process, for leak tests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Held(NamedTuple):
-    """Its own memory in bytes (proc(5), statm), its open files, its threads."""
+    """Resident memory in bytes (statm in proc(5)), open files and threads."""
 
     memory: int
     files: int
@@ -17,6 +17,6 @@ class Held(NamedTuple):
 
 
 def holding() -> Held:
-    """It, now."""
+    """Return the current resource usage of this process."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return Held(pages * resource.getpagesize(), len(list(Path("/proc/self/fd").iterdir())), threading.active_count())

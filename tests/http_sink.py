@@ -1,4 +1,4 @@
-"""A web server on loopback that keeps what it is sent, and answers as it is told."""
+"""An HTTP server on loopback that records requests and responds with configurable status codes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Sent:
 
 
 class Sink(ThreadingHTTPServer):
-    """The server; ``status`` is what it answers with, and ``statuses`` come first, one for each request."""
+    """A server that responds with each of ``statuses`` in turn, and then with ``status``."""
 
     daemon_threads = True
 
@@ -34,7 +34,7 @@ class Sink(ThreadingHTTPServer):
 
     @property
     def place(self) -> str:
-        """Its host and port."""
+        """The server's ``host:port``."""
         return f"127.0.0.1:{self.server_port}"
 
 
@@ -49,24 +49,21 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def do_GET(self) -> None:
-        """Keep it."""
         self._keep()
 
     def do_POST(self) -> None:
-        """Keep it."""
         self._keep()
 
     def do_PUT(self) -> None:
-        """Keep it."""
         self._keep()
 
     def log_message(self, *_: object) -> None:
-        """Silent."""
+        """Suppress the request log."""
 
 
 @contextmanager
 def sink() -> Iterator[Sink]:
-    """A server for the time of the body."""
+    """Run a sink in a background thread."""
     with Sink() as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()

@@ -34,7 +34,7 @@ def _validator(api_version: str, kind: str) -> Draft202012Validator | None:
 
 
 def violations(obj: dict[str, Any], *, partial: bool = False) -> list[str]:
-    """Return how an object violates its schema. Of a custom resource only the metadata is checked.
+    """Return how an object violates its schema. For a custom resource, only the metadata is checked.
 
     Args:
         obj: with ``apiVersion`` and ``kind``.

@@ -1,4 +1,4 @@
-"""A cluster in the Hetzner stand-in as somebody made it with Hetzner's own library, and what a backup knew of it."""
+"""The reference cluster in the Hetzner stand-in, created with ``hcloud``, and its backed-up topology."""
 
 from __future__ import annotations
 
@@ -41,55 +41,51 @@ RESTORE = "restore-1"
 
 @dataclass
 class Heard:
-    """A reporter that keeps what it is told."""
+    """A reporter that records task names, notes and warnings."""
 
     notes: list[str] = field(default_factory=list)
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        """A piece of work."""
         self.notes.append(name)
         yield self
 
     def update(self, done: int, total: int | None = None) -> None:
-        """Nobody looks."""
+        """Ignore progress updates."""
 
     def note(self, text: str) -> None:
-        """Kept."""
         self.notes.append(text)
 
     def warn(self, text: str) -> None:
-        """Kept."""
         self.notes.append(text)
 
 
 def client(api: StandIn) -> hcloud.Client:
-    """Hetzner's own library, as anybody uses it."""
+    """Return an ``hcloud`` client for the stand-in."""
     return hcloud.Client(api.token, api.endpoint, poll_interval=0.02)
 
 
 def there(thing: Any) -> Any:
-    """What the library found: its models leave open whether there is any."""
+    """Assert that an optional ``hcloud`` result is present, and return it."""
     assert thing is not None
     return thing
 
 
 def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
-    """Make the reference cluster, and return what the source ``topology`` stores of it.
+    """Create the reference cluster and return its topology document.
 
     Args:
-        api: where.
-        by_label: whether the load balancer finds its targets by label, or has them by name.
+        by_label: whether the load balancer selects its targets by label instead of listing servers.
     """
-    own = client(api)
-    network = own.networks.create("k3s-net", "10.0.0.0/16", [NetworkSubnet("10.0.0.0/24", "cloud", "eu-central")])
+    cloud = client(api)
+    network = cloud.networks.create("k3s-net", "10.0.0.0/16", [NetworkSubnet("10.0.0.0/24", "cloud", "eu-central")])
     rule = FirewallRule(FirewallRule.DIRECTION_IN, FirewallRule.PROTOCOL_TCP, ["0.0.0.0/0"], port="22")
-    firewall = own.firewalls.create("k3s-fw", [rule]).firewall
-    key = own.ssh_keys.create("admin", OTHER_KEY)
-    group = own.placement_groups.create("k3s-spread", "spread").placement_group
+    firewall = cloud.firewalls.create("k3s-fw", [rule]).firewall
+    key = cloud.ssh_keys.create("admin", OTHER_KEY)
+    group = cloud.placement_groups.create("k3s-spread", "spread").placement_group
     servers = {}
     for name in NODES:
-        made = own.servers.create(
+        created = cloud.servers.create(
             name,
             ServerType(name="cax11"),
             Image(name="debian-13"),
@@ -100,18 +96,18 @@ def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
             location=Location(name="nbg1"),
             placement_group=group,
         )
-        for action in (made.action, *made.next_actions):
+        for action in (created.action, *created.next_actions):
             action.wait_until_finished()
-        servers[name] = made.server
-    own.servers.create("shop", ServerType(name="cx23"), Image(name="debian-13"), location=Location(name="nbg1"))
+        servers[name] = created.server
+    cloud.servers.create("shop", ServerType(name="cx23"), Image(name="debian-13"), location=Location(name="nbg1"))
     check = LoadBalancerHealthCheck("tcp", 80, 15, 10, 3)
     services = [LoadBalancerService("tcp", port, port, proxyprotocol=True, health_check=check) for port in (80, 443)]
     if by_label:
-        chosen = LoadBalancerTargetLabelSelector("cluster==docfast,role==worker")
-        targets = [LoadBalancerTarget("label_selector", label_selector=chosen, use_private_ip=True)]
+        selector = LoadBalancerTargetLabelSelector("cluster==docfast,role==worker")
+        targets = [LoadBalancerTarget("label_selector", label_selector=selector, use_private_ip=True)]
     else:
         targets = [LoadBalancerTarget("server", server=servers[name], use_private_ip=True) for name in WORKERS]
-    balancer = own.load_balancers.create(
+    balancer = cloud.load_balancers.create(
         "k3s-lb",
         LoadBalancerType(name="lb11"),
         services=services,
@@ -120,32 +116,32 @@ def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
         network=network,
     )
     balancer.action.wait_until_finished()
-    zone = own.zones.create(name="docfast.dev", mode="primary").zone
+    zone = cloud.zones.create(name="docfast.dev", mode="primary").zone
     address = str(there(balancer.load_balancer.public_net).ipv4.ip)
-    own.zones.create_rrset(
+    cloud.zones.create_rrset(
         Zone(id=zone.id), name="@", type="A", records=[ZoneRecord(address)]
     ).action.wait_until_finished()
     return topology(api)
 
 
 def topology(api: StandIn) -> dict[str, Any]:
-    """What the source ``topology`` stores of the cluster."""
+    """Return the document that the ``topology`` source stores for the cluster."""
     project = hetzner.read(api.token, api.endpoint)
     return {"format": 1, "nodes": [], "hosts": {}, "missing": {}, "hetzner": select.belonging(project, NODES, ())}
 
 
 def lose(api: StandIn, *collections: str) -> None:
-    """Delete the cluster's things of these collections, as an accident does; others' things stay."""
-    own = client(api)
+    """Delete the cluster's resources in these collections. The unrelated server and the zones remain."""
+    cloud = client(api)
     if "servers" in collections:
         for name in NODES:
-            there(own.servers.get_by_name(name)).delete().wait_until_finished()
+            there(cloud.servers.get_by_name(name)).delete().wait_until_finished()
     for collection in collections:
         if collection not in {"servers", "zones"}:
-            for each in getattr(own, collection).get_all():
-                done = each.delete()
-                if hasattr(done, "action"):
-                    done.action.wait_until_finished()
+            for resource in getattr(cloud, collection).get_all():
+                response = resource.delete()
+                if hasattr(response, "action"):
+                    response.action.wait_until_finished()
 
 
 def power_off(api: StandIn) -> None:
@@ -155,48 +151,48 @@ def power_off(api: StandIn) -> None:
 
 
 def target(**more: Any) -> Target:
-    """Where it shall be again."""
-    settled = {"provider": "hetzner", "servers": ["k3s-mgr"], "agents": ["k3s-w1", "k3s-w2"], "load_balancer": "k3s-lb"}
-    return Target.model_validate({**settled, **more})
+    """Return the configuration of a restore target."""
+    defaults = {"provider": "hetzner", "servers": ["k3s-mgr"], "agents": ["k3s-w1", "k3s-w2"], "load_balancer": "k3s-lb"}
+    return Target.model_validate({**defaults, **more})
 
 
 def asked(document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **more: Any) -> Wanted:
-    """What a restore wants there."""
+    """Return the resources that a restore of this topology requests."""
     return wanted(document, target(**more), restore_id, [KEY], section="clusters.new", replace=replace)
 
 
 def state(api: StandIn) -> dict[str, Any]:
-    """All that is there, so that two states compare: without numbers, times and what is made by chance."""
+    """Return a comparable snapshot of the project, without ids, times and random values."""
     project = api.project
     with project.lock:
         project.settle()
         names = {
-            collection: {number: each["name"] for number, each in things.items()}
-            for collection, things in project.things.items()
+            collection: {number: resource["name"] for number, resource in resources.items()}
+            for collection, resources in project.things.items()
         }
         servers = {
-            each["name"]: {
-                "status": each["status"],
-                "labels": {key: value for key, value in each["labels"].items() if "key" not in key},
-                "type": each["server_type"]["name"],
-                "location": each["location"]["name"],
-                "networks": [names["networks"].get(one["network"]) for one in each["private_net"]],
-                "firewalls": [names["firewalls"].get(one["id"]) for one in each["public_net"]["firewalls"]],
-                "group": (each["placement_group"] or {}).get("name"),
+            server["name"]: {
+                "status": server["status"],
+                "labels": {key: value for key, value in server["labels"].items() if "key" not in key},
+                "type": server["server_type"]["name"],
+                "location": server["location"]["name"],
+                "networks": [names["networks"].get(entry["network"]) for entry in server["private_net"]],
+                "firewalls": [names["firewalls"].get(entry["id"]) for entry in server["public_net"]["firewalls"]],
+                "group": (server["placement_group"] or {}).get("name"),
             }
-            for each in project.things["servers"].values()
+            for server in project.things["servers"].values()
         }
         balancers = {
-            each["name"]: (
-                each["public_net"]["ipv4"]["ip"] and sorted(_target(one, names["servers"]) for one in each["targets"]),
-                sorted(key for key in each["labels"] if not key.startswith("drkit-before")),
+            balancer["name"]: (
+                balancer["public_net"]["ipv4"]["ip"] and sorted(_target(entry, names["servers"]) for entry in balancer["targets"]),
+                sorted(key for key in balancer["labels"] if not key.startswith("drkit-before")),
             )
-            for each in project.things["load_balancers"].values()
+            for balancer in project.things["load_balancers"].values()
         }
         records = {
-            f"{each['name']}.{names['zones'][zone]} {each['type']}": [one["value"] for one in each["records"]]
+            f"{rrset['name']}.{names['zones'][zone]} {rrset['type']}": [entry["value"] for entry in rrset["records"]]
             for zone, sets in project.rrsets.items()
-            for each in sets.values()
+            for rrset in sets.values()
         }
         others = {
             collection: sorted(names[collection].values())

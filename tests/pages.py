@@ -1,4 +1,4 @@
-"""HTML pages that have to be whole and to look right: read strictly, and measured in a real browser."""
+"""Checks for HTML reports: strict parsing, and layout measurements in a real browser."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ if TYPE_CHECKING:
 
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 browser_needed = pytest.mark.skipif(not any(map(shutil.which, _BROWSERS)), reason="no Chromium on this machine")
-"""The mark of tests that need it."""
 
 
 class Page(HTMLParser):
-    """Sees that what is opened is closed, and keeps what the page refers to and shows."""
+    """A parser that checks tag nesting and collects tags, attributes and text."""
 
     VOID = frozenset({"meta"})
 
@@ -33,28 +32,24 @@ class Page(HTMLParser):
         self.shown: list[str] = []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """It is open from here."""
         self.tags.add(tag)
         self.attributes += [(name, value or "") for name, value in attrs]
         if tag not in self.VOID:
             self.open.append(tag)
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """It has nothing in it."""
         self.tags.add(tag)
         self.attributes += [(name, value or "") for name, value in attrs]
 
     def handle_endtag(self, tag: str) -> None:
-        """Only what was opened last is closed."""
         assert self.open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        """Text is kept."""
         self.shown.append(data)
 
 
 def self_contained(html: str) -> Page:
-    """A page that is well formed, refers to nothing outside of itself and has no script."""
+    """Parse a page and assert that it is well formed, with no scripts or external references."""
     page = Page()
     page.feed(html)
     page.close()
@@ -67,20 +62,20 @@ def self_contained(html: str) -> Page:
 
 
 def measured(html: str, script: str, width: int, scratch: Path) -> dict[str, Any]:
-    """What ``script`` (the body of a function) returns about the page in a window of this width (pixels)."""
+    """Return the result of the JavaScript function body ``script`` in a window of ``width`` pixels."""
     tail = f'<pre id="measured"></pre><script>\nconst said = (() => {{{script}}})();\n'
     tail += 'document.getElementById("measured").textContent = JSON.stringify(said);\n</script></body>'
     file = scratch / "page.html"
     file.write_text(re.sub(r"<meta http-equiv[^>]*>", "", html).replace("</body>", tail), encoding="utf-8")
     dumped = _run(scratch, width, "--dump-dom", file.as_uri())
-    found = re.search(r'<pre id="measured">(\{.*?\})</pre>', dumped)
-    assert found is not None, dumped[-2000:]
-    said: dict[str, Any] = json.loads(found[1])
-    return said
+    match = re.search(r'<pre id="measured">(\{.*?\})</pre>', dumped)
+    assert match is not None, dumped[-2000:]
+    result: dict[str, Any] = json.loads(match[1])
+    return result
 
 
-def _run(scratch: Path, width: int, *what: str) -> str:
+def _run(scratch: Path, width: int, *arguments: str) -> str:
     browser = next(filter(None, map(shutil.which, _BROWSERS)))
     argv = [browser, "--headless", "--disable-gpu", f"--window-size={width},2000", f"--user-data-dir={scratch}/profile"]
     argv += ["--no-sandbox"] if os.geteuid() == 0 else []
-    return subprocess.run([*argv, *what], capture_output=True, text=True, timeout=240, check=True).stdout
+    return subprocess.run([*argv, *arguments], capture_output=True, text=True, timeout=240, check=True).stdout

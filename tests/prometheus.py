@@ -1,4 +1,4 @@
-"""Prometheus, its promtool and a Pushgateway, for the tests that ask them; without them those are skipped."""
+"""Prometheus, promtool and Pushgateway for tests, which are skipped if the programs are missing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _FETCHED = Path(__file__).parents[1] / "build/prometheus"
 
 
 def program(name: str) -> str:
-    """Where one of them is."""
+    """Return the path of a program, or skip the test if it is missing."""
     found = shutil.which(name) or shutil.which(_FETCHED / name)
     if found is None:
         pytest.skip(f"no {name} on this machine: tools/prometheus gets it")
@@ -30,22 +30,22 @@ def program(name: str) -> str:
 
 
 def asked(url: str, **fields: str) -> Any:
-    """The answer to a question, of either's API."""
-    answer = urllib3.request("GET", url, fields=fields, retries=False)
-    assert answer.status == 200, answer.data
-    return json.loads(answer.data)["data"]
+    """Query the API of Prometheus or the Pushgateway and return the response's data."""
+    response = urllib3.request("GET", url, fields=fields, retries=False)
+    assert response.status == 200, response.data
+    return json.loads(response.data)["data"]
 
 
 @contextmanager
 def pushgateway(directory: Path) -> Iterator[str]:
-    """A Pushgateway for the time of the body; its address."""
+    """Run a Pushgateway and yield its URL."""
     with _running("prometheus-pushgateway", directory) as address:
         yield address
 
 
 @contextmanager
 def prometheus(directory: Path, gateway: str) -> Iterator[str]:
-    """A Prometheus that asks a Pushgateway every second; its address."""
+    """Run a Prometheus that scrapes a Pushgateway every second, and yield its URL."""
     scraped = {"job_name": "pushgateway", "static_configs": [{"targets": [gateway.removeprefix("http://")]}]}
     file = directory / "prometheus.yml"
     file.write_text(json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": [scraped]}))
@@ -57,19 +57,19 @@ def prometheus(directory: Path, gateway: str) -> Iterator[str]:
 
 @contextmanager
 def _running(name: str, directory: Path, *options: str) -> Iterator[str]:
-    place = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{free_port()}"
     with (directory / f"{name}.log").open("wb") as log:
         child = process.spawn(
-            [program(name), f"--web.listen-address={place}", *options],
+            [program(name), f"--web.listen-address={address}", *options],
             env=process.clean_environment(),
             cwd=str(directory),
             stdout=log,
             stderr=log,
         )
     try:
-        until(lambda: child.poll() is not None or _is_ready(place), every=0.05)
+        until(lambda: child.poll() is not None or _is_ready(address), every=0.05)
         assert child.poll() is None, (directory / f"{name}.log").read_text()
-        yield f"http://{place}"
+        yield f"http://{address}"
     finally:
         process.stop(child)
 

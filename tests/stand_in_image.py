@@ -1,7 +1,7 @@
-"""An image that stands in for the official `postgres` where no registry is: real PostgreSQL, from Debian's packages.
+"""A stand-in for the official ``postgres`` image, built from Debian packages without a registry.
 
-It has what drkit relies on and no more: ``sh``, a user ``postgres``, and the programs on the PATH. It is kept in the
-engine under a tag that is the hash of how it is made, so that it is made once.
+The image has only what drkit needs: ``sh``, a ``postgres`` user and the programs on the PATH. Its tag is a hash of the
+build script, so it is built only once.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ docker import --change "ENV PATH=/usr/lib/postgresql/{major}/bin:/usr/sbin:/usr/
 
 
 def docker(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a command of the Docker engine to its end."""
+    """Run a docker command and capture its output."""
     return subprocess.run(["docker", *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
 def need_engine() -> None:
-    """Skip the test, saying why, where no Docker engine answers."""
+    """Skip the test if no Docker engine is reachable."""
     if shutil.which("docker") is None:
         pytest.skip("no docker command: the scratch server in a container cannot be tried")
-    answer = docker("version", "--format", "{{.Server.Version}}")
-    if answer.returncode != 0:
-        pytest.skip(f"no Docker engine answers: {answer.stderr.strip()}")
+    result = docker("version", "--format", "{{.Server.Version}}")
+    if result.returncode != 0:
+        pytest.skip(f"no Docker engine answers: {result.stderr.strip()}")
 
 
 def ensure(major: int) -> str:
-    """The stand-in's name with ``{major}`` for the version, as ``postgresql.scratch_image`` takes it.
+    """Return the image name with a ``{major}`` placeholder, for ``postgresql.scratch_image``.
 
-    Makes it where it is not in the engine yet: some two minutes, and 450 MB there.
+    A missing image is built first, which takes about two minutes and 450 MB.
     """
     need_engine()
     if major not in _SUITES:
@@ -63,12 +63,12 @@ def _make(major: int, tag: str) -> None:
     with tempfile.TemporaryDirectory(prefix="drkit-image-", dir="/var/tmp") as directory:
         log = Path(directory) / "log"
         with log.open("wb") as output:
-            made = subprocess.run(["sh", "-c", recipe], cwd=directory, stdout=output, stderr=output, check=False)
-        assert made.returncode == 0, log.read_text(errors="replace")[-2000:]
+            result = subprocess.run(["sh", "-c", recipe], cwd=directory, stdout=output, stderr=output, check=False)
+        assert result.returncode == 0, log.read_text(errors="replace")[-2000:]
 
 
 def _mirror() -> str:
-    """The mirror that this machine's own apt uses."""
+    """Return the Debian mirror that apt uses on this machine."""
     argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
-    found = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.split()
-    return next((mirror for mirror in found if "security" not in mirror), "")
+    mirrors = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.split()
+    return next((mirror for mirror in mirrors if "security" not in mirror), "")

@@ -1,1 +1,1 @@
-"""``drkit backup``: sources into vaults, sealed as one recovery point."""
+"""Backup: store sources in vaults, seal them as a recovery point, verify and prune."""

@@ -55,7 +55,7 @@ def accept(config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *
 
     Raises:
         VerificationFailed: the address holds another repository; nothing was changed.
-        DrkitError: the record could not be stored. This machine can read the vault all the same.
+        DrkitError: the record could not be stored. This machine can read the vault anyway.
     """
     cluster = names.slug(config.cluster.name)
     with (
@@ -117,7 +117,7 @@ def _update_pins(vault: BorgVault, record: Rollback, signed: str) -> None:
     """Record the points that came back and forget the lost ones. Other damage stays on record."""
     before = pins.read(vault, record.cluster)
     present = pins.of(record.cluster, catalogue.listing(record.cluster, vault))
-    archives = {name: pinned for name, pinned in before.archives.items() if not record.explains(name)}
+    archives = {name: archive_id for name, archive_id in before.archives.items() if not record.explains(name)}
     comments = {name: comment for name, comment in before.comments.items() if name in archives}
     after = replace(
         before,

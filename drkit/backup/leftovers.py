@@ -1,7 +1,7 @@
-"""What runs leave behind that could not clean up after themselves, and how the next run removes it.
+"""The start of a backup: open or create each vault, and remove the archives of crashed runs.
 
-A run writes a record before it stores anything and removes it when it is done. Whoever holds the vault's lock and
-finds a record has found a run of this machine that died.
+A run writes a local marker before it stores anything and removes the marker when it is done. A marker that is found
+while the vault's lock is held therefore belongs to a crashed run.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ if TYPE_CHECKING:
     from drkit.vault.port import Archive, Vault
 
 FOREIGN_AGE = timedelta(days=7)
-"""Archives that another machine's run never sealed are taken for abandoned after this time: a first backup over a slow
-line takes days, and is sealed at its end."""
+"""The age at which another machine's unsealed archives are removed. A first backup can take days."""
 _CONFIRMED_AGE = timedelta(days=3)
 """How much of that time the dates of sealed points must confirm, because this machine's clock may have jumped."""
 
@@ -38,63 +37,59 @@ def _records(vault: Vault) -> Path:
 
 
 def begin(vault: Vault, point: str) -> None:
-    """Write the record of a run."""
+    """Record that a run is about to store archives."""
     state.write_durably(_records(vault) / point, "")
 
 
 def end(vault: Vault, point: str) -> None:
-    """Remove the record: the run has sealed its point or removed what it stored."""
+    """Record that a run has sealed its point or removed its archives."""
     (_records(vault) / point).unlink(missing_ok=True)
 
 
 def record_of(vault: Vault) -> Path:
-    """The file that says that this machine has sealed points in the vault, and when the last one of each cluster."""
+    """Return the state file with the time of each cluster's last point sealed by this machine."""
     return state.state_dir() / "vaults" / f"{vault.identity}.json"
 
 
 def remember_sealed(vault: Vault, cluster: str, created: datetime) -> None:
-    """Note a point of ``cluster`` that was sealed."""
+    """Record the time of a point that this machine has sealed."""
     state.write_durably(
         record_of(vault), json.dumps({**state.read_strings(record_of(vault)), cluster: to_text(created)})
     )
 
 
 def newest_sealed(vault: Vault, cluster: str) -> datetime | None:
-    """When the last point was made that this machine sealed there; nothing where it never has."""
-    known = state.read_strings(record_of(vault)).get(cluster)
-    return from_text(known) if known else None
+    """Return the time of the last point that this machine sealed in the vault, if any."""
+    recorded = state.read_strings(record_of(vault)).get(cluster)
+    return from_text(recorded) if recorded else None
 
 
 def remember_names(vault: Vault, cluster: str, sources: Iterable[str]) -> None:
-    """Note the sources of ``cluster`` that a point there has."""
-    kept = {**state.read_strings(_names_of(vault)), cluster: json.dumps(sorted(sources))}
-    state.write_durably(_names_of(vault), json.dumps(kept))
+    """Record the source names for comparison with the next backup."""
+    by_cluster = {**state.read_strings(_names_of(vault)), cluster: json.dumps(sorted(sources))}
+    state.write_durably(_names_of(vault), json.dumps(by_cluster))
 
 
 def known_names(vault: Vault, cluster: str) -> list[str] | None:
-    """The sources that this machine knows of there; nothing where it has never sealed a point."""
-    known = state.read_strings(_names_of(vault)).get(cluster)
-    return [str(name) for name in json.loads(known)] if known else None
+    """Return the recorded source names, or None if this machine never sealed a point in the vault."""
+    recorded = state.read_strings(_names_of(vault)).get(cluster)
+    return [str(name) for name in json.loads(recorded)] if recorded else None
 
 
 def _names_of(vault: Vault) -> Path:
-    return state.state_dir() / "vaults" / f"{vault.identity}.names.json"
+    return state.state_dir() / "vaults" / f"{vault.identity}.sources.json"
 
 
 def forget(identity: str) -> None:
-    """Forget a vault that was removed with purpose: what comes to be at its address is another one.
-
-    Args:
-        identity: see ``Vault.identity``.
-    """
+    """Delete the local state of a deliberately removed vault, so that its address can be reused."""
     for path in (state.state_dir() / "vaults").glob(f"{identity}.*"):
         path.unlink(missing_ok=True)
     shutil.rmtree(state.state_dir() / "runs" / identity, ignore_errors=True)
 
 
 def dead_runs(vault: Vault) -> list[str]:
-    """The points of this machine's runs that died. Only for the holder of the vault's lock."""
-    return sorted(record.name for record in _records(vault).iterdir() if not record.name.startswith("."))
+    """Return the point ids of this machine's crashed runs. The caller must hold the vault's lock."""
+    return sorted(marker.name for marker in _records(vault).iterdir() if not marker.name.startswith("."))
 
 
 def debris(
@@ -104,17 +99,14 @@ def debris(
     now: datetime,
     elsewhere: Collection[str] = (),
 ) -> list[str]:
-    """The archives that belong to no sealed point and to no run that may still be going. Pure.
+    """Return the archives that belong neither to a sealed point nor to a run that may be active.
 
-    Borg's checkpoints are among them also where the point was sealed: a source that was cut short was taken again, or
-    failed.
+    This includes Borg checkpoints of sealed points, which an interrupted source leaves behind.
 
     Args:
-        cluster: as archive names spell it.
-        archives: all that the vault holds.
-        dead: points of runs of this machine that died.
-        now: the time, for runs of other machines.
-        elsewhere: points that are sealed in other vaults, whose descriptors pin what is here as well.
+        cluster: the cluster's slug.
+        crashed: the point ids of this machine's crashed runs.
+        sealed_elsewhere: points whose descriptor in another vault may refer to archives in this one.
     """
     parsed = {archive.name: parts for archive in archives if (parts := _of(cluster, archive.name))}
     sealed = {parts.point for name, parts in parsed.items() if name == str(parts) and parts.part == names.DESCRIPTOR}

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class OpenVault:
-    """A vault of this run and what it held at the beginning."""
+    """A vault and its contents at the start of the run."""
 
     vault: Vault
     archives: tuple[Archive, ...] = ()
     newest: datetime | None = None
-    """When the newest point that is known of was made."""
+    """The time of the newest known point."""
     empty: bool = False
     """Whether the vault was listed and held no archive."""
 
@@ -34,17 +34,12 @@ class OpenVault:
 def open_all(
     config: Config, wanted: Mapping[str, Vault], others: Mapping[str, Vault], clock: Clock, reporter: Reporter
 ) -> tuple[dict[str, OpenVault], dict[str, DrkitError]]:
-    """Open what can be opened; the second result has the others' errors.
+    """Prepare the run's vaults and return the usable ones and the errors of the others.
 
-    Args:
-        config: the configuration.
-        wanted: the vaults of this run.
-        others: all vaults: what lies about in one may be pinned by a point that is sealed in another.
-        clock: the time.
-        reporter: told of what is removed.
+    ``all_vaults`` are consulted before cleanup, because a descriptor may refer to archives in another vault.
 
     Raises:
-        DrkitError: none could be; the first one's error.
+        DrkitError: the first vault's error, if no vault is usable.
     """
     ready: dict[str, OpenVault] = {}
     failed: dict[str, DrkitError] = {}
@@ -59,34 +54,34 @@ def open_all(
 
 
 def gone(vault: Vault, error: NoRepository) -> NoRepository:
-    """The error for a repository that this machine has sealed points in and that is there no more."""
+    """Return the error for a repository that disappeared after this machine sealed points in it."""
     return NoRepository(
-        f"vault {vault.name}: the repository that was there is gone\n{error.message}",
-        f"mount or restore it; to begin a new one all the same, remove {leftovers.record_of(vault)}",
+        f"vault {vault.name}: the repository no longer exists\n{error.message}",
+        f"mount or restore it; to create a new one instead, remove {leftovers.record_of(vault)}",
     )
 
 
 def _open(config: Config, vault: Vault, others: Mapping[str, Vault], clock: Clock, reporter: Reporter) -> OpenVault:
     cluster = names.slug(config.cluster.name)
-    dead = leftovers.dead_runs(vault)
-    known = leftovers.newest_sealed(vault, cluster)
-    if known is not None and not dead and signing.existing_signer(config) is not None:
-        # Nothing to clear away and nothing to ask: Borg's first call finds out whether the vault is there.
-        return OpenVault(vault, newest=known)
-    archives = _archives(vault, reporter) if known is None else _known_archives(vault)
+    crashed = leftovers.dead_runs(vault)
+    last_sealed = leftovers.newest_sealed(vault, cluster)
+    if last_sealed is not None and not crashed and signing.existing_signer(config) is not None:
+        # Nothing to clean up. Skip the listing: the first Borg call will detect a missing repository.
+        return OpenVault(vault, newest=last_sealed)
+    archives = _archives(vault, reporter) if last_sealed is None else _known_archives(vault)
     sealed = (
-        _sealed(cluster, [each for each in others.values() if each is not vault])
-        if leftovers.debris(cluster, archives, dead, clock.now())
+        _sealed(cluster, [other for other in others.values() if other is not vault])
+        if leftovers.debris(cluster, archives, crashed, clock.now())
         else frozenset()
     )
     if sealed is None:
-        reporter.note(f"vault {vault.name}: what no run sealed stays until every vault answers")
+        reporter.note(f"vault {vault.name}: keeping unsealed archives until all vaults are reachable")
     else:
-        debris = leftovers.debris(cluster, archives, dead, clock.now(), sealed)
-        if debris:
-            reporter.note(f"vault {vault.name}: removing {len(debris)} archives that no run sealed")
-            vault.delete(debris)
-        for point in dead:
+        orphans = leftovers.debris(cluster, archives, crashed, clock.now(), sealed)
+        if orphans:
+            reporter.note(f"vault {vault.name}: removing {len(orphans)} unsealed archives")
+            vault.delete(orphans)
+        for point in crashed:
             leftovers.end(vault, point)
     parsed = (names.parse(archive.name) for archive in archives)
     times = [time for parts in parsed if parts and parts.cluster == cluster and (time := names.time_of(parts.point))]
@@ -94,22 +89,21 @@ def _open(config: Config, vault: Vault, others: Mapping[str, Vault], clock: Cloc
 
 
 def _sealed(cluster: str, vaults: Iterable[Vault]) -> frozenset[str] | None:
-    """The points that have a descriptor in one of these vaults; None where one cannot tell."""
-    found: set[str] = set()
+    """Return the ids of the points sealed in these vaults, or None if a vault cannot be listed."""
+    point_ids: set[str] = set()
     for vault in vaults:
         try:
-            found |= names.sealed(cluster, [archive.name for archive in vault.archives()])
+            point_ids |= names.sealed(cluster, [archive.name for archive in vault.archives()])
         except NoRepository:
             continue
         except DrkitError:
             return None
-    return frozenset(found)
+    return frozenset(point_ids)
 
 
 def _archives(vault: Vault, reporter: Reporter) -> tuple[Archive, ...]:
-    """What a vault holds that this machine has never sealed a point in: mostly, it is yet to be made."""
     if vault.create():
-        reporter.note(f"vault {vault.name}: made the repository")
+        reporter.note(f"vault {vault.name}: created the repository")
         return ()
     return vault.archives()
 
@@ -118,4 +112,4 @@ def _known_archives(vault: Vault) -> tuple[Archive, ...]:
     try:
         return vault.archives()
     except NoRepository as error:
-        raise gone(vault, error) from None
+        raise gone(vault, error) from error

@@ -1,7 +1,7 @@
-"""Compare a new recovery point with the earlier ones before it is sealed: did data shrink, did the clock go back?
+"""The end of a backup: compare the new point with earlier ones, then sign and store its descriptor.
 
-A regular backup needs no Borg call for this. The summaries of earlier points are in this machine's pins, and their
-counts in a state file. The vault is read only if these records are missing or may be out of date.
+The comparison detects shrunken data and a clock that went back. It normally needs no Borg call, because the summaries
+and counts of earlier points are in local state files. The vault is read only if those are missing or may be stale.
 """
 
 from __future__ import annotations
@@ -44,13 +44,10 @@ class Review:
 def review(
     config: Config, descriptor: Descriptor, vaults: Iterable[Vault], reporter: Reporter, *, empty: Collection[str] = ()
 ) -> Review:
-    """Fill in ``shrinkage`` and ``follows``. An unreadable earlier point causes a warning, and never fails the backup.
+    """Fill in ``shrinkage`` and ``follows``. An unreadable earlier point causes only a warning.
 
     Args:
-        config: the configuration.
-        descriptor: the new point.
-        vaults: those in which it is about to be sealed. The caller holds their locks.
-        reporter: receives warnings.
+        vaults: the vaults in which the point is about to be sealed. The caller holds their locks.
         empty: the names of the vaults that are known to hold no earlier point.
     """
     losses: list[Shrinkage] = []
@@ -120,7 +117,7 @@ class _VaultHistory:
                     earlier[point.id] = counts[point.id][source.name]
             yield from shrinkage.compare(source, earlier, self._config.shrinkage.ignore, partial=partial)
         counts[self._new.id] = self._measure(self._new)
-        state.write_durably(file, json.dumps({point: json.dumps(found) for point, found in counts.items() if found}))
+        state.write_durably(file, json.dumps({point: json.dumps(sizes) for point, sizes in counts.items() if sizes}))
 
     def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield the databases and volumes that the new point is the first to find removed."""

@@ -1,8 +1,8 @@
-"""One run of ``drkit backup``: every source into its vaults, then one signed descriptor into each vault touched.
+"""One run of ``drkit backup``: store every source in its vaults, then store a signed descriptor in each.
 
-Vaults are worked on side by side, each at its own pace: a source that goes to several is read once for each of them, so
-that one vault that stalls or is lost neither holds up nor tears what goes into the others, and each archive has the
-proof of its own moment. Nothing counts as backed up before its descriptor is there.
+Vaults are written in parallel. A source with several vaults is read once per vault, so a stalled or lost vault cannot
+delay or corrupt the others, and each archive has its own fingerprint. Nothing counts as backed up until its descriptor
+is stored.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _MAX_POSTDATING = timedelta(days=1)
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a run came to: the descriptor it sealed, and where it could not be sealed."""
+    """The descriptor of a run, and the errors of the vaults in which it could not be sealed."""
 
     descriptor: Descriptor
     unsealed: Mapping[str, DrkitError] = field(default_factory=dict)
@@ -57,32 +57,27 @@ class Outcome:
 
     @property
     def complete(self) -> bool:
-        """Whether every source is whole in one vault at least that has the descriptor too."""
+        """Whether every source is complete in at least one vault that also has the descriptor."""
         sources = self.descriptor.sources
-        whole = {source.name for source in sources if source.ok and source.vault not in self.unsealed}
-        return all(source.name in whole for source in sources)
+        sealed = {source.name for source in sources if source.ok and source.vault not in self.unsealed}
+        return all(source.name in sealed for source in sources)
 
     @property
     def incomplete_in(self) -> tuple[str, ...]:
-        """The vaults whose own part of the point is not whole, or not sealed."""
+        """The vaults whose part of the point is incomplete or unsealed."""
         return tuple(sorted({*self.descriptor.incomplete_in, *self.unsealed}))
 
 
 class Run:
-    """One run. Make it, call ``execute`` once."""
+    """One backup. Call ``execute`` once.
+
+    Args:
+        part_of: the id of a point that several runs share; see ``drkit.backup.together``. Empty for a standalone run.
+    """
 
     def __init__(
         self, config: Config, vaults: Mapping[str, Vault], clock: Clock, reporter: Reporter, *, part_of: str = ""
     ) -> None:
-        """Prepare one.
-
-        Args:
-            config: what ``drkit.yaml`` says.
-            vaults: what is stored goes there.
-            clock: the time.
-            reporter: is told how it goes.
-            part_of: the point of several runs that another one seals; see ``together``. Empty for one of its own.
-        """
         self._config = config
         self._cluster = names.slug(config.cluster.name)
         self._vaults = vaults
@@ -100,84 +95,83 @@ class Run:
         """Back up ``sources`` as one recovery point.
 
         Args:
-            sources: what to back up.
-            volumes: those that no source covers; the descriptor names them.
-            warnings: what was found before the run and belongs into the descriptor.
+            volumes: the volumes that no source covers, for the descriptor.
+            warnings: earlier warnings to include in the descriptor.
 
         Raises:
             BackupFailed: every source failed; nothing was sealed.
             VaultLocked: another run holds a vault.
             VaultUnreachable: no vault could be reached.
-            WrongKey: passphrase or signing key.
-            Interrupted: a signal came; what was stored has been removed again.
+            WrongKey: a passphrase or the signing key is wrong.
+            Interrupted: a signal arrived; the stored archives were removed.
         """
         self._volumes = tuple(volumes)
         for warning in warnings:
             self._warn(warning)
-        wanted = {name: self._vaults[name] for source in sources for name in source.vaults}
+        vaults = {name: self._vaults[name] for source in sources for name in source.vaults}
         with ExitStack() as stack:
-            for vault in wanted.values():
+            for vault in vaults.values():
                 wait = self._config.vaults[vault.name].lock_wait
                 stack.enter_context(hold(vault, "drkit backup", wait, self._reporter))
             stack.callback(self._close)
             created = names.time_of(self._part_of) or self._clock.now().replace(microsecond=0)
             point = self._begin(created, sources)
-            ready, failed = open_all(self._config, wanted, self._vaults, self._clock, self._reporter)
+            ready, failed = open_all(self._config, vaults, self._vaults, self._clock, self._reporter)
             if self._config.staging is not None and self._config.staging.exists():
                 remove_orphans(self._config.staging)
             signer = signing.signer(self._config, may_create=self._may_create_key(ready.values()))
-            later = created if self._part_of else self._after_newest(created, ready.values())
-            if later != created:
+            adjusted = created if self._part_of else self._after_newest(created, ready.values())
+            if adjusted != created:
                 self._close()
-                point = self._begin(later, sources)
-            for each in ready.values():
-                leftovers.begin(each.vault, point)
+                point = self._begin(adjusted, sources)
+            for prepared in ready.values():
+                leftovers.begin(prepared.vault, point)
             try:
                 entries = self._store_all(sources, ready, failed)
-                outcome = self._seal(point, later, entries, signer, ready)
+                outcome = self._seal(point, adjusted, entries, signer, ready)
             except KeyboardInterrupt:
                 self._undo()
                 self._forget(ready, point)
-                raise Interrupted("interrupted; what had been stored was removed again") from None
+                raise Interrupted("interrupted; the archives of this run were removed") from None
             self._forget((name for name in ready if not self._storing[name].full), point)
             self._pin()
             return outcome
 
     def _begin(self, created: datetime, sources: Sequence[Source]) -> str:
-        """Name the point, and let its first archives be prepared while the vaults are being opened."""
+        """Choose the point id and start preparing the first archives while the vaults are opened."""
         point = self._part_of or names.new_point(created)
-        turns = {source.name: Lock() for source in sources}
+        source_locks = {source.name: Lock() for source in sources}
         self._storing = {
             name: Storing(
                 self._vaults[name],
                 self._cluster,
                 point,
                 [source for source in sources if name in source.vaults],
-                turns,
+                source_locks,
                 self._clock,
                 self._reporter,
             )
             for name in dict.fromkeys(name for source in sources for name in source.vaults)
         }
-        for storing in self._storing.values():
-            storing.prepare_first()
+        for writer in self._storing.values():
+            writer.prepare_first()
         return point
 
     def _close(self) -> None:
-        for storing in self._storing.values():
-            storing.close()
+        for writer in self._storing.values():
+            writer.close()
 
     def _may_create_key(self, ready: Iterable[OpenVault]) -> bool:
         if self._config.trusted_keys:
             return True
-        return not any(names.parse(archive.name) for each in ready for archive in each.archives)
+        return not any(names.parse(archive.name) for vault in ready for archive in vault.archives)
 
     def _after_newest(self, now: datetime, ready: Iterable[OpenVault]) -> datetime:
         """Return the new point's date: now, or just after the newest point if the clock went back by less than a day.
 
         After a larger jump, ``Descriptor.follows`` keeps the order, and later points get their real date.
         """
-        newest = max((each.newest for each in ready if each.newest), default=now - _ONE_SECOND)
+        newest = max((vault.newest for vault in ready if vault.newest), default=now - _ONE_SECOND)
         if now > newest:
             return now
         if newest - now > _MAX_POSTDATING:
@@ -188,7 +182,7 @@ class Run:
             return now
         warning = (
             f"this machine's clock ({to_text(now)}) is not after the newest recovery point ({to_text(newest)}); "
-            "the new one is dated right behind it"
+            "the new one is dated one second after it"
         )
         self._warn(warning)
         return newest + _ONE_SECOND
@@ -210,10 +204,10 @@ class Run:
             except BaseException:
                 process.stop_all()
                 raise
-        said = [warning for storing in self._storing.values() for warning in storing.warnings]
-        self._warnings += dict.fromkeys(said)
-        places = {source.name: list(source.vaults) for source in sources}
-        return tuple(sorted(entries, key=lambda entry: (entry.name, places[entry.name].index(entry.vault))))
+        warnings = [warning for writer in self._storing.values() for warning in writer.warnings]
+        self._warnings += dict.fromkeys(warnings)
+        vault_order = {source.name: list(source.vaults) for source in sources}
+        return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
 
     def _seal(
         self,
@@ -227,7 +221,7 @@ class Run:
         touched = {entry.vault for entry in entries if entry.stored}
         if not touched:
             self._nothing_stored(entries)
-        known = {name: self._changes(name, [each for each in entries if each.vault == name]) for name in touched}
+        source_names = {name: self._changes(name, [entry for entry in entries if entry.vault == name]) for name in touched}
         draft = Descriptor(
             id=point,
             cluster=self._config.cluster.name,
@@ -236,7 +230,7 @@ class Run:
             sources=entries,
             versions={"drkit": __version__},
             warnings=tuple(self._warnings),
-            volumes=tuple({**asdict(each), "used_by": list(each.used_by)} for each in self._volumes),
+            volumes=tuple({**asdict(volume), "used_by": list(volume.used_by)} for volume in self._volumes),
             earlier=pins.told((self._vaults[name] for name in sorted(touched)), self._cluster),
         )
         reviewed = Review(descriptor=draft)
@@ -248,63 +242,63 @@ class Run:
         part = names.PART if self._part_of else names.DESCRIPTOR
         seal = sealing.sign(self._cluster, sealed, created, signer, part)
 
-        def put(name: str) -> None:
+        def seal_vault(name: str) -> None:
             self._seal_in(self._storing[name], sealed, seal)
-            leftovers.remember_names(self._vaults[name], self._cluster, known[name])
+            leftovers.remember_names(self._vaults[name], self._cluster, source_names[name])
 
-        unsealed = sealing.in_each(touched, put, self._reporter)
+        unsealed = sealing.in_each(touched, seal_vault, self._reporter)
         return Outcome(sealed, unsealed, reviewed.notices)
 
     def _changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
-        """Warn of sources that came and went; returns the names to compare the next point with."""
-        warnings, known = changes.compared(leftovers.known_names(self._vaults[vault], self._cluster), entries)
+        """Warn of added and removed sources, and return the names to compare the next point with."""
+        warnings, source_names = changes.compared(leftovers.known_names(self._vaults[vault], self._cluster), entries)
         for warning in warnings:
             if warning not in self._warnings:
                 self._warn(warning)
-        return known
+        return source_names
 
     def _warn(self, warning: str) -> None:
         self._warnings.append(warning)
         self._reporter.warn(warning)
 
     def _seal_in(self, storing: Storing, sealed: Descriptor, seal: Seal) -> None:
-        # First in the list: an undone run must not leave a descriptor behind whose archives are gone.
+        # Listed first, so that a rollback never leaves a descriptor without its archives.
         storing.archives.insert(0, str(seal.name))
         archive = sealing.store(storing.vault, seal)
         if not self._part_of:
             self._sealed.append(sealing.listing(storing.vault.name, sealed, seal, archive))
 
     def _pin(self) -> None:
-        """Remember what was sealed, now that nothing of it is undone any more."""
+        """Record the sealed archives locally. Call this only when the run can no longer be rolled back."""
         verifier = signing.verifier(self._config)
         for sealed in self._sealed:
             rules = self._config.vaults[sealed.vault].keep
             pins.add(self._vaults[sealed.vault], self._cluster, sealed, rules, verifier)
 
     def _nothing_stored(self, entries: Sequence[SourceEntry]) -> None:
-        """Raise what fits: the vault's own error where no source had a chance, else that all of them failed."""
-        tried = [storing for storing in self._storing.values() if storing.tried]
-        if tried[0].fatal is not None and all(storing.unusable for storing in tried):
+        """Raise the vault's error if no vault was usable, and ``BackupFailed`` otherwise."""
+        tried = [writer for writer in self._storing.values() if writer.tried]
+        if tried[0].fatal is not None and all(writer.unusable for writer in tried):
             raise tried[0].fatal
         failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
-        passes = all(storing.passes for storing in self._storing.values())
+        transient = all(writer.passes for writer in self._storing.values())
         raise BackupFailed(
-            f"every source failed; nothing was sealed\n{failures}", "test each connection: drkit check", passes=passes
+            f"every source failed; nothing was sealed\n{failures}", "test each connection: drkit check", passes=transient
         )
 
     def _undo(self) -> None:
-        """Remove what this run stored. What cannot be removed now, the next run removes by the record."""
+        """Remove this run's archives. If that fails, the run marker makes the next run remove them."""
         process.start_again()
-        for storing in self._storing.values():
-            if storing.archives:
-                storing.vault.delete(storing.archives)
-                storing.archives = []
+        for writer in self._storing.values():
+            if writer.archives:
+                writer.vault.delete(writer.archives)
+                writer.archives = []
 
     def _lost_to_a_full_vault(self, entry: SourceEntry) -> SourceEntry:
-        """Nothing is sealed in a vault that became full; what had been stored there goes with the next run."""
-        storing = self._storing.get(entry.vault)
-        if entry.stored and storing is not None and storing.full and storing.fatal is not None:
-            return replace(entry, status=descriptors.FAILED, error=storing.fatal.message)
+        """Mark an entry as failed if its vault filled up: it is never sealed, and the next run removes it."""
+        writer = self._storing.get(entry.vault)
+        if entry.stored and writer is not None and writer.full and writer.fatal is not None:
+            return replace(entry, status=descriptors.FAILED, error=writer.fatal.message)
         return entry
 
     def _forget(self, vaults: Iterable[str], point: str) -> None:

@@ -26,14 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Seal:
-    """A signed descriptor as vaults get it.
-
-    Attributes:
-        name: of its archive.
-        created: the point's time.
-        full_text: the descriptor.
-        comment: its signed summary.
-    """
+    """A signed descriptor, ready to store. ``comment`` is its signed summary."""
 
     name: names.ArchiveName
     created: datetime
@@ -42,14 +35,11 @@ class Seal:
 
 
 def sign(cluster: str, descriptor: Descriptor, created: datetime, signer: Signer, part: str = names.DESCRIPTOR) -> Seal:
-    """Make it; the same from the same descriptor and key.
+    """Sign a descriptor. The same descriptor and key always give the same result.
 
     Args:
-        cluster: as archive names spell it.
-        descriptor: what is said.
-        created: the point's time.
-        signer: the key.
-        part: what the archive is called; ``names.PART`` where another run seals the point.
+        cluster: the cluster's slug.
+        part: the last part of the archive name; ``PART`` if another run seals the point.
     """
     full_text = descriptors.encode(descriptor, signer)
     comment = descriptors.encode_summary(descriptor, full_text, signer)
@@ -57,11 +47,7 @@ def sign(cluster: str, descriptor: Descriptor, created: datetime, signer: Signer
 
 
 def store(vault: Vault, seal: Seal) -> Archive:
-    """Put it into a vault, and note that this machine has; its archive.
-
-    Raises:
-        DrkitError: as ``Vault.store`` does.
-    """
+    """Store a signed descriptor, record it locally and return its archive."""
     with MemoryStream(seal.full_text) as stream:
         stored = vault.store(str(seal.name), stream, file_name=descriptors.FILE, comment=seal.comment)
     leftovers.remember_sealed(vault, seal.name.cluster, seal.created)
@@ -71,39 +57,27 @@ def store(vault: Vault, seal: Seal) -> Archive:
 
 
 def listing(vault: str, descriptor: Descriptor, seal: Seal, archive: Archive) -> VaultListing:
-    """The archives of a sealed point in one vault, as it lists them. Pure.
-
-    Args:
-        vault: its name.
-        descriptor: the point's.
-        seal: as it was stored.
-        archive: where.
-    """
-    own = (each for each in descriptor.sources if each.stored and each.vault == vault)
-    archives = [archive, *(Archive(each.archive, each.archive_id) for each in own)]
+    """Return the listing that a vault would give for a newly sealed point."""
+    sources = (source for source in descriptor.sources if source.stored and source.vault == vault)
+    archives = [archive, *(Archive(source.archive, source.archive_id) for source in sources)]
     return VaultListing(vault, archives, {archive.name: seal.comment})
 
 
 def in_each(touched: Iterable[str], put: Callable[[str], None], reporter: Reporter) -> dict[str, DrkitError]:
-    """Seal in each of these vaults, whatever becomes of the others; what went wrong, by vault.
-
-    Args:
-        touched: the vaults' names; one at least.
-        put: seals in the vault of a name.
-        reporter: told of what went wrong.
+    """Call ``seal_vault`` for every vault name, even after a failure, and return the errors by vault.
 
     Raises:
-        BackupFailed: it went wrong in all of them.
+        BackupFailed: sealing failed in every vault.
     """
-    names_of_vaults = sorted(touched)
+    vault_names = sorted(touched)
     unsealed: dict[str, DrkitError] = {}
-    for name in names_of_vaults:
+    for name in vault_names:
         try:
             put(name)
         except DrkitError as error:
             unsealed[name] = error
             reporter.warn(f"vault {name}: the recovery point could not be sealed there: {error.message}")
-    if len(unsealed) == len(names_of_vaults):
+    if len(unsealed) == len(vault_names):
         first = next(iter(unsealed.values()))
         raise BackupFailed(f"nothing was sealed: the descriptor could not be stored\n{first.message}", first.hint)
     return unsealed

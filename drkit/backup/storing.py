@@ -1,6 +1,6 @@
-"""The middle of a run: the sources of one vault, one after the other.
+"""Sequential storing of sources in one vault, with retries.
 
-Borg takes one writer, so while a source is stored the next one is being started, and the Borg that will take it too.
+Borg allows one writer. To hide start-up time, the next source and its Borg process start while one is being stored.
 """
 
 from __future__ import annotations
@@ -32,26 +32,22 @@ if TYPE_CHECKING:
     from drkit.vault.port import Vault
 
 PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0)
-"""Seconds before each time that a source is started again which was disturbed by what passes.
-
-A PostgreSQL that has crashed is there again after some seconds; until then it refuses, at once.
-"""
+"""Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""
 AHEAD_SECONDS = 10.0
-"""How long a source that was started ahead may wait for its turn.
+"""How long a source that was started early may wait for its turn.
 
-A dump keeps every table of its database from being altered, and who waits for that keeps all others from the table.
+A dump blocks ALTER TABLE in its database, and a waiting ALTER TABLE blocks all other queries on the table.
 """
 CLOCK_TOLERANCE_SECONDS = 120
 _PREPARED = 2
-"""How many archives are prepared while one is stored: small sources end sooner than the next Borg is there."""
+"""How many archives to prepare while one is stored. Small sources finish faster than Borg starts."""
 _NAMED = 3
-"""How many of the things that a source lacks are named in its error; its details name all of them."""
 _PASSED_OVER = (SourceFailed, PreflightFailed, ConnectionCut)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
 
 
 class Storing:
-    """Stores sources into one vault. Make it, call ``store_all`` once; the fields say how it went."""
+    """The writer for one vault. Call ``store_all`` once; the attributes then describe the outcome."""
 
     def __init__(
         self,
@@ -65,13 +61,12 @@ class Storing:
     ) -> None:
         self.vault = vault
         self.archives: list[str] = []
-        """What has been stored, kept up to date for whoever has to undo it."""
+        """The archives stored so far, for a rollback."""
         self.fatal: DrkitError | None = None
-        """Why the vault was given up."""
+        """The error that made the vault unusable for this run."""
         self.tried = 0
-        """How many sources were begun."""
         self.passes = True
-        """Whether all that went wrong is of a kind that passes by itself."""
+        """Whether all errors so far were transient."""
         self.warnings: list[str] = []
         self._cluster, self._point, self._sources, self._turns = cluster, point, sources, turns
         self._clock, self._reporter = clock, reporter
@@ -80,29 +75,28 @@ class Storing:
         self._opener = ThreadPoolExecutor(1, f"open for {vault.name}")
         self._opening: dict[int, Future[_Opened]] = {}
         self._held_back: set[int] = set()
-        """Sources that waited for too long: they are started again when it is their turn."""
+        """The positions of sources that waited too long and are restarted on their turn."""
 
     @property
     def full(self) -> bool:
-        """Whether the vault became full."""
         return isinstance(self.fatal, VaultFull)
 
     @property
     def unusable(self) -> bool:
-        """Whether the vault was given up at the first source: the trouble is the vault's and no source's."""
+        """Whether the vault itself failed on the first source."""
         return self.fatal is not None and not self.full and self.tried == 1
 
     def prepare_first(self) -> None:
-        """Let the vault get ready for the first source, in the background."""
+        """Start preparing the first archive in the background."""
         self._prepare(1)
 
     def close(self) -> None:
-        """End what was prepared and is not wanted any more."""
+        """Discard prepared archives that were not used."""
         self._preparer.shutdown(cancel_futures=True)
         self.vault.drop_prepared()
 
     def store_all(self) -> list[SourceEntry]:
-        """Store all of them; one entry for each, stored or failed."""
+        """Store all sources and return an entry for each, whether stored or failed."""
         entries: list[SourceEntry] = []
         try:
             for position in range(len(self._sources)):
@@ -122,14 +116,13 @@ class Storing:
         return entries
 
     def _look_ahead(self, position: int) -> None:
-        """Begin what follows: called when a source's bytes move, so that what is to come does not delay them."""
+        """Start the next source. Called once data is flowing, so that the current source is not delayed."""
         self._hold_back(position + 1)
         if position + 1 not in self._held_back:
             self._open(position + 1)
         self._prepare(position + 1 + _PREPARED)
 
     def _hold_back(self, position: int) -> None:
-        """End a source that was started ahead if it has waited for too long."""
         opening = self._opening.get(position)
         if opening is None or not opening.done() or opening.exception() is not None:
             return
@@ -142,18 +135,18 @@ class Storing:
             self._opening[position] = self._opener.submit(self._begin, self._sources[position])
 
     def _begin(self, source: Source) -> _Opened:
-        """Start a source when no other vault reads it.
+        """Open a source as soon as no other vault is reading it.
 
-        k3s takes one snapshot at a time, and no database shall carry two dumps at once. All vaults go through the
-        sources in one order, so that none waits for another in a circle.
+        k3s takes one snapshot at a time, and two dumps would double a database's load. All vaults process the sources
+        in the same order, which prevents deadlocks.
         """
-        turn = self._turns[source.name]
-        turn.acquire()
+        lock = self._turns[source.name]
+        lock.acquire()
         try:
             context = source.open()
-            return _Opened(context, context.__enter__(), turn, self._clock.monotonic())
+            return _Opened(context, context.__enter__(), lock, self._clock.monotonic())
         except BaseException:
-            turn.release()
+            lock.release()
             raise
 
     def _prepare(self, upto: int) -> None:
@@ -162,7 +155,7 @@ class Storing:
         ]
 
     def failure(self, source: Source, error: DrkitError, started: str) -> SourceEntry:
-        """The entry of a source that failed, after telling the user."""
+        """Warn the user of a failed source and return its descriptor entry."""
         self.passes = self.passes and error.passes
         hint = f" ({error.hint})" if error.hint else ""
         if not process.ending():
@@ -178,18 +171,17 @@ class Storing:
         )
 
     def _called(self, source: Source) -> str:
-        """What messages call it: with the vault, where it goes to several."""
         return f"{source.name} in vault {self.vault.name}" if len(source.vaults) > 1 else source.name
 
     def _archive(self, source: Source) -> str:
         return str(names.ArchiveName(self._cluster, self._point, names.slug(source.name)))
 
     def _prepare_one(self, source: Source) -> None:
-        with suppress(DrkitError, KeyboardInterrupt):  # storing it meets the same trouble, and reports it
+        with suppress(DrkitError, KeyboardInterrupt):  # store() runs into the same error and reports it
             self.vault.prepare(self._archive(source), file_name=source.file_name)
 
     def _store(self, position: int) -> SourceEntry:
-        """Store one source; sets ``fatal`` where the vault is not worth another try in this run."""
+        """Store one source, and set ``fatal`` if the vault should not be tried again in this run."""
         source, opening = self._sources[position], self._opening.pop(position)
         started = to_text(self._clock.now())
         try:
@@ -200,7 +192,7 @@ class Storing:
                 except StartAgain as error:
                     if attempt == len(PAUSES):
                         raise
-                    self._reporter.note(f"{self._called(source)}: {error.message}; starting again")
+                    self._reporter.note(f"{self._called(source)}: {error.message}; retrying")
                 process.pause(PAUSES[attempt])
         except NoRepository as error:
             self.fatal = gone(self.vault, error)
@@ -227,14 +219,14 @@ class Storing:
             self.archives.append(name)
             details = stream.details()
         self._tell(source, details)
-        lacks = _what_lacks(details)
-        if lacks:
-            self._reporter.warn(f"{self._called(source)}: {lacks}")
+        error = _what_lacks(details)
+        if error:
+            self._reporter.warn(f"{self._called(source)}: {error}")
         return SourceEntry(
             name=source.name,
             kind=source.kind,
             vault=self.vault.name,
-            status=descriptors.PARTIAL if lacks else descriptors.OK,
+            status=descriptors.PARTIAL if error else descriptors.OK,
             archive=name,
             archive_id=stored.archive.archive_id,
             file=source.file_name,
@@ -243,41 +235,39 @@ class Storing:
             added=stored.added,
             started=started,
             ended=to_text(self._clock.now()),
-            error=lacks,
+            error=error,
             details=details,
         )
 
     def _tell(self, source: Source, details: Mapping[str, Any]) -> None:
-        """Say, and keep for the descriptor, what a source has to say though it is whole."""
-        said = list(details.get("warnings", ()))
+        warnings = list(details.get("warnings", ()))
         offset = details.get("clock_offset_seconds")
         if isinstance(offset, int) and abs(offset) > CLOCK_TOLERANCE_SECONDS:
-            said.append(f"the clock of {source.name}'s server and this machine's differ by {abs(offset)} s")
-        for text in said:
+            warnings.append(f"the clock of {source.name}'s server and this machine's differ by {abs(offset)} s")
+        for text in warnings:
             self.warnings.append(text)
             self._reporter.warn(text)
 
 
 def _what_lacks(details: Mapping[str, Any]) -> str:
-    """What a source says that it could not read of itself; empty where it is whole."""
-    lacking: Mapping[str, str] = details.get("lacking") or {}
+    """Return the error message of a partial source, or an empty string for a complete one."""
+    unreadable: Mapping[str, str] = details.get("lacking") or {}
     by_reason: dict[str, list[str]] = {}
-    for name, why in sorted(lacking.items()):
-        by_reason.setdefault(why, []).append(name)
-    reasons = [f"{few(named, _NAMED)}: {why}" for why, named in by_reason.items()]
-    return f"not all of it could be read: {'; '.join(first_lines(reasons, _NAMED))}" if reasons else ""
+    for name, reason in sorted(unreadable.items()):
+        by_reason.setdefault(reason, []).append(name)
+    reasons = [f"{few(items, _NAMED)}: {reason}" for reason, items in by_reason.items()]
+    return f"some items could not be read: {'; '.join(first_lines(reasons, _NAMED))}" if reasons else ""
 
 
 @dataclass
 class _Opened:
-    """A source that has been started, to be closed wherever it is used or not."""
+    """A started source, which must be closed whether or not it is used."""
 
     context: AbstractContextManager[SourceStream]
     stream: SourceStream
     turn: Lock
-    """Held as long as it is open."""
     since: float
-    """When it was started, by the monotonic clock."""
+    """Monotonic time."""
 
     def __enter__(self) -> SourceStream:
         return self.stream
@@ -290,6 +280,5 @@ class _Opened:
 
 
 def _close_unused(opening: Future[_Opened]) -> None:
-    """End a source that was started ahead and is not wanted any more."""
     with suppress(DrkitError), opening.result():
         pass

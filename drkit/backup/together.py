@@ -1,8 +1,8 @@
-"""One recovery point of what several runs stored, each in a vault of its own: the last of them seals it.
+"""Merging of parallel backup runs, each with its own vault, into one recovery point.
 
-A run whose point another one seals (``Run``, ``part_of``) leaves a signed part beside its archives. Here the parts are
-read and put together, and the descriptor of the whole goes into each of the vaults; then the parts go. Until then what
-was stored is no recovery point, and what is never sealed is removed like that of any run that died.
+A ``BackupRun`` with ``part_of`` stores a signed partial descriptor next to its archives. The last run merges these
+parts, stores the full descriptor in every vault and deletes the parts. Until then there is no recovery point, and
+archives that are never sealed are removed like those of a crashed run.
 """
 
 from __future__ import annotations
@@ -38,31 +38,26 @@ if TYPE_CHECKING:
 
 @dataclass
 class _Parts:
-    """What was found in the vaults, and why nothing was in others."""
+    """The partial descriptors and errors, by vault."""
 
     found: dict[str, Descriptor] = field(default_factory=dict)
     sealed: dict[str, Archive] = field(default_factory=dict)
-    """Where an earlier try has sealed the whole already, and in which archive."""
+    """The descriptor archives that an earlier attempt has already stored."""
     whole: Descriptor | None = None
-    """What it sealed: all the other vaults get that, whatever has become of the parts since."""
+    """The earlier attempt's descriptor. The other vaults get the same one, even if parts have changed."""
     failed: dict[str, DrkitError] = field(default_factory=dict)
 
 
 def seal(
     config: Config, vaults: Mapping[str, Vault], point: str, expected: Iterable[str], reporter: Reporter
 ) -> Outcome:
-    """Seal what the runs of ``point`` have stored; comes to the same when it is done again.
+    """Merge and seal the parts of a recovery point. Safe to repeat.
 
-    Args:
-        config: what ``drkit.yaml`` says.
-        vaults: those of the runs.
-        point: see ``names.shared_point``.
-        expected: the sources' names, or how they begin: what no run has is a source that failed.
-        reporter: is told how it goes.
+    ``expected`` holds source names or name prefixes. Any that no run stored is recorded as a failed source.
 
     Raises:
         BackupFailed: no run stored anything; nothing was sealed.
-        DrkitError: no vault could be asked.
+        DrkitError: no vault could be read.
     """
     cluster = names.slug(config.cluster.name)
     with ExitStack() as stack:
@@ -71,73 +66,68 @@ def seal(
         parts = _read(cluster, vaults, point, signing.verifier(config))
         if len(parts.failed) == len(vaults):
             raise next(iter(parts.failed.values()))
-        whole = parts.whole or replace(
+        merged = parts.whole or replace(
             _whole(config.cluster.name, point, parts, expected),
             earlier=pins.told((vaults[name] for name in sorted(parts.found)), cluster),
         )
-        for entry in whole.sources:
+        for entry in merged.sources:
             if not entry.ok:
                 reporter.warn(f"{entry.name}: {entry.error}")
-        if not any(entry.stored for entry in whole.sources):
-            raise BackupFailed("no run stored anything; nothing was sealed", "see what the other pods of the Job say")
-        reviewed = review(config, whole, (vaults[name] for name in sorted({*parts.found, *parts.sealed})), reporter)
-        whole = parts.whole or reviewed.descriptor
-        return Outcome(whole, _seal(config, vaults, whole, parts, reporter), reviewed.notices)
+        if not any(entry.stored for entry in merged.sources):
+            raise BackupFailed("no run stored anything; nothing was sealed", "check the logs of the Job's other pods")
+        reviewed = review(config, merged, (vaults[name] for name in sorted({*parts.found, *parts.sealed})), reporter)
+        merged = parts.whole or reviewed.descriptor
+        return Outcome(merged, _seal(config, vaults, merged, parts, reporter), reviewed.notices)
 
 
 def _read(cluster: str, vaults: Mapping[str, Vault], point: str, verifier: Verifier) -> _Parts:
     parts = _Parts()
-    own = str(names.ArchiveName(cluster, point, names.PART))
+    part_name = str(names.ArchiveName(cluster, point, names.PART))
     for name, vault in vaults.items():
         try:
             present = {archive.name: archive.archive_id for archive in vault.archives()}
-            if (whole := str(names.ArchiveName(cluster, point, names.DESCRIPTOR))) in present:
-                parts.whole = _opened(catalogues.read_small(vault, whole), point, cluster, name, verifier)
-                parts.sealed[name] = Archive(whole, present[whole])
-            if own in present:
-                part = _opened(catalogues.read_small(vault, own), point, cluster, name, verifier)
-                parts.found[name] = replace(part, sources=tuple(_entry(each, present) for each in part.sources))
+            if (descriptor_name := str(names.ArchiveName(cluster, point, names.DESCRIPTOR))) in present:
+                parts.whole = _opened(catalogues.read_small(vault, descriptor_name), point, cluster, name, verifier)
+                parts.sealed[name] = Archive(descriptor_name, present[descriptor_name])
+            if part_name in present:
+                part = _opened(catalogues.read_small(vault, part_name), point, cluster, name, verifier)
+                parts.found[name] = replace(part, sources=tuple(_entry(source, present) for source in part.sources))
         except DrkitError as error:
             parts.failed[name] = error
     return parts
 
 
 def _opened(text: bytes, point: str, cluster: str, vault: str, verifier: Verifier) -> Descriptor:
-    """A descriptor of the point.
-
-    Raises:
-        VerificationFailed: it is another's, or not what was signed.
-    """
-    found = descriptors.decode(text, verifier, hashlib.sha256(text).hexdigest())
-    if found.id != point or names.slug(found.cluster) != cluster:
-        raise VerificationFailed(f"vault {vault}: the part is of {found.id} of cluster {found.cluster}")
-    return found
+    part = descriptors.decode(text, verifier, hashlib.sha256(text).hexdigest())
+    if part.id != point or names.slug(part.cluster) != cluster:
+        raise VerificationFailed(f"vault {vault}: the partial descriptor belongs to {part.id} of cluster {part.cluster}")
+    return part
 
 
 def _entry(entry: SourceEntry, present: Mapping[str, str]) -> SourceEntry:
     if entry.stored and present.get(entry.archive) != entry.archive_id:
-        return replace(entry, status=descriptors.FAILED, error="its archive is gone since it was stored")
+        return replace(entry, status=descriptors.FAILED, error="its archive disappeared after it was stored")
     return entry
 
 
 def _whole(cluster: str, point: str, parts: _Parts, expected: Iterable[str]) -> Descriptor:
-    """The descriptor of all of them; the same bytes from the same parts, whenever it is made. Pure."""
-    found = [parts.found[name] for name in sorted(parts.found)]
-    entries = [entry for part in found for entry in part.sources]
+    """Return the merged descriptor. The same parts always give the same bytes."""
+    ordered = [parts.found[name] for name in sorted(parts.found)]
+    entries = [entry for part in ordered for entry in part.sources]
     created = names.time_of(point)
-    assert created is not None  # noqa: S101 - the id was made from it
-    why = "; ".join(f"vault {name}: {error.message}" for name, error in sorted(parts.failed.items()))
+    assert created is not None  # noqa: S101 - a point id contains its time
+    reason = "; ".join(f"vault {name}: {error.message}" for name, error in sorted(parts.failed.items()))
     for name in sorted(set(expected)):
         if not any(is_of(entry.name, name) for entry in entries):
-            entries.append(_missing(name, why, created))
+            entries.append(_missing(name, reason, created))
     return Descriptor(
         id=point,
         cluster=cluster,
         created=to_text(created),
-        finished=max((part.finished for part in found), default=to_text(created)),
+        finished=max((part.finished for part in ordered), default=to_text(created)),
         sources=tuple(sorted(entries, key=lambda entry: entry.name)),
         versions={"drkit": __version__},
-        warnings=tuple(warning for part in found for warning in part.warnings),
+        warnings=tuple(warning for part in ordered for warning in part.warnings),
     )
 
 
@@ -155,19 +145,19 @@ def _missing(name: str, why: str, created: datetime) -> SourceEntry:
 def _seal(
     config: Config, vaults: Mapping[str, Vault], whole: Descriptor, parts: _Parts, reporter: Reporter
 ) -> dict[str, DrkitError]:
-    """Into each vault that a run stored in; the parts go when all of them have it. What went wrong, by vault."""
+    """Seal each vault that has data, delete the parts if all succeed, and return errors by vault."""
     cluster, created = names.slug(whole.cluster), names.time_of(whole.id)
-    assert created is not None  # noqa: S101 - see _whole
+    assert created is not None  # noqa: S101 - a point id contains its time
     verifier = signing.verifier(config)
     seal = sealing.sign(cluster, whole, created, signing.signer(config, may_create=False))
 
-    def put(name: str) -> None:
-        # Remembered in either case: an earlier try may have been cut off between the two.
+    def seal_vault(name: str) -> None:
+        # Always record the archives: an earlier attempt may have been interrupted after storing the descriptor.
         archive = parts.sealed.get(name) or sealing.store(vaults[name], seal)
         sealed = sealing.listing(name, whole, seal, archive)
         pins.add(vaults[name], cluster, sealed, config.vaults[name].keep, verifier)
 
-    unsealed = sealing.in_each({entry.vault for entry in whole.sources if entry.stored}, put, reporter)
+    unsealed = sealing.in_each({entry.vault for entry in whole.sources if entry.stored}, seal_vault, reporter)
     if not unsealed:
         for name in parts.found:
             vaults[name].delete([str(names.ArchiveName(cluster, whole.id, names.PART))])

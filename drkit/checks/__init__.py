@@ -1,1 +1,1 @@
-"""``drkit check``: each thing that drkit will need, tried for real without changing anything."""
+"""The read-only checks of ``drkit check``."""

@@ -1,4 +1,9 @@
-"""What is tried of a cluster: its API, its machines, its PostgreSQL clusters."""
+"""Checks of the cluster: API, nodes, databases, volumes and RBAC permissions.
+
+The required permissions are read from ``drkit/cluster/rbac*.yaml`` and tested with SelfSubjectAccessReviews, which
+every account may create and the API server does not store
+(https://kubernetes.io/docs/reference/access-authn-authz/authorization/#checking-api-access).
+"""
 
 from __future__ import annotations
 
@@ -30,33 +35,33 @@ _SECONDS = 30.0
 _DATABASES_SECONDS = cnpg.WAIT_SECONDS + 30.0
 _LIMITS = Limits(connections=8, rate=50.0, connect_seconds=5.0, read_seconds=20.0, attempts=2)
 _LISTED = "/api/v1/secrets"
-"""What a user with too few rights is refused first."""
+"""The resource that an account with too few permissions is most likely to be denied."""
 
 
 def looks(config: Config) -> list[Look]:
-    """Each thing to try. The API is asked which machines there are.
+    """Return the checks of the cluster, including one for each node that the API lists.
 
     Raises:
-        ConfigurationError: the kubeconfig is not as expected.
+        ConfigurationError: the kubeconfig is invalid.
     """
-    connected = clusters.connect(config.cluster, _LIMITS)
-    found = [Look("cluster API", partial(_api, connected))] if connected else []
-    machines = clusters.machines_of(config.cluster, connected)
-    found += [Look(f"node {machine.name}", partial(_machine, config, machine)) for machine in machines]
-    if connected:
-        found.append(Look("databases in the cluster", partial(_databases, connected), _DATABASES_SECONDS))
+    api = clusters.connect(config.cluster, _LIMITS)
+    checks = [Look("cluster API", partial(_api, api))] if api else []
+    machines = clusters.machines_of(config.cluster, api)
+    checks += [Look(f"node {machine.name}", partial(_machine, config, machine)) for machine in machines]
+    if api:
+        checks.append(Look("databases in the cluster", partial(_databases, api), _DATABASES_SECONDS))
         if config.volumes:
-            found.append(Look("volumes", partial(_volumes, config, connected)))
-        found += rights.looks(config, connected)
-    return found
+            checks.append(Look("volumes", partial(_volumes, config, api)))
+        checks += rights.looks(config, api)
+    return checks
 
 
 def _api(connected: HttpApi) -> str:
     version = connected.get("/version").get("gitVersion", "of unknown version")
-    served = connected.discover()
+    discovery = connected.discover()
     next(iter(connected.pages(_LISTED)))
-    lacking = f"; without an answer: {', '.join(sorted(served.failed))}" if served.failed else ""
-    return f"{connected.server}: Kubernetes {version}, {len(served.resources)} kinds of objects{lacking}"
+    unavailable = f"; unavailable API groups: {', '.join(sorted(discovery.failed))}" if discovery.failed else ""
+    return f"{connected.server}: Kubernetes {version}, {len(discovery.resources)} kinds of objects{unavailable}"
 
 
 def _machine(config: Config, machine: Member) -> Seen:
@@ -64,53 +69,52 @@ def _machine(config: Config, machine: Member) -> Seen:
     try:
         return _seen(node, machine)
     except DeadlineExceeded as error:
-        raise SourceFailed(f"{machine.name}: {error}", "see how busy it is: uptime, dmesg") from None
+        raise SourceFailed(f"{machine.name}: {error}", "check the load on the node: uptime, dmesg") from error
     finally:
         if isinstance(node, SshNode):
             node.close()
 
 
 def _seen(node: Node, machine: Member) -> Seen:
-    said = [_asked(node, ["k3s", "--version"] if machine.is_server else ["uname", "-srm"])]
+    details = [_asked(node, ["k3s", "--version"] if machine.is_server else ["uname", "-srm"])]
     user = _asked(node, ["id", "-u"])
     if user != "0":
         raise SourceFailed(
-            f"{machine.name}: {machine.address}: drkit is user {user} there, and has to be root",
-            "cluster: {ssh: {user: root}}, with drkit's key in /root/.ssh/authorized_keys there",
+            f"{machine.name}: {machine.address}: drkit logs in as uid {user}, but needs root",
+            "set cluster: {ssh: {user: root}} and add drkit's key to /root/.ssh/authorized_keys on the node",
         )
     if machine.is_server:
-        said.append(f"datastore: {datastore.decide(datastore.look(node))}")
+        details.append(f"datastore: {datastore.decide(datastore.look(node))}")
     before = time.time()
-    told = _asked(node, ["date", "+%s.%N"])
-    skew = clocks.skew(before, told, time.time())
-    said += [str(skew)] if skew else []
-    bad = skew is not None and skew.bad
-    return Seen(f"{machine.address}: {'; '.join(said)}", warning=bad, hint=clocks.HINT if bad else "")
+    remote_time = _asked(node, ["date", "+%s.%N"])
+    skew = clocks.skew(before, remote_time, time.time())
+    details += [str(skew)] if skew else []
+    skewed = skew is not None and skew.bad
+    return Seen(f"{machine.address}: {'; '.join(details)}", warning=skewed, hint=clocks.HINT if skewed else "")
 
 
 def _asked(node: Node, argv: list[str]) -> str:
-    """The first line that a program prints."""
-    done = node.run(argv, deadline=_SECONDS)
-    if done.status != 0:
+    result = node.run(argv, deadline=_SECONDS)
+    if result.status != 0:
         raise SourceFailed(
-            f"{node.name}: {argv[0]} ended with status {done.status}: {tail(done.stderr)}",
-            "cluster.servers names the machines that run k3s server" if argv[0] == "k3s" else "",
+            f"{node.name}: {argv[0]} exited with status {result.status}: {tail(result.stderr)}",
+            "cluster.servers must list only nodes that run k3s server" if argv[0] == "k3s" else "",
         )
-    lines = done.stdout.decode(errors="replace").splitlines()
-    return lines[0] if lines else "answers"
+    lines = result.stdout.decode(errors="replace").splitlines()
+    return lines[0] if lines else "no output"
 
 
 def _volumes(config: Config, connected: HttpApi) -> str:
-    """Where the files of the chosen claims are; that their nodes answer is seen of each machine."""
-    meant = claim.claim_sources(config.volumes, connected, lambda _: None)
-    if not meant:
-        raise SourceFailed("volumes: no claim has these labels", "see what there is: kubectl get pvc -A --show-labels")
-    return "; ".join(f"{'/'.join(each.claim)} on {each.located()[1]}" for each in meant)
+    """Locate the selected claims. Access to their nodes has its own checks."""
+    sources = claim.claim_sources(config.volumes, connected, lambda _: None)
+    if not sources:
+        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
+    return "; ".join(f"{'/'.join(source.claim)} on {source.located()[1]}" for source in sources)
 
 
 def _databases(connected: HttpApi) -> str:
-    found = cnpg.clusters(connected)
-    return "; ".join(_of(connected, each) for each in found) or "no CloudNativePG cluster"
+    postgres_clusters = cnpg.clusters(connected)
+    return "; ".join(_of(connected, cluster) for cluster in postgres_clusters) or "no CloudNativePG cluster"
 
 
 def _of(connected: HttpApi, cluster: PostgresCluster) -> str:

@@ -1,4 +1,8 @@
-"""Check that vaults have separate credentials, and that other local users cannot read or replace them."""
+"""Checks of credentials: separate for each vault, protected from other local users, and unable to delete backups.
+
+A Storage Box obeys ``command=`` on port 23 only. Port 22 gives SFTP access to the whole account to every key that
+``authorized_keys`` lists in RFC 4716 format, and ``install-ssh-key`` writes both formats.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +50,8 @@ def _identify(credential: Secret | Path | None) -> str:
     if isinstance(credential, Secret):
         return secrets.fetch(credential, "vault passphrase")
     argv = ["ssh-keygen", "-l", "-f", str(credential)]
-    listed = process.run(argv, deadline=_KEYGEN_SECONDS, env=process.clean_environment())
-    return listed.stdout.split()[1].decode() if listed.status == 0 else str(credential.resolve())
+    result = process.run(argv, deadline=_KEYGEN_SECONDS, env=process.clean_environment())
+    return result.stdout.split()[1].decode() if result.status == 0 else str(credential.resolve())
 
 
 def _check_files(config: Config, file: Path | None) -> Seen:
@@ -69,11 +73,11 @@ def _check_files(config: Config, file: Path | None) -> Seen:
 def _files(config: Config) -> tuple[set[Path], set[Path]]:
     """Return the files that hold secrets, and the public files that decide what drkit trusts."""
     private, trusted = {Path(secrets.ENVIRONMENT_FILE)}, set()
-    for place in places(config):
-        path = place.value.file if isinstance(place.value, Secret) else place.value
+    for setting in places(config):
+        path = setting.value.file if isinstance(setting.value, Secret) else setting.value
         if path is None:
             continue
-        if place.where[-1] == "known_hosts":
+        if setting.where[-1] == "known_hosts":
             trusted.add(path)
         else:
             private |= {path, Path(f"{path}{FORMER}"), Path(f"{path}{NEXT}")}

@@ -1,4 +1,4 @@
-"""Whether the databases with connection strings let drkit in, and a program here can dump them."""
+"""Checks of supporting services: external databases, metrics, health URLs, scratch server and drill watchdog."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 def looks(config: Config) -> list[Look]:
-    """One for each."""
+    """Return a check for each database with a connection string: login works and a suitable pg_dump exists."""
     return [
-        Look(f"database {each.name}", partial(_see, config, each))
-        for each in config.databases
-        if isinstance(each, DsnDatabase)
+        Look(f"database {database.name}", partial(_see, config, database))
+        for database in config.databases
+        if isinstance(database, DsnDatabase)
     ]
 
 

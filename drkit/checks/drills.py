@@ -23,51 +23,46 @@ if TYPE_CHECKING:
 
 
 def looks(config: Config, file: Path | None) -> list[Look]:
-    """What to try where drills are allowed.
-
-    Args:
-        config: what ``drkit.yaml`` says.
-        file: where it is; scenarios of the user's own are beside it.
-    """
+    """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
     if not config.drills.allow:
         return [Look("drills", lambda: Seen("no scenario is allowed (drills: allow)", skipped=True))]
     code = PreflightFailed.exit_code
     return [
-        Look("drills that are allowed", partial(_allowed, config, file)),
-        Look("watchdog of drills", partial(_watchdog, config), late_code=code),
+        Look("allowed drills", partial(_allowed, config, file)),
+        Look("drill watchdog", partial(_watchdog, config), late_code=code),
     ]
 
 
 def _allowed(config: Config, file: Path | None) -> str:
-    there = {each.name: each for each in listed(file)}
-    unknown = [name for name in config.drills.allow if name not in there]
+    available = {entry.name: entry for entry in listed(file)}
+    unknown = [name for name in config.drills.allow if name not in available]
     if unknown:
         raise ConfigurationError(
-            f"drills.allow: there is no scenario {', '.join(unknown)}", f"there are {', '.join(sorted(there))}"
+            f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
         )
-    for each, scenario in loaded(there[name] for name in config.drills.allow):
+    for entry, scenario in loaded(available[name] for name in config.drills.allow):
         if scenario.lab_only and not config.drills.in_lab:
-            raise ConfigurationError(f"drills.allow: {each.name} is for labs alone, and refused here", "leave it out")
+            raise ConfigurationError(f"drills.allow: {entry.name} can only run in a lab", "remove it from the list")
     return ", ".join(config.drills.allow)
 
 
 def _watchdog(config: Config) -> Seen:
-    named, calls = config.drills.watchdog, config.drills.provider == "hetzner"
-    if named is None:
-        if not calls:
-            return Seen("none is named, and no provider that it would call", skipped=True)
-        said = "none is named: drills that take a machine's power are refused"
-        return Seen(said, warning=True, hint="drills: {watchdog: HOST}, a host with curl and systemd; `local` for this")
-    if named == LOCAL:
+    host, uses_provider = config.drills.watchdog, config.drills.provider == "hetzner"
+    if host is None:
+        if not uses_provider:
+            return Seen("not configured, and not needed without a provider", skipped=True)
+        message = "not configured: drills that power off a node are refused"
+        return Seen(message, warning=True, hint="set drills.watchdog to a host with curl and systemd, or to `local`")
+    if host == LOCAL:
         return Seen("this machine")
-    # Who is a machine of the cluster is reached as such.
-    known = {each.name: each.address for each in machines_of(config.cluster, None)}
-    node = reach(named, known.get(named, named), config.cluster.ssh)
+    # If the watchdog is a cluster node, use its configured address.
+    addresses = {machine.name: machine.address for machine in machines_of(config.cluster, None)}
+    node = reach(host, addresses.get(host, host), config.cluster.ssh)
     try:
-        lacks = lacking(node, endpoint()) if calls else armed.missing(node)
+        problem = lacking(node, endpoint()) if uses_provider else armed.missing(node)
     finally:
         if isinstance(node, SshNode):
             node.close()
-    if lacks:
-        raise PreflightFailed(f"the watchdog {named}: {lacks}", "put that right there, or name another host")
-    return Seen(f"{named}: reached, with all that an undo needs there")
+    if problem:
+        raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
+    return Seen(f"{host}: reachable and able to revert faults")

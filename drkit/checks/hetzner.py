@@ -1,4 +1,4 @@
-"""Checks through Hetzner's API: whether the targets' servers can be ordered, and the state of the Storage Boxes."""
+"""Checks of Hetzner resources: API tokens, restore targets, server availability and Storage Boxes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _SECONDS = 300.0
 
 
 class _NewestTopology:
-    """Reads the newest backed-up topology once, for all targets."""
+    """The newest backed-up topology, read once and shared by all targets."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -49,13 +49,13 @@ class _NewestTopology:
 
     def _read(self) -> dict[str, Any]:
         opened, verifier = vaults(self._config), signing.verifier(self._config)
-        found = catalogue.read(self._config.cluster.name, opened, verifier)
-        for point in found.points:
+        listing = catalogue.read(self._config.cluster.name, opened, verifier)
+        for point in listing.points:
             for source in point.whole_sources:
                 if source.name == sealed.TOPOLOGY:
                     return sealed.topology(opened, source)
-        if found.problems:
-            raise found.problems[0]
+        if listing.problems:
+            raise listing.problems[0]
         return {}
 
 
@@ -79,7 +79,7 @@ def _offers(config: Config, name: str, topology: _NewestTopology) -> Seen:
     if not document and not target.servers:
         target = target.model_copy(update={"servers": ["server"]})
     try:
-        needed = wanted(document, target, "check", (), section=section, stands_for=_predecessors(document, target))
+        desired = wanted(document, target, "check", (), section=section, stands_for=_predecessors(document, target))
     except ConfigurationError as error:
         if document:
             raise
@@ -87,11 +87,11 @@ def _offers(config: Config, name: str, topology: _NewestTopology) -> Seen:
         return Seen(f"{reason}; {error.message}", skipped=not warnings, warning=bool(warnings))
     api = Api(find.hetzner_token(config, name), hetzner.endpoint(), PlainReporter(), patience=0)
     with understood():
-        warnings = [*warnings, *preflight.warnings(api, needed)]
+        warnings = [*warnings, *preflight.warnings(api, desired)]
     if warnings:
         hint = f"review server_type, image, location and alternatives of {section}"
         return Seen("\n".join(warnings), warning=True, hint=hint)
-    orders = {f"{server.server_type} with {server.image} in {server.location}" for server in needed.servers}
+    orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}
     return Seen(f"can be ordered: {', '.join(sorted(orders))}")
 
 

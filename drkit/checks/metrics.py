@@ -16,26 +16,26 @@ if TYPE_CHECKING:
 
 
 def looks(config: Config) -> list[Look]:
-    """One for the gateway, one for the file."""
-    found = []
+    """Return checks of the metrics destinations. They only warn, because jobs run without metrics."""
+    checks = []
     if config.metrics.push is not None:
-        found.append(Look("metrics.push", partial(_gateway, config.metrics.push), warns=True))
+        checks.append(Look("metrics.push", partial(_gateway, config.metrics.push), warns=True))
     if config.metrics.textfile is not None:
-        found.append(Look("metrics.textfile", partial(_textfile, config.metrics.textfile), warns=True))
-    return found
+        checks.append(Look("metrics.textfile", partial(_textfile, config.metrics.textfile), warns=True))
+    return checks
 
 
 def _gateway(url: str) -> Seen:
-    """It says at this path whether it is ready (https://github.com/prometheus/pushgateway#management-api)."""
-    page = ask(f"{url.rstrip('/')}/-/ready")
-    hint = "" if page.answers else "see that a Pushgateway runs there and is reached from here"
-    return Seen(f"{url}: {page.said}", warning=not page.answers, hint=hint)
+    """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
+    response = ask(f"{url.rstrip('/')}/-/ready")
+    hint = "" if response.answers else "check that the Pushgateway is running and reachable from this machine"
+    return Seen(f"{url}: {response.said}", warning=not response.answers, hint=hint)
 
 
 def _textfile(path: Path) -> Seen:
-    from drkit.observe.metrics import exposition  # noqa: PLC0415 - only who has such a file waits for it
+    from drkit.observe.metrics import exposition  # noqa: PLC0415 - slow to import
 
     exposition.see_place(path)
     if not os.access(path.parent, os.W_OK):
-        return Seen(f"{path.parent} cannot be written to", warning=True, hint="let this user write there")
-    return Seen(f"{path} can be written")
+        return Seen(f"{path.parent} is not writable", warning=True, hint="give this user write access")
+    return Seen(f"{path} is writable")

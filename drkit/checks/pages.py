@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 
 def looks(config: Config) -> list[Look]:
-    """One for each."""
-    return [Look(f"page {each.url}", partial(_see, each.url), warns=True) for each in config.health]
+    """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
+    return [Look(f"health URL {health.url}", partial(_see, health.url), warns=True) for health in config.health]
 
 
 def _see(url: str) -> Seen:
-    page = ask(url)
-    hint = "" if page.answers else "see that it is up, or name another under health: that is"
-    return Seen(page.said, warning=not page.answers, hint=hint)
+    response = ask(url)
+    hint = "" if response.answers else "check the application, or correct the URL under health in drkit.yaml"
+    return Seen(response.said, warning=not response.answers, hint=hint)

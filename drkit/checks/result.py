@@ -1,4 +1,4 @@
-"""One check: what is tried, how long it may take, and what came of it."""
+"""Checks and their results, and a runner that executes them concurrently with individual timeouts."""
 
 from __future__ import annotations
 
@@ -14,13 +14,11 @@ SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Seen:
-    """What a check found that did not fail.
+    """The report of a check that did not fail.
 
     Attributes:
-        said: how it is.
-        warning: whether it should be looked at, although backups and restores work.
-        skipped: whether nothing was tried, for the reason that is said.
-        hint: what the user does about it.
+        warning: whether the result needs attention although backups and restores work.
+        skipped: whether nothing was tested; ``message`` gives the reason.
     """
 
     said: str
@@ -31,13 +29,11 @@ class Seen:
 
 @dataclass(frozen=True)
 class Look:
-    """Something to try: ``action`` says how it is, or raises what is wrong.
+    """A named check whose ``action`` returns a report, or raises an error.
 
     Attributes:
-        what: its name.
-        seconds: after which it is given up.
-        late_code: the exit code where it is given up.
-        warns: whether what fails here is only a warning.
+        timeout: in seconds.
+        warn_only: whether a failure is reported as a warning.
     """
 
     what: str
@@ -49,7 +45,7 @@ class Look:
 
 @dataclass(frozen=True)
 class Result:
-    """One check: what was looked at, whether it is well, what it said."""
+    """The result of a check. The fields are ``--json`` keys: ``what`` is the name and ``said`` the message."""
 
     what: str
     ok: bool
@@ -57,12 +53,10 @@ class Result:
     hint: str = ""
     exit_code: int = 0
     warning: bool = False
-    """Whether it should be looked at, although backups and restores work."""
     skipped: bool = False
 
     @property
     def status(self) -> str:
-        """In one word."""
         if not self.ok:
             return FAILED
         if self.skipped:
@@ -70,5 +64,4 @@ class Result:
         return WARNING if self.warning else OK
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return {"name": self.what, "status": self.status, **asdict(self)}

@@ -34,12 +34,12 @@ _ROLES = ("ClusterRole", "Role")
 
 @dataclass(frozen=True, order=True)
 class Right:
-    """A verb on a kind of objects, or on a path of the API that is no object.
+    """A verb on a resource or on a non-resource URL.
 
     Attributes:
-        resource: the plural, with the subresource after a slash.
-        namespace: empty for all.
-        path: of what is no object; the others are empty then.
+        resource: the plural name, with any subresource after a slash.
+        namespace: empty for all namespaces.
+        path: the non-resource URL. If set, group, resource and namespace are empty.
     """
 
     verb: str
@@ -55,17 +55,17 @@ class Right:
         return f"{self.verb} {self.resource}{group}" + (f" in {self.namespace}" if self.namespace else "")
 
     def attributes(self) -> dict[str, Any]:
-        """What a review asks."""
+        """Return the spec of a SelfSubjectAccessReview for this permission."""
         if self.path:
             return {"nonResourceAttributes": {"path": self.path, "verb": self.verb}}
-        plural, _, part = self.resource.partition("/")
-        asked = {"group": self.group, "resource": plural, "subresource": part, "namespace": self.namespace}
-        return {"resourceAttributes": {"verb": self.verb, **{key: value for key, value in asked.items() if value}}}
+        plural, _, subresource = self.resource.partition("/")
+        fields = {"group": self.group, "resource": plural, "subresource": subresource, "namespace": self.namespace}
+        return {"resourceAttributes": {"verb": self.verb, **{key: value for key, value in fields.items() if value}}}
 
 
 _EVERYTHING = Right("*", "*", "*")
 _RBAC = "rbac.authorization.k8s.io"
-# A right in all namespaces also answers a review for kube-system.
+# A permission in all namespaces also answers a review for kube-system.
 # https://kubernetes.io/docs/concepts/security/rbac-good-practices/#privilege-escalation-risks
 _NEVER_NEEDED = (
     Right("get", "", "nodes/proxy"),
@@ -89,84 +89,84 @@ _FOR_PATCHES = tuple(
 
 
 def text(file: str) -> str:
-    """One of the files, which ship with drkit."""
+    """Return the text of an RBAC manifest that ships with drkit."""
     return (resources.files("drkit.cluster") / file).read_text(encoding="utf-8")
 
 
 def rights(documents: Iterable[Mapping[str, Any]]) -> tuple[Right, ...]:
-    """Each right that the roles in these objects give. Pure."""
-    found: set[Right] = set()
-    for each in documents:
-        if each.get("kind") in _ROLES:
-            namespace = each["metadata"].get("namespace", "")
-            for rule in each["rules"]:
-                found.update(_of(rule, namespace))
-    return tuple(sorted(found))
+    """Return the permissions that the Roles and ClusterRoles among ``documents`` grant."""
+    permissions: set[Right] = set()
+    for document in documents:
+        if document.get("kind") in _ROLES:
+            namespace = document["metadata"].get("namespace", "")
+            for rule in document["rules"]:
+                permissions.update(_of(rule, namespace))
+    return tuple(sorted(permissions))
 
 
 def _of(rule: Mapping[str, Any], namespace: str) -> Iterator[Right]:
     for verb in rule["verbs"]:
         yield from (Right(verb, path=path) for path in rule.get("nonResourceURLs", ()))
         for group in rule.get("apiGroups", ()):
-            yield from (Right(verb, group, each, namespace) for each in rule.get("resources", ()))
+            yield from (Right(verb, group, resource, namespace) for resource in rule.get("resources", ()))
 
 
 def read(file: str) -> tuple[Right, ...]:
-    """The rights that a file gives."""
+    """Return the permissions that a shipped RBAC manifest grants."""
     from ruamel.yaml import YAML  # noqa: PLC0415 - slow to import, and only needed with a cluster
 
     return rights(YAML(typ="safe", pure=True).load_all(text(file)))
 
 
 def lacking(api: Api, wanted: Iterable[Right]) -> list[Right]:
-    """Those that this user does not have.
+    """Return the required permissions that the current account does not have.
 
     Raises:
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let one ask.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: the API rejects the access review.
     """
-    listed = list(wanted)
-    with ThreadPoolExecutor(_SIDE_BY_SIDE, "rights") as pool:
-        allowed = list(pool.map(partial(_allowed, api), listed))
-    return [each for each, may in zip(listed, allowed, strict=True) if not may]
+    permissions = list(wanted)
+    with ThreadPoolExecutor(_SIDE_BY_SIDE, "permissions") as pool:
+        allowed = list(pool.map(partial(_allowed, api), permissions))
+    return [permission for permission, granted in zip(permissions, allowed, strict=True) if not granted]
 
 
 def _allowed(api: Api, right: Right) -> bool:
     review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": right.attributes()}
-    answer = api.create(PATH, review)
-    return (answer.get("status") or {}).get("allowed") is True
+    response = api.create(PATH, review)
+    return (response.get("status") or {}).get("allowed") is True
 
 
 def looks(config: Config, api: Api) -> list[Look]:
-    """What to try: to read everything; to read databases where there are some; to drill where that is allowed."""
+    """Return the checks for missing and excess permissions."""
     return [
-        Look("rights to read the cluster", partial(_see, api, READING)),
-        Look("rights to read its databases", partial(_see_databases, config, api)),
-        Look("rights to drill", partial(_see_drills, config, api)),
-        Look("excess rights", partial(_check_excess, config, api), warns=True),
+        Look("permissions to read the cluster", partial(_see, api, READING)),
+        Look("permissions to read databases", partial(_see_databases, config, api)),
+        Look("permissions to drill", partial(_see_drills, config, api)),
+        Look("excess permissions", partial(_check_excess, config, api), warns=True),
     ]
 
 
 def _see(api: Api, file: str) -> Seen:
-    wanted = read(file)
-    missing = lacking(api, wanted)
+    required = read(file)
+    missing = lacking(api, required)
     if missing:
         raise KubeRefused(
             403,
-            f"the user of cluster.kubeconfig may not: {few([str(each) for each in missing], _SHOWN)}",
-            f"an administrator gives it the rights: kubectl apply -f drkit/cluster/{file}",
+            f"the user of cluster.kubeconfig may not: {few([str(permission) for permission in missing], _SHOWN)}",
+            f"grant the permissions as an administrator: kubectl apply -f drkit/cluster/{file}",
         )
-    return Seen(f"all {len(wanted)} of drkit/cluster/{file}")
+    return Seen(f"all {len(required)} of drkit/cluster/{file}")
 
 
 def _see_databases(config: Config, api: Api) -> Seen:
     namespaces = _database_namespaces(config, api)
     if not namespaces:
         return Seen("there is no CloudNativePG cluster", skipped=True)
-    missing = lacking(api, (replace(right, namespace=name) for right in read(DATABASES) for name in namespaces))
+    missing = lacking(api, (replace(permission, namespace=name) for permission in read(DATABASES) for name in namespaces))
     if missing:
-        commands = {f"kubectl apply -n {right.namespace} -f drkit/cluster/{DATABASES}" for right in missing}
-        message = f"the user of cluster.kubeconfig may not: {few([str(right) for right in missing], _SHOWN)}"
+        commands = {f"kubectl apply -n {permission.namespace} -f drkit/cluster/{DATABASES}" for permission in missing}
+        message = f"the user of cluster.kubeconfig may not: {few([str(permission) for permission in missing], _SHOWN)}"
         raise KubeRefused(403, message, "; ".join(sorted(commands)))
     return Seen(f"all of drkit/cluster/{DATABASES} in {few(namespaces, _SHOWN)}")
 
@@ -184,7 +184,7 @@ def _database_namespaces(config: Config, api: Api) -> list[str]:
 def _check_excess(config: Config, api: Api) -> Seen:
     if config.cluster.kubeconfig == "ssh":
         return Seen("drkit uses the server's administrator account over SSH and stores no token", skipped=True)
-    hint = f"use an account that has only the rights of drkit/cluster/rbac*.yaml; {READING} shows how to create it"
+    hint = f"use an account with only the permissions of drkit/cluster/rbac*.yaml; {READING} shows how to create it"
     if _allowed(api, _EVERYTHING):
         return Seen("the user of cluster.kubeconfig is a cluster administrator", warning=True, hint=hint)
     unneeded = [*_NEVER_NEEDED]
@@ -192,10 +192,10 @@ def _check_excess(config: Config, api: Api) -> Seen:
         unneeded += _FOR_DRILLS
     if not config.patches:
         unneeded += _FOR_PATCHES
-    excess = [str(right) for right in (*_excess_exec(config, api), *_granted(api, unneeded))]
+    excess = [str(permission) for permission in (*_excess_exec(config, api), *_granted(api, unneeded))]
     if not excess:
-        return Seen("none of the well-known dangerous rights")
-    return Seen(f"the user of cluster.kubeconfig has unneeded rights: {few(excess, _SHOWN)}", warning=True, hint=hint)
+        return Seen("none of the well-known dangerous permissions")
+    return Seen(f"the user of cluster.kubeconfig has unneeded permissions: {few(excess, _SHOWN)}", warning=True, hint=hint)
 
 
 def _excess_exec(config: Config, api: Api) -> list[Right]:
@@ -204,12 +204,12 @@ def _excess_exec(config: Config, api: Api) -> list[Right]:
         return granted
     namespaces = {namespace["metadata"]["name"] for namespace in list_if_served(api, "/api/v1/namespaces")}
     others = sorted(namespaces.difference(_database_namespaces(config, api)))
-    return _granted(api, [replace(right, namespace=name) for name in others for right in everywhere])
+    return _granted(api, [replace(permission, namespace=name) for name in others for permission in everywhere])
 
 
 def _granted(api: Api, candidates: list[Right]) -> list[Right]:
     denied = set(lacking(api, candidates))
-    return [right for right in candidates if right not in denied]
+    return [permission for permission in candidates if permission not in denied]
 
 
 def _see_drills(config: Config, api: Api) -> Seen:

@@ -17,7 +17,7 @@ _HINT = "for verify --deep: install postgresql-VERSION (no service is needed), o
 
 
 def looks(config: Config) -> list[Look]:
-    """One."""
+    """Return the check that ``verify --deep`` can start a scratch PostgreSQL server."""
     return [Look("scratch PostgreSQL", lambda: _see(config))]
 
 
@@ -34,12 +34,12 @@ def _see(config: Config) -> Seen:
         if engine:
             return Seen(f"all versions in containers (Docker {engine}), because {error.message}")
         return Seen(f"verify --deep will refuse to run: {error.message}", warning=True, hint=error.hint)
-    here = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
+    installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
     if not sandbox.contains_signals:
         return Seen(
-            f"{here}; code in a dump could kill other processes of this user",
+            f"{installed}; code in a dump could kill other processes of this user",
             warning=True,
             hint="install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
         )
     others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
-    return Seen(f"{here}; {others}")
+    return Seen(f"{installed}; {others}")

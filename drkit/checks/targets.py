@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from drkit.config.model import Config, Target
 
 _AS_IT_WAS = ("server_type", "location", "image")
-"""What a backup tells where it was made with ``cluster.token``."""
+"""Target settings that default to the backed-up values. Backups record them only with ``cluster.token``."""
 
 
 def looks(config: Config) -> list[Look]:
-    """One for each target whose machines drkit makes."""
+    """Return a check for each target whose servers drkit creates."""
     return [
         Look(f"target {name}", partial(_see, config, name, target), late_code=ConfigurationError.exit_code)
         for name, target in config.clusters.items()
@@ -29,8 +29,8 @@ def _see(config: Config, name: str, target: Target) -> Seen:
     public_key(f"clusters.{name}", way(target.ssh, config.cluster.ssh, makes=True))
     unknown = [key for key in _AS_IT_WAS if getattr(target, key) is None]
     if target.provider == "hetzner" and unknown and config.cluster.token is None:
-        said = f"{', '.join(unknown)}: backups without cluster.token do not know what the old servers had"
+        message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
         return Seen(
-            said, warning=True, hint=f"add them to clusters.{name}, or cluster: {{token: …}} before the next backup"
+            message, warning=True, hint=f"add them to clusters.{name}, or set cluster: {{token: …}} before the next backup"
         )
-    return Seen("new servers let the key in")
+    return Seen("an SSH key for new servers is configured")

@@ -19,68 +19,67 @@ _AT_ONCE = 12
 
 @dataclass
 class Begun:
-    """A check that runs."""
+    """A check that was submitted to the runner."""
 
     look: Look
     result: Result | None = None
     began: float = 0.0
-    """By the monotonic clock."""
+    """Monotonic time."""
     running: threading.Event = field(default_factory=threading.Event)
     done: threading.Event = field(default_factory=threading.Event)
 
     def end(self) -> Result:
-        """How it ended; what takes longer than it may is given up, and goes on unheard until drkit ends."""
+        """Wait for the result. After a timeout, the thread is abandoned and runs until drkit exits."""
         self.running.wait()
         self.done.wait(max(0.0, self.began + self.look.seconds - time.monotonic()))
         if self.result is not None:
             return self.result
-        said = f"no answer within {self.look.seconds:.0f} s"
-        hint = "see that it is up and reached without loss, then try again"
+        message = f"no answer within {self.look.seconds:.0f} s"
+        hint = "check the host and the network connection, then try again"
         if self.look.warns:
-            return Result(self.look.what, ok=True, said=said, hint=hint, warning=True)
-        return Result(self.look.what, ok=False, said=said, hint=hint, exit_code=self.look.late_code)
+            return Result(self.look.what, ok=True, said=message, hint=hint, warning=True)
+        return Result(self.look.what, ok=False, said=message, hint=hint, exit_code=self.look.late_code)
 
 
 class Together:
-    """Starts checks; no more than some run at a time."""
+    """Runs a limited number of checks at a time, each in its own thread."""
 
     def __init__(self) -> None:
         self._places = threading.Semaphore(_AT_ONCE)
 
     def begin(self, looks: Iterable[Look]) -> list[Begun]:
-        """Start them, in this order."""
-        begun = [Begun(each) for each in looks]
-        for each in begun:
-            threading.Thread(target=self._run, args=(each,), name=each.look.what, daemon=True).start()
-        return begun
+        started = [Begun(check) for check in looks]
+        for check in started:
+            threading.Thread(target=self._run, args=(check,), name=check.look.what, daemon=True).start()
+        return started
 
     def _run(self, begun: Begun) -> None:
         with self._places:
             begun.began = time.monotonic()
             begun.running.set()
-            # One that hangs gives up its place when its time is over.
-            over = threading.Timer(begun.look.seconds, self._places.release)
-            over.daemon = True
-            over.start()
+            # A hanging check releases its slot when it times out.
+            timer = threading.Timer(begun.look.seconds, self._places.release)
+            timer.daemon = True
+            timer.start()
             begun.result = tried(begun.look)
             begun.done.set()
-            if over.is_alive():
-                over.cancel()
+            if timer.is_alive():
+                timer.cancel()
             else:
                 self._places.acquire()
 
 
 def tried(look: Look) -> Result:
-    """One check, here and now."""
+    """Run a check in the current thread and convert expected errors to a result."""
     try:
-        seen = look.action()
+        note = look.action()
     except DrkitError as error:
         return _wrong(look, error)
     except (process.DeadlineExceeded, OSError) as error:
         return _wrong(look, DrkitError(str(error)))
-    if isinstance(seen, str):
-        seen = Seen(seen)
-    return Result(look.what, ok=True, said=seen.said, hint=seen.hint, warning=seen.warning, skipped=seen.skipped)
+    if isinstance(note, str):
+        note = Seen(note)
+    return Result(look.what, ok=True, said=note.said, hint=note.hint, warning=note.warning, skipped=note.skipped)
 
 
 def _wrong(look: Look, error: DrkitError) -> Result:

@@ -28,18 +28,18 @@ _INVALID = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
 
 
 def looks(config: Config) -> list[Look]:
-    """One for each token that the configuration names; a lab's are for its stand-in, and shown to nobody else."""
+    """Return a check for each configured token. A lab's tokens are never sent to the real API."""
     if config.drills.in_lab and hetzner.is_hetzners_own():
-        said = "of a lab: the stand-in for Hetzner's API that knows it runs in drkit lab rehearse alone"
-        return [Look(f"token {section}", lambda: Seen(said, skipped=True)) for section, _, _ in _tokens(config)]
+        message = "lab token: valid only for the stand-in Hetzner API of drkit lab rehearse"
+        return [Look(f"token {section}", lambda: Seen(message, skipped=True)) for section, _, _ in _tokens(config)]
     return [
-        Look(f"token {section}", partial(_see, config, token, section, writes), late_code=PreflightFailed.exit_code)
-        for section, token, writes in _tokens(config)
+        Look(f"token {section}", partial(_see, config, token, section, needs_write), late_code=PreflightFailed.exit_code)
+        for section, token, needs_write in _tokens(config)
     ]
 
 
 def _tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
-    """Where they stand, and whether they have to be able to write."""
+    """Yield the configuration key of each token, the token, and whether it needs write access."""
     if config.cluster.token is not None:
         yield "cluster.token", config.cluster.token, False
     for name, vault in config.vaults.items():
@@ -52,8 +52,8 @@ def _tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
             yield f"clusters.{name}.token", target.token, True
 
 
-def _see(config: Config, secret: Secret, section: str, writes: bool) -> Seen:  # noqa: FBT001 - part of a table's row
-    import hcloud  # noqa: PLC0415 - a third of a second that only who has a token pays
+def _see(config: Config, secret: Secret, section: str, writes: bool) -> Seen:  # noqa: FBT001 - bound by partial
+    import hcloud  # noqa: PLC0415 - takes 0.3 s to import
     import requests  # noqa: PLC0415 - see above
 
     token = secrets.fetch(secret, section)
@@ -65,19 +65,19 @@ def _see(config: Config, secret: Secret, section: str, writes: bool) -> Seen:  #
         may_write = _may_write(client)
     except hcloud.APIException as error:
         raise PreflightFailed(
-            f"{section}: Hetzner's API refuses it: {error.message} ({error.code})",
-            "make a new token in the Hetzner Console: project, Security, API tokens",
-        ) from None
+            f"{section}: Hetzner's API rejected the token: {error.message} ({error.code})",
+            "create a new token in the Hetzner Console: project, Security, API tokens",
+        ) from error
     except (requests.RequestException, OSError) as error:
-        raise PreflightFailed(f"{section}: Hetzner's API at {hetzner.endpoint()} does not answer: {error}") from None
+        raise PreflightFailed(f"{section}: Hetzner's API at {hetzner.endpoint()} does not answer: {error}") from error
     except (KeyError, TypeError, AttributeError) as error:
-        raise PreflightFailed(f"{section}: Hetzner's API answered with what is not understood: {error!r}") from None
-    said = f"valid: a project with {servers} servers; it may {'read and write' if may_write else 'only read'}"
+        raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
+    summary = f"valid: a project with {servers} servers; {'read and write access' if may_write else 'read-only'}"
     if writes and not may_write:
-        raise PreflightFailed(f"{section}: {said}", "name a token with the permission Read & Write")
-    more = may_write and section == "cluster.token"
-    said += "; reading would be enough" if more else ""
-    return _check_storage_boxes(config, token, said) if may_write else Seen(said)
+        raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
+    excessive = may_write and section == "cluster.token"
+    summary += "; a read-only token would be enough" if excessive else ""
+    return _check_storage_boxes(config, token, summary) if may_write else Seen(summary)
 
 
 def _check_storage_boxes(config: Config, token: str, summary: str) -> Seen:
@@ -98,7 +98,11 @@ def _check_storage_boxes(config: Config, token: str, summary: str) -> Seen:
 
 
 def _may_write(client: hcloud.Client) -> bool:
-    """Whether a request to change something is refused for what it lacks, and not for who asks."""
+    """Test for write access with an invalid request, which cannot create anything.
+
+    The API rejects a read-only token before it validates the request
+    (https://docs.hetzner.cloud/reference/cloud#errors).
+    """
     import hcloud  # noqa: PLC0415 - see above
 
     try:

@@ -40,14 +40,13 @@ _OLDEST, _NEWEST = (1, 2), (1, 4)
 
 @dataclass(frozen=True)
 class Room:
-    """How much of a disk is free, in bytes."""
+    """Free and total space of a file system, in bytes."""
 
     free: int
     total: int
 
     @property
     def scarce(self) -> bool:
-        """Whether little is left."""
         return self.free < self.total * _LEAST_FREE
 
     def __str__(self) -> str:
@@ -55,34 +54,34 @@ class Room:
 
 
 def looks(config: Config) -> list[Look]:
-    """One for each vault: what backups need."""
-    found = []
+    """Return checks that open each vault with each of its SSH keys."""
+    checks = []
     for key, vault in config.vaults.items():
         name = str(key)
         code = VaultUnreachable.exit_code
-        found.append(Look(f"vault {name}", partial(_open, config, name, vault), _SECONDS, late_code=code))
+        checks.append(Look(f"vault {name}", partial(_open, config, name, vault), _SECONDS, late_code=code))
         if vault.ssh.prune_key is not None:
             pruning = partial(_open, config, name, vault, pruning=True)
-            found.append(Look(f"vault {name}, under the key that prunes", pruning, _SECONDS, late_code=code))
-    return found
+            checks.append(Look(f"vault {name} with prune_key", pruning, _SECONDS, late_code=code))
+    return checks
 
 
 def places(config: Config) -> list[Look]:
-    """What else there is to know of each vault's place; none of it keeps a backup from working."""
+    """Return checks of each vault's storage. They only warn, because backups still work."""
     return [
-        Look(f"place of vault {name}", partial(_place, config, vault), warns=True)
+        Look(f"storage of vault {name}", partial(_place, config, vault), warns=True)
         for name, vault in config.vaults.items()
     ]
 
 
 def _open(config: Config, name: str, vault: VaultConfig, *, pruning: bool = False) -> str:
-    opened = BorgVault(
+    borg_vault = BorgVault(
         name, repository(vault, pruning=pruning), secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase")
     )
     try:
-        archives = opened.archives()
+        archives = borg_vault.archives()
     except NoRepository:
-        return f"{vault.url}: reachable; no repository yet, the first backup makes it"
+        return f"{vault.url}: reachable; no repository yet, the first backup creates it"
     cluster = names.slug(config.cluster.name)
     points = {
         parts.point
@@ -95,70 +94,70 @@ def _open(config: Config, name: str, vault: VaultConfig, *, pruning: bool = Fals
 def _place(config: Config, vault: VaultConfig) -> Seen:
     if vault.is_remote:
         return _remote(vault)
-    seen = _local(Path(vault.url))
-    here = next((each.name for each in config.cluster.servers if each.address and is_here(each.address)), None)
-    if here is None:
-        return seen
-    hint = "; ".join(filter(None, (seen.hint, "name a place that outlives the cluster, such as a Storage Box")))
-    return replace(seen, said=f"{seen.said}; on {here}, a server of the cluster: lost with it", warning=True, hint=hint)
+    note = _local(Path(vault.url))
+    local_server = next((server.name for server in config.cluster.servers if server.address and is_here(server.address)), None)
+    if local_server is None:
+        return note
+    hint = "; ".join(filter(None, (note.hint, "use storage outside the cluster, such as a Storage Box")))
+    return replace(note, message=f"{note.said}; stored on {local_server}, and would be lost with the cluster", warning=True, hint=hint)
 
 
 def _local(path: Path) -> Seen:
-    there = next(each for each in (path, *path.parents) if each.exists())
-    usage = shutil.disk_usage(there)
-    room = Room(usage.free, usage.total)
-    said = [str(room)]
+    existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
+    usage = shutil.disk_usage(existing)
+    space = Room(usage.free, usage.total)
+    details = [str(space)]
     config = configparser.ConfigParser(interpolation=None)
     try:
-        appends = config.read(path / "config") and config.get("repository", "append_only", fallback="0") == "1"
+        append_only = config.read(path / "config") and config.get("repository", "append_only", fallback="0") == "1"
     except (configparser.Error, UnicodeDecodeError):
-        appends = False
-    said.append("append-only" if appends else "not append-only: who has this machine can delete it")
-    return _judged(said, room, None)
+        append_only = False
+    details.append("append-only" if append_only else "not append-only: an intruder on this machine can delete it")
+    return _judged(details, space, None)
 
 
 def _remote(vault: VaultConfig) -> Seen:
-    """What the far side answers to programs; a key that may run ``borg serve`` alone hears only Borg's version."""
-    said = [_version(vault)]
+    """Inspect the vault's host. A key restricted to ``borg serve`` can read only Borg's version."""
+    details = [_version(vault)]
     free = run_remote(vault, ["df", "-Pk", "."])
-    room = room_of(free.stdout.decode(errors="replace")) if free.status == 0 else None
-    if room is None:
-        said.append(
-            "its free space, append-only and clock are not told to this key, which may run Borg alone on this port"
+    space = room_of(free.stdout.decode(errors="replace")) if free.status == 0 else None
+    if space is None:
+        details.append(
+            "free space, append-only mode and clock are unknown, because the key can run only Borg on this port"
         )
-        return Seen("; ".join(said))
-    said += [str(room), "the key may run other programs than Borg, so it is not held to append-only"]
+        return Seen("; ".join(details))
+    details += [str(space), "not append-only: the key can run programs other than Borg"]
     before = time.time()
     date = run_remote(vault, ["date", "+%s.%N"])
     skew = clocks.skew(before, date.stdout.decode(errors="replace"), time.time()) if date.status == 0 else None
-    return _judged(said, room, skew)
+    return _judged(details, space, skew)
 
 
 def _judged(said: list[str], room: Room, skew: clocks.Skew | None) -> Seen:
     said += [str(skew)] if skew else []
-    hints = ["make room: drkit prune, or a larger disk"] if room.scarce else []
+    hints = ["free space with drkit prune, or use a larger disk"] if room.scarce else []
     hints += [clocks.HINT] if skew is not None and skew.bad else []
     return Seen("; ".join(said), warning=bool(hints), hint="; ".join(hints))
 
 
 def _version(vault: VaultConfig) -> str:
-    """Borg's there. A key with a forced ``borg serve`` says it too: that reads what was asked for."""
+    """Check the remote Borg version. A forced ``borg serve`` command also responds to ``--version``."""
     program = vault.remote_path or "borg"
-    done = run_remote(vault, [program, "--version"])
-    if done.status == _SSH_FAILED:
-        raise VaultUnreachable(f"{vault.url}: not reached\n{process.tail(done.stderr)}", "see the check of the vault")
-    words = done.stdout.decode(errors="replace").split()
-    if done.status != 0 or len(words) != _VERSION_WORDS or not words[1][0].isdigit():
+    result = run_remote(vault, [program, "--version"])
+    if result.status == _SSH_FAILED:
+        raise VaultUnreachable(f"{vault.url}: unreachable\n{process.tail(result.stderr)}", "see the vault check above")
+    words = result.stdout.decode(errors="replace").split()
+    if result.status != 0 or len(words) != _VERSION_WORDS or not words[1][0].isdigit():
         raise VaultUnreachable(
-            f"{vault.url}: {program} there does not say its version: {process.tail(done.stderr)}",
-            "name Borg's program there: remote_path (on a Storage Box: borg-1.4)",
+            f"{vault.url}: {program} --version failed on the remote host: {process.tail(result.stderr)}",
+            "set remote_path to the remote Borg program (on a Storage Box: borg-1.4)",
         )
     version = tuple(int(part) for part in words[1].split(".")[:2] if part.isdigit())
     if not _OLDEST <= version <= _NEWEST:
         raise VaultUnreachable(
-            f"{vault.url}: Borg {words[1]} there; expected 1.2 or 1.4", "name another: remote_path (such as borg-1.4)"
+            f"{vault.url}: the remote host has Borg {words[1]}; expected 1.2 or 1.4", "set remote_path, for example to borg-1.4"
         )
-    return f"Borg {words[1]} there"
+    return f"Borg {words[1]} on the remote host"
 
 
 def run_remote(vault: VaultConfig, argv: list[str]) -> process.Completed:
@@ -170,11 +169,11 @@ def run_remote(vault: VaultConfig, argv: list[str]) -> process.Completed:
     try:
         return process.run(line, deadline=_ASK_SECONDS, env=process.clean_environment())
     except process.DeadlineExceeded as error:
-        raise VaultUnreachable(f"{vault.url}: {error}") from None
+        raise VaultUnreachable(f"{vault.url}: {error}") from error
 
 
 def room_of(printed: str) -> Room | None:
-    """What ``df -Pk`` says; None where it is something else. Pure."""
+    """Parse the output of ``df -Pk``. Return None if the format is unexpected."""
     lines = printed.splitlines()
     fields = lines[-1].split() if len(lines) > 1 else []
     numbers = [field for field in fields[1:4] if field.isdigit()]

@@ -1,1 +1,1 @@
-"""The command line: one command a file, each thin. Heavy imports stand inside the commands, so that help is quick."""
+"""The command line, one command per file. Commands import their dependencies lazily to keep ``--help`` fast."""

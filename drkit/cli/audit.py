@@ -24,31 +24,31 @@ def add_to(app: typer.Typer) -> None:
 def audit(
     point: Annotated[
         str,
-        typer.Option("--point", metavar="ID", help="Judge a recovery point, or latest, not the live cluster."),
+        typer.Option("--point", metavar="ID", help="Audit a recovery point (id or latest) instead of the live cluster."),
     ] = "",
-    wished: Annotated[
+    what_if: Annotated[
         str,
         typer.Option(
             "--what-if",
             metavar="KEY=VALUE,…",
-            help="Judge by these settings, as in lb.interval=3s,node.grace=20s; an unknown key lists all.",
+            help="Assume other settings, such as lb.interval=3s,node.grace=20s. An unknown key lists the valid keys.",
         ),
     ] = "",
     fail_on: Annotated[
         str,
-        typer.Option("--fail-on", metavar="SEVERITY", help="End with 23 at critical, high, medium or low; or never."),
+        typer.Option("--fail-on", metavar="SEVERITY", help="Exit with 23 at this severity or above: critical, high, medium, low or never."),
     ] = "high",
     sarif_file: Annotated[
-        Path | None, typer.Option("--sarif", metavar="FILE", help="Write the findings as SARIF 2.1.0 as well.")
+        Path | None, typer.Option("--sarif", metavar="FILE", help="Also write the findings as SARIF 2.1.0.")
     ] = None,
     html_file: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Write the audit as one HTML page as well.")
+        Path | None, typer.Option("--html", metavar="FILE", help="Also write the report as an HTML page.")
     ] = None,
     rules: Annotated[bool, typer.Option("--rules", help="List the rules; needs no configuration.")] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """What would go wrong: single points of failure, the windows that follow from the settings, the level of HA."""
+    """Find single points of failure and predict outage windows."""
     from drkit.errors import UsageError
     from drkit.posture.rules.rule import SEVERITIES
     from drkit.posture.whatif import asked
@@ -57,15 +57,15 @@ def audit(
         _rules(as_json=as_json)
         return
     if fail_on not in {*SEVERITIES, "never"}:
-        raise UsageError(f"--fail-on {fail_on!r}", f"one of {', '.join(SEVERITIES)}, or never")
-    asked(wished)
-    found = _audited(config_file, point, wished)
-    _write(found, sarif_file, html_file)
+        raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(SEVERITIES)}, or never")
+    asked(what_if)
+    result = _audited(config_file, point, what_if)
+    _write(result, sarif_file, html_file)
     if as_json:
-        show_json(found.as_json())
+        show_json(result.as_json())
     else:
-        _print(found)
-    if fail_on != "never" and found.at_least(fail_on):
+        _print(result)
+    if fail_on != "never" and result.at_least(fail_on):
         raise typer.Exit(FINDINGS)
 
 
@@ -75,28 +75,28 @@ def _rules(*, as_json: bool) -> None:
     if as_json:
         show_json({"rules": [rule.as_json() for rule in RULES]})
     else:
-        table(["RULE", "SEVERITY", "WHAT IT FINDS", "PAGE"], [[r.id, r.severity, r.title, r.runbook] for r in RULES])
+        table(["RULE", "SEVERITY", "DESCRIPTION", "RUNBOOK"], [[r.id, r.severity, r.title, r.runbook] for r in RULES])
 
 
-def _audited(config_file: Path | None, point: str, wished: str) -> Audit:
+def _audited(config_file: Path | None, point: str, what_if: str) -> Audit:
     from drkit.clock import SystemClock
     from drkit.points.catalogue import read
     from drkit.posture.archived import chosen, from_point
-    from drkit.posture.audit import audit as judged
+    from drkit.posture.audit import audit as evaluate
     from drkit.posture.collect import live, with_backups
     from drkit.posture.lab import checks
 
     setup = set_up(config_file)
     config = setup.config
     if point:
-        catalogue = read(config.cluster.name, setup.vaults, setup.verifier)
-        sealed = chosen(catalogue, point)
+        catalog = read(config.cluster.name, setup.vaults, setup.verifier)
+        recovery_point = chosen(catalog, point)
         with reporter() as progress:
-            archived = from_point(sealed, setup.vaults, setup.verifier, progress.warn)
-        return judged(archived, config.cluster.name, sealed.id, wished)
+            archived = from_point(recovery_point, setup.vaults, setup.verifier, progress.warn)
+        return evaluate(archived, config.cluster.name, recovery_point.id, what_if)
     snapshot = live(config, SystemClock().now())
     snapshot = with_backups(snapshot, config, setup.vaults, setup.verifier)
-    return judged(snapshot, config.cluster.name, "live", wished, checks(config))
+    return evaluate(snapshot, config.cluster.name, "live", what_if, checks(config))
 
 
 def _write(found: Audit, sarif_file: Path | None, html_file: Path | None) -> None:
@@ -115,7 +115,7 @@ def _write(found: Audit, sarif_file: Path | None, html_file: Path | None) -> Non
         if html_file is not None:
             html_file.write_text(mask(html(found, guides(shipped()))), encoding="utf-8")
     except OSError as error:
-        raise UsageError(f"{error.filename} cannot be written: {error.strerror}", "name another file") from None
+        raise UsageError(f"cannot write {error.filename}: {error.strerror}", "choose another path") from error
 
 
 def _print(found: Audit) -> None:

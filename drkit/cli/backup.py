@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Group(StrEnum):
-    """What can be backed up by itself."""
+    """A group of sources that can be backed up separately."""
 
     CLUSTER = "cluster"
     DATABASES = "databases"
@@ -34,14 +34,14 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def backup(
-    what: Annotated[Group | None, typer.Argument(help="Only this; everything when left out.")] = None,
+    what: Annotated[Group | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Back up into the vaults and seal a signed recovery point."""
+    """Back up the cluster and seal a signed recovery point."""
     config = _load(config_file)
-    with reporter() as telling:
-        outcome = _together(config, telling) if config.sealing == "together" else _run(what, config, telling)
+    with reporter() as progress:
+        outcome = _together(config, progress) if config.sealing == "together" else _run(what, config, progress)
     if outcome is None:
         if as_json:
             show_json({"id": None, "complete": True, "incomplete_in": [], "unsealed": {}, "point": None})
@@ -54,7 +54,7 @@ def backup(
 
 
 def _run(what: Group | None, config: Config, telling: Reporter) -> Outcome | None:
-    """Back up; None where the cluster was asked for databases, as it is every night, and has none yet."""
+    """Run the backup. Return None if only databases were requested and the cluster has none yet."""
     from drkit.backup.run import Run
     from drkit.clock import SystemClock
     from drkit.cluster import indexed_job
@@ -63,30 +63,30 @@ def _run(what: Group | None, config: Config, telling: Reporter) -> Outcome | Non
     from drkit.vault.configured import vaults
 
     opened = vaults(config)
-    found = sources(config)
-    volumes, warnings = uncovered(found)
+    available = sources(config)
+    volumes, warnings = uncovered(available)
     if what is Group.DATABASES:
-        # Who has rights in one namespace may not list volumes, every six hours; the cluster's own backup says them.
+        # A namespaced account cannot list volumes. The cluster backup reports uncovered volumes anyway.
         warnings = []
-    chosen = _choose(what, config, found)
-    if not chosen:
+    selected = _choose(what, config, available)
+    if not selected:
         return None
     part_of = indexed_job.point(indexed_job.asked(_own_api())) if config.sealing == "later" else ""
     run = Run(config, opened, SystemClock(), telling, part_of=part_of)
-    return run.execute(chosen, volumes=volumes, warnings=warnings)
+    return run.execute(selected, volumes=volumes, warnings=warnings)
 
 
 def _together(config: Config, telling: Reporter) -> Outcome:
-    """Wait for the other pods of the Job, and seal what they stored; the box is not asked for anything before."""
+    """Wait for the other pods of the Job, then connect to the vaults and seal their archives as one point."""
     from drkit.backup.together import seal
     from drkit.cluster import indexed_job
     from drkit.config.model import source_names
     from drkit.vault.configured import vaults
 
     api = _own_api()
-    telling.note("waits for the other pods of its Job")
+    telling.note("waiting for the other pods of this Job")
     job = indexed_job.wait_for_others(lambda: indexed_job.asked(api))
-    expected = [name for each in config.databases for name in source_names(each)]
+    expected = [name for database in config.databases for name in source_names(database)]
     shares = {name: vault for name, vault in vaults(config).items() if name != Group.DATABASES}
     return seal(config, shares, indexed_job.point(job), expected, telling)
 
@@ -108,21 +108,21 @@ def _choose(what: Group | None, config: Config, found: tuple[Source, ...]) -> tu
     from drkit.points.select import group
     from drkit.sources.find import see_vaults
 
-    chosen = tuple(source for source in found if what in (None, group(source.kind), source.kind))
-    if not chosen and not (what is Group.DATABASES and config.cluster.kubeconfig is not None):
+    selected = tuple(source for source in found if what in (None, group(source.kind), source.kind))
+    if not selected and not (what is Group.DATABASES and config.cluster.kubeconfig is not None):
         name = config.cluster.name
         missing = {
             Group.DATABASES: (
                 "databases",
-                "add cluster: {kubeconfig: …}, for those of CloudNativePG; or databases: [{name: …, dsn: {env: …}}]",
+                "add cluster: {kubeconfig: …} for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]",
             ),
-            Group.MANIFESTS: ("API to ask", "add cluster: {kubeconfig: …}"),
+            Group.MANIFESTS: ("kubeconfig", "add cluster: {kubeconfig: …}"),
             Group.CLUSTER: ("kubeconfig and no servers", "add cluster: {kubeconfig: …}"),
         }
-        lacks, hint = missing[what or Group.DATABASES]
-        raise ConfigurationError(f"nothing to back up: cluster {name} has no {lacks}", hint)
-    see_vaults(config, chosen)
-    return chosen
+        requirement, hint = missing[what or Group.DATABASES]
+        raise ConfigurationError(f"nothing to back up: cluster {name} has no {requirement}", hint)
+    see_vaults(config, selected)
+    return selected
 
 
 def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
@@ -146,16 +146,16 @@ def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
     rows = []
     for source in point.sources:
         tables = source.details.get("proof", {}).get("tables", {})
-        counted = f"{sum(each['rows'] for each in tables.values())} rows in {len(tables)} tables" if tables else ""
-        moved = [size(source.size), size(source.added)] if source.stored else ["", ""]
-        said = counted or printable(source.error.partition("\n")[0])
-        rows.append([printable(point.called(source)), source.status, *moved, said])
+        row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
+        sizes = [size(source.size), size(source.added)] if source.stored else ["", ""]
+        detail = row_counts or printable(source.error.partition("\n")[0])
+        rows.append([printable(point.called(source)), source.status, *sizes, detail])
     table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
     for volume in point.volumes:
-        print(f"in no source: the volume {printable(shown(volume))}")
-    how = ["sealed" if sealed else "stored, to be sealed with others", *(() if outcome.complete else ("INCOMPLETE",))]
+        print(f"not backed up: volume {printable(shown(volume))}")
+    states = ["sealed" if sealed else "stored, to be sealed by the last pod", *(() if outcome.complete else ("INCOMPLETE",))]
     if outcome.complete:
-        how += [f"incomplete in vault {name}" for name in outcome.incomplete_in]
-    print(f"recovery point {point.id}: {', '.join(how)}")
+        states += [f"incomplete in vault {name}" for name in outcome.incomplete_in]
+    print(f"recovery point {point.id}: {', '.join(states)}")
     for notice in outcome.shrinkage:
         print(f"warning: {notice.message}\nhint: {notice.hint}")

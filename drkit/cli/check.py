@@ -34,9 +34,10 @@ def check(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Test every connection, program, right, key and secret that backups, restores and drills need. Changes nothing.
+    """Test connections, permissions, keys and programs.
 
-    Warnings and what was skipped do not count for the exit code, which is that of the first thing that failed.
+    Covers backups, restores and drills, and changes nothing. The exit code is that of the first failed check. Warnings
+    and skipped checks do not affect it.
     """
     from drkit.check import accept, everything, target_offers
     from drkit.config.load import find, load

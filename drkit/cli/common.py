@@ -1,4 +1,4 @@
-"""What every command shares: options, error handling, output."""
+"""Options, error handling, output and confirmation prompts shared by all commands."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ R = TypeVar("R")
 
 ConfigOption = Annotated[
     Path | None,
-    typer.Option("--config", help="Configuration file. Default: ./drkit.yaml, the user's, then /etc/drkit/drkit.yaml."),
+    typer.Option("--config", help="Configuration file. Default: drkit.yaml in ./, ~/.config/drkit or /etc/drkit."),
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="One JSON document on stdout; progress stays on stderr.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON. Progress stays on stderr.")]
 
 
 def exits(*codes: int) -> str:
-    """The last lines of a command's help: the exit codes that it can end with."""
-    always = (0, *codes, 1, 2, 4, 130)
-    listed = " · ".join(f"{code} {EXIT_CODES[code]}" for code in sorted(set(always)))
-    return f"Exit codes: {listed}"
+    """Return the help epilog that lists the common exit codes and ``codes``."""
+    all_codes = (0, *codes, 1, 2, 4, 130)
+    listing = " · ".join(f"{code} {EXIT_CODES[code]}" for code in sorted(set(all_codes)))
+    return f"Exit codes: {listing}"
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What most commands begin with."""
+    """The configuration, vaults and signature verifier that most commands need."""
 
     config: Config
     vaults: Mapping[str, BorgVault]
@@ -59,16 +59,17 @@ class Setup:
         """Return the vault that the user named.
 
         Raises:
-            UsageError: it is not configured.
+            UsageError: the vault is not configured.
         """
         if name not in self.vaults:
             raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
         return self.vaults[name]
 
     def catalogue(self, *, from_vault: str = "") -> Catalogue:
-        """What the vaults hold; what retention removed is told from what is damaged.
+        """Read the catalog, and classify missing archives as pruned or lost.
 
-        Raises what ``drkit.points.catalogue.read`` does. For ``from_vault`` see ``Catalogue.from_vault``.
+        Args:
+            from_vault: use only this vault's copy of the sources that are backed up to it.
         """
         from drkit.points import pins
         from drkit.points.catalogue import read
@@ -76,18 +77,18 @@ class Setup:
 
         if from_vault:
             self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
-        found = read(self.config.cluster.name, self.vaults, self.verifier)
-        found = judged(found, self.config.retention, pins.read_all(self.vaults, self.config.cluster.name))
-        return found.from_vault(from_vault) if from_vault else found
+        listing = read(self.config.cluster.name, self.vaults, self.verifier)
+        listing = judged(listing, self.config.retention, pins.read_all(self.vaults, self.config.cluster.name))
+        return listing.from_vault(from_vault) if from_vault else listing
 
 
 def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> Setup:
-    """Read the configuration, open its vaults (asking them nothing yet) and pin the public keys.
+    """Load the configuration, vaults and trusted keys without connecting to the vaults.
 
     Args:
-        config_file: where it is; looked for where left out.
-        pruning: whether the vaults are opened with the keys that prune.
-        lock_wait: the most seconds to wait for a vault that is in use, whatever the configuration says.
+        config_file: None searches the default locations.
+        pruning: whether to use each vault's ``prune_key``.
+        lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
     """
     from drkit.config.load import find, load
     from drkit.points.signing import verifier
@@ -96,16 +97,16 @@ def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float 
     file = find(config_file)
     config = load(file)
     if lock_wait is not None:
-        waiting = {
-            name: each.model_copy(update={"lock_wait": min(each.lock_wait, lock_wait)})
-            for name, each in config.vaults.items()
+        capped = {
+            name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
+            for name, vault in config.vaults.items()
         }
-        config = config.model_copy(update={"vaults": waiting})
+        config = config.model_copy(update={"vaults": capped})
     return Setup(config, vaults(config, pruning=pruning), verifier(config), file)
 
 
 def standing_of(setup: Setup) -> tuple[Standing, DrkitError | None]:
-    """Where the cluster stands; and why nothing is known of its backups, where no vault answers."""
+    """Return the cluster's status, and the error if no vault could be read."""
     from drkit.clock import SystemClock
     from drkit.config.load import read_text
     from drkit.observe.standing import escrow, jobs
@@ -114,25 +115,25 @@ def standing_of(setup: Setup) -> tuple[Standing, DrkitError | None]:
     from drkit.points import catalogue, pins
     from drkit.points.names import slug
 
-    # Before the vaults are asked: what a backup seals meanwhile would be remembered, and not in their answers.
-    remembered = pins.read_all(setup.vaults, setup.config.cluster.name)
-    asked = catalogue.ask(slug(setup.config.cluster.name), setup.vaults)
+    # Read the records first: a backup sealed after the vaults were listed would look missing.
+    recorded = pins.read_all(setup.vaults, setup.config.cluster.name)
+    listings = catalogue.ask(slug(setup.config.cluster.name), setup.vaults)
     now = SystemClock().now()
-    scheduled = jobs.seen(setup.config, setup.file, now)
-    kept = escrow.seen(setup.config, read_text(setup.file))
-    known = gather(setup.config, setup.vaults, setup.verifier, remembered, asked, now, scheduled, kept)
-    return judge(known), asked.refused
+    job_states = jobs.seen(setup.config, setup.file, now)
+    escrow_state = escrow.seen(setup.config, read_text(setup.file))
+    collected = gather(setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state)
+    return judge(collected), listings.refused
 
 
 def reporter() -> PlainReporter | TerminalReporter | JsonReporter:
-    """Whom the work tells how it goes."""
+    """Return the progress reporter for this process."""
     from drkit.observe.progress import make_reporter
 
     return make_reporter()
 
 
 def handled(command: Callable[P, R]) -> Callable[P, R]:
-    """Turn errors into one clear message, a hint, and the exit code that belongs to them."""
+    """Decorate a command to turn errors into a message, a hint and an exit code."""
 
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -152,12 +153,12 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
             process.stop_all()
             _fail(130, "interrupted", "", as_json=as_json)
         except BrokenPipeError:
-            sys.stderr.close()  # whoever read our output has gone; nobody is left to be told
+            sys.stderr.close()  # the reader closed the pipe, so exit quietly
             raise typer.Exit(1) from None
-        except Exception as error:  # noqa: BLE001 - the last resort: an honest report and the documented exit code
+        except Exception as error:  # noqa: BLE001 - report unexpected errors with the documented exit code
             if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 message = f"this machine's disk is full: {error}"
-                _fail(PreflightFailed.exit_code, message, "make room here: df -h", as_json=as_json)
+                _fail(PreflightFailed.exit_code, message, "free disk space; see df -h", as_json=as_json)
             _say(traceback.format_exc().rstrip())
             _fail(1, "unexpected error", "please report it with the lines above", as_json=as_json)
 
@@ -165,9 +166,9 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
 
 
 def _interrupt(number: int, _: object) -> None:
-    # A second signal must not interrupt the undoing that the first one began.
+    # A second signal must not interrupt the cleanup after the first.
     signal.signal(number, signal.SIG_IGN)
-    if "drkit.process" in sys.modules:  # else nothing runs yet that could lose the exception
+    if "drkit.process" in sys.modules:  # otherwise nothing could swallow the exception yet
         sys.modules["drkit.process"].note_interrupt()
     raise KeyboardInterrupt
 
@@ -180,7 +181,7 @@ def _fail(code: int, message: str, hint: str, *, as_json: bool, passes: bool = F
 
 
 def _say(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:
-    """An error on stderr, in the form that the rest of the program's words have there."""
+    """Print an error to stderr in the configured log format."""
     from drkit.observe import log
     from drkit.observe.text import lines
 
@@ -193,17 +194,17 @@ def _say(message: str, hint: str = "", *, prefix: str = "", code: int | None = N
 
 
 def show_json(document: dict[str, Any]) -> None:
-    """The one document on stdout."""
+    """Print the command's JSON document to stdout, with secrets masked."""
     print(json.dumps(mask_document(document), indent=2, ensure_ascii=False))
 
 
 def table(headings: list[str], rows: list[list[str]]) -> None:
-    """A plain table on stdout."""
+    """Print a plain table to stdout, with secrets masked."""
     for line in columns(headings, rows):
         print(mask(line))
 
 
 def indented(text: str, indent: int) -> str:
-    """A text of several lines, each printable and set in by so many spaces."""
-    # Tabs are how libpq sets its second lines in.
+    """Indent each line of ``text`` and replace its control characters."""
+    # libpq indents continuation lines with tabs.
     return "\n".join(" " * indent + printable(line.expandtabs(4)) for line in text.splitlines())

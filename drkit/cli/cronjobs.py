@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     commands = typer.Typer(
-        help="The jobs as the cluster itself runs them: Kubernetes manifests from the configuration.",
+        help="Generate Kubernetes CronJobs for the scheduled jobs.",
         no_args_is_help=True,
         rich_markup_mode=None,
         epilog=exits(),
@@ -31,21 +31,24 @@ def add_to(app: typer.Typer) -> None:
 def render(
     to: Annotated[
         Path | None,
-        typer.Option("--to", metavar="DIR", help="Write the tree there; without it the files are shown."),
+        typer.Option("--to", metavar="DIR", help="Write the files to this directory instead of stdout."),
     ] = None,
     overlay: Annotated[
-        str, typer.Option("--overlay", metavar="NAME", help="The overlay's name; the cluster's where left out.")
+        str, typer.Option("--overlay", metavar="NAME", help="Name of the overlay. Default: the cluster's name.")
     ] = "",
     points: Annotated[
         Path | None,
         typer.Option(
-            "--points", metavar="FILE", help="Databases' sizes, to share them out: what drkit points list --json said."
+            "--points", metavar="FILE", help="Output of drkit points list --json, to balance databases across pods by size."
         ),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a kustomize tree of CronJobs: base, and an overlay for this configuration. It holds no secret."""
+    """Render the CronJobs as a kustomize base and overlay.
+
+    The files contain no secrets.
+    """
     from drkit.clock import SystemClock
     from drkit.config.load import find, load
     from drkit.config.shared_credentials import HINT, find_shared
@@ -53,43 +56,43 @@ def render(
     from drkit.cronjobs.gaps import warnings
     from drkit.cronjobs.jobs import repositories
     from drkit.cronjobs.tree import overlay_name
-    from drkit.cronjobs.tree import render as rendered
+    from drkit.cronjobs.tree import render as render_manifests
     from drkit.errors import ConfigurationError
 
     config = load(find(config_file))
     if unknown := sorted(repositories(config).keys() - config.vaults.keys()):
         raise ConfigurationError(
-            f"cronjobs: pods would back up into {', '.join(unknown)}, which nobody would verify, prune or restore from",
-            "say that there are such pods, wherever this configuration is read: cronjobs: {image: …}",
+            f"cronjobs: pods would back up into {', '.join(unknown)}, which verify, prune and restore would ignore",
+            "add a cronjobs section to every copy of this configuration: cronjobs: {image: …}",
         )
     name = overlay_name(overlay or config.cluster.name)
-    tree = rendered(config, name, sizes(points), before(to, name))
-    said = list(warnings(tree.jobs, SystemClock().now()))
+    tree = render_manifests(config, name, sizes(points), before(to, name))
+    messages = list(warnings(tree.jobs, SystemClock().now()))
     if shared := find_shared(config):
-        said.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {HINT}")
+        messages.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {HINT}")
     if to is not None:
         write(tree, to)
-        said += [
-            f"not rendered any more, and it goes on where it was applied: kubectl delete -k {each}; then remove {each}"
-            for each in left_behind(tree, to, name)
+        messages += [
+            f"obsolete job, still active if it was applied: run kubectl delete -k {path}, then remove {path}"
+            for path in left_behind(tree, to, name)
         ]
-    _show(tree, to, said, as_json=as_json)
+    _show(tree, to, messages, as_json=as_json)
 
 
 def _show(tree: Tree, to: Path | None, warnings: Sequence[str], *, as_json: bool) -> None:
     if as_json:
-        secrets = [{"namespace": each.namespace, "name": each.name, "keys": dict(each.keys)} for each in tree.secrets]
+        secrets = [{"namespace": secret.namespace, "name": secret.name, "keys": dict(secret.keys)} for secret in tree.secrets]
         files = dict(sorted(tree.files.items())) if to is None else sorted(tree.files)
-        place = None if to is None else str(to)
+        directory = None if to is None else str(to)
         left_out = dict(tree.left_out)
-        show_json({"to": place, "files": files, "secrets": secrets, "left_out": left_out, "warnings": list(warnings)})
+        show_json({"to": directory, "files": files, "secrets": secrets, "left_out": left_out, "warnings": list(warnings)})
         return
     for path, text in sorted(tree.files.items()):
         print(f"# --- {path}\n{text}" if to is None else str(to / path))
     if to is not None:
         for secret in tree.secrets:
-            print(f"to be made: Secret {secret.namespace}/{secret.name}: {', '.join(sorted(secret.keys))}")
-    for job, instead in tree.left_out.items():
-        print(f"# NOT RENDERED: {job}: {instead}")
+            print(f"required: Secret {secret.namespace}/{secret.name}: {', '.join(sorted(secret.keys))}")
+    for job, advice in tree.left_out.items():
+        print(f"# NOT RENDERED: {job}: {advice}")
     for warning in warnings:
         print(f"# WARNING: {warning}")

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from drkit.drill.scenario.model import Scenario
 
 VERDICTS = (20, 21, 22)
-"""The exit codes by which verdicts are told."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -36,7 +35,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 def drill() -> None:
-    """Chaos scenarios: hurt a cluster on purpose, measure what its users would have noticed, and judge it."""
+    """Inject faults and measure the impact on users."""
 
 
 @handled
@@ -44,13 +43,14 @@ def list_scenarios(
     config_file: ConfigOption = None,
     schema: Annotated[
         bool,
-        typer.Option("--schema", help="Print the JSON schema of a scenario's file, for editors, and nothing else."),
+        typer.Option("--schema", help="Print only the JSON schema of scenario files, for editors."),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """The scenarios that there are, and the last verdict on each. Needs no configuration.
+    """List the scenarios and their last verdicts.
 
-    Some ship with drkit; those in chaos/ beside drkit.yaml come on top, and in place of a shipped one of the same name.
+    Needs no configuration. Scenarios in chaos/ next to drkit.yaml are added to the built-in ones, and override those
+    with the same name.
     """
     if schema:
         from drkit.drill.scenario import schema as schemas
@@ -61,25 +61,24 @@ def list_scenarios(
     from drkit.drill import history
     from drkit.drill.scenario.listing import listed, loaded
 
-    found = loaded(listed(_configuration(config_file)))
+    scenarios = loaded(listed(_configuration(config_file)))
     last = history.newest()
     if as_json:
-        show_json({"scenarios": [_as_json(each, scenario, last.get(each.name)) for each, scenario in found]})
+        show_json({"scenarios": [_as_json(entry, scenario, last.get(entry.name)) for entry, scenario in scenarios]})
         return
-    rows = [[each.name, printable(scenario.title), *_verdict(last.get(each.name))] for each, scenario in found]
+    rows = [[entry.name, printable(scenario.title), *_verdict(last.get(entry.name))] for entry, scenario in scenarios]
     table(["NAME", "TITLE", "LAST VERDICT", "WHEN"], rows)
-    for each, _ in found:
-        if each.replaces:
-            print(f"{each.name} is {printable(str(each.file))}, in place of the one that ships")
+    for entry, _ in scenarios:
+        if entry.replaces:
+            print(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
 
 
 def _configuration(explicit: Path | None) -> Path | None:
-    """drkit.yaml, if there is one: beside it the user's own scenarios are."""
     from drkit.config.load import find
     from drkit.errors import ConfigurationError
 
     if explicit is not None and not explicit.is_file():
-        raise ConfigurationError(f"{explicit}: there is no such file", "name the file with --config, or leave it out")
+        raise ConfigurationError(f"{explicit}: no such file", "correct or omit --config")
     try:
         return find(explicit)
     except ConfigurationError:
@@ -106,21 +105,21 @@ def _verdict(last: Past | None) -> list[str]:
 @handled
 def run(
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Scenarios, as list shows them.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Scenarios to run; see drkit drill list.")
     ] = None,
-    suite: Annotated[str, typer.Option("--suite", help="All scenarios of a suite, one after the other.")] = "",
-    repeat: Annotated[int, typer.Option("--repeat", min=1, help="How often each of them is run.")] = 1,
-    plan: Annotated[bool, typer.Option("--plan", help="Show what would be done, and do nothing.")] = False,
+    suite: Annotated[str, typer.Option("--suite", help="Run all scenarios of this suite in sequence.")] = "",
+    repeat: Annotated[int, typer.Option("--repeat", min=1, help="Number of runs per scenario.")] = 1,
+    plan: Annotated[bool, typer.Option("--plan", help="Show the plan without running it.")] = False,
     force: Annotated[
         list[str] | None,
-        typer.Option("--force", metavar="NAME", help="Answer for what speaks against it, by its name, or all."),
+        typer.Option("--force", metavar="NAME", help="Override this safety check, or all of them with 'all'."),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Hurt the cluster as scenarios say, measure what its users notice, and judge it. The undo comes in any case.
+    """Run scenarios against the cluster and report verdicts.
 
-    What an earlier run left is undone first.
+    Faults are always reverted. Faults left by an earlier run are reverted first.
     """
     from drkit.config.load import find
     from drkit.drill.runs import Runs
@@ -129,108 +128,114 @@ def run(
     from drkit.errors import UsageError
 
     if bool(names) == bool(suite):
-        raise UsageError("say which: either NAME… or --suite NAME; drkit drill list shows them")
+        raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
     path = find(config_file)
-    wanted = suite_of(suite, path) if suite else loaded(named(name, path) for name in names or ())
-    with reporter() as told:
-        runs = Runs(path, told, force or ())
+    scenarios = suite_of(suite, path) if suite else loaded(named(name, path) for name in names or ())
+    with reporter() as progress:
+        runs = Runs(path, progress, force or ())
         if plan:
-            _show_plans(*runs.plan(wanted), as_json=as_json)
+            _show_plans(*runs.plan(scenarios), as_json=as_json)
             return
-        done = runs.run(suite or "run", wanted * repeat)
-    _show_runs(done, as_json=as_json)
-    raise typer.Exit(done.total.exit_code)
+        result = runs.run(suite or "run", scenarios * repeat)
+    _show_runs(result, as_json=as_json)
+    raise typer.Exit(result.total.exit_code)
 
 
 @handled
 def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Undo what drills have left of their faults, on machines, at the provider and in the API. Safe to run again."""
+    """Revert the faults that earlier drills left behind.
+
+    Covers the nodes, the provider and the Kubernetes API. Safe to run again.
+    """
     from drkit.config.load import find
     from drkit.drill.runs import Runs
 
-    with reporter() as told:
-        cleaned = Runs(find(config_file), told).undo()
+    with reporter() as progress:
+        result = Runs(find(config_file), progress).undo()
     if as_json:
-        show_json({"undone": cleaned.done, "failed": cleaned.failed})
+        show_json({"undone": result.done, "failed": result.failed})
     else:
-        for line in cleaned.done:
+        for line in result.done:
             print(printable(line))
-        if not cleaned.done and not cleaned.failed:
-            print("nothing was left")
-        for line in cleaned.failed:
-            print(f"NOT undone: {printable(line)}")
-    if cleaned.failed:
+        if not result.done and not result.failed:
+            print("nothing to revert")
+        for line in result.failed:
+            print(f"NOT reverted: {printable(line)}")
+    if result.failed:
         raise typer.Exit(3)
 
 
 @handled
 def report(
     record: Annotated[
-        Path | None, typer.Argument(metavar="[RECORD]", help="A drill's record; the newest one's.")
+        Path | None, typer.Argument(metavar="[RECORD]", help="A drill's record file. Default: the newest.")
     ] = None,
-    trend: Annotated[str, typer.Option("--trend", help="All past runs of this scenario instead.")] = "",
+    trend: Annotated[str, typer.Option("--trend", help="Report on all past runs of this scenario.")] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Judge a record again, write its reports beside it, and show the verdict. The same record, the same verdict."""
+    """Recompute the verdict and reports of a recorded drill.
+
+    The reports are written next to the record. The same record always gives the same verdict.
+    """
     from drkit.drill import history, rejudge
     from drkit.drill.report import files, text
     from drkit.drill.report import trend as trends
     from drkit.errors import UsageError
 
     if record is not None and trend:
-        raise UsageError("say either RECORD or --trend SCENARIO")
+        raise UsageError("expected either RECORD or --trend SCENARIO")
     if trend:
-        verdicts, wrong = files.past(history.directory())
-        seen = trends.of(trend, verdicts)
-        if not seen.runs:
-            there = ", ".join(sorted({each.scenario for each in verdicts})) or "none"
-            raise UsageError(f"no run of {trend} has a verdict on this machine", f"scenarios with one: {there}")
-        page = files.write_trend(history.directory(), seen)
+        verdicts, unreadable = files.past(history.directory())
+        past_runs = trends.of(trend, verdicts)
+        if not past_runs.runs:
+            available = ", ".join(sorted({past.scenario for past in verdicts})) or "none"
+            raise UsageError(f"no run of {trend} has a verdict on this machine", f"scenarios with verdicts: {available}")
+        page = files.write_trend(history.directory(), past_runs)
         if as_json:
-            show_json({**seen.as_json(), "page": str(page), "unreadable": wrong})
+            show_json({**past_runs.as_json(), "page": str(page), "unreadable": unreadable})
             return
-        for line in [*trends.text(seen), *(f"passed over: {each}" for each in wrong), f"page: {page}"]:
+        for line in [*trends.text(past_runs), *(f"skipped: {problem}" for problem in unreadable), f"page: {page}"]:
             print(line)
         return
     path = record or history.newest_record()
     if path is None:
-        raise UsageError("no drill was run on this machine", "name a record, or run one: drkit drill run NAME")
-    made = rejudge.read(path)
+        raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
+    verdict = rejudge.read(path)
     try:
-        written = files.write(path, made)
+        reports = files.write(path, verdict)
     except OSError as error:
         raise UsageError(
-            f"the reports of {path} cannot be written beside it: {error.strerror}", "copy it to where they can be"
-        ) from None
+            f"{path}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
+        ) from error
     if as_json:
-        show_json(files.document(made, written))
+        show_json(files.document(verdict, reports))
     else:
-        for line in [*text.of_verdict(made), f"page: {written.page}"]:
+        for line in [*text.of_verdict(verdict), f"page: {reports.page}"]:
             print(line)
-    raise typer.Exit(made.exit_code)
+    raise typer.Exit(verdict.exit_code)
 
 
 def _show_plans(planned: Sequence[Plan], unrun: Sequence[Unrun], *, as_json: bool) -> None:
     if as_json:
-        show_json({"plans": [each.as_json() for each in planned], "unrun": [asdict(each) for each in unrun]})
+        show_json({"plans": [plan.as_json() for plan in planned], "unrun": [asdict(entry) for entry in unrun]})
         return
-    for each in planned:
-        for line in each.text():
+    for plan in planned:
+        for line in plan.text():
             print(printable(line))
-    for one in unrun:
-        print(printable(f"{one.scenario}: cannot be run: {one.why}"))
+    for entry in unrun:
+        print(printable(f"{entry.scenario}: cannot be run: {entry.why}"))
 
 
 def _show_runs(done: Done, *, as_json: bool) -> None:
     from drkit.drill.report import files, suite, text
 
     if as_json:
-        verdicts = [files.document(made, written) for made, written in done.verdicts]
-        show_json({**done.total.as_json(), "verdicts": verdicts, "reports": [str(each) for each in done.reports]})
+        verdicts = [files.document(verdict, reports) for verdict, reports in done.verdicts]
+        show_json({**done.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in done.reports]})
         return
-    for made, written in done.verdicts:
-        for line in [*text.of_verdict(made), f"page: {written.page}", ""]:
+    for verdict, reports in done.verdicts:
+        for line in [*text.of_verdict(verdict), f"page: {reports.page}", ""]:
             print(line)
     if len(done.verdicts) != 1 or done.total.unrun:
-        for line in [*suite.text(done.total), *(f"report: {each}" for each in done.reports)]:
+        for line in [*suite.text(done.total), *(f"report: {path}" for path in done.reports)]:
             print(line)

@@ -20,7 +20,7 @@ FINDINGS = 23
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    meaning = "With --plan 23 says that something is to be applied; without it 3, that something could not be. "
+    meaning = "Exits with 23 if --plan finds patches to apply, and with 3 if a patch cannot be applied. "
     app.command("harden", epilog=meaning + exits(3, 16, FINDINGS))(harden)
 
 
@@ -30,19 +30,19 @@ def harden(
     as_json: JsonOption = False,
     plan: Annotated[bool, typer.Option("--plan", help="Show what would change, and change nothing.")] = False,
 ) -> None:
-    """Keep right what was made right: apply the patches that drkit.yaml declares, as far as the cluster lost them."""
+    """Apply the patches in drkit.yaml that the cluster has lost."""
     from drkit.config.load import find, load
     from drkit.posture.drift import drifted
 
     config = load(find(config_file))
-    found = _found(config, plan=plan)
-    wrong = drifted(found)
+    results = _found(config, plan=plan)
+    pending = drifted(results)
     if as_json:
-        patches = [each.as_json() for each in found]
-        show_json({"cluster": config.cluster.name, "plan": plan, "drifted": len(wrong), "patches": patches})
+        patches = [result.as_json() for result in results]
+        show_json({"cluster": config.cluster.name, "plan": plan, "drifted": len(pending), "patches": patches})
     else:
-        _print(found)
-    if wrong:
+        _print(results)
+    if pending:
         raise typer.Exit(FINDINGS if plan else 3)
 
 
@@ -60,14 +60,14 @@ def _found(config: Config, *, plan: bool) -> Sequence[Found]:
     if api is None:
         raise ConfigurationError(
             "cluster.kubeconfig is not set, and patches are applied through the cluster's API",
-            "name the file in drkit.yaml",
+            "set cluster.kubeconfig in drkit.yaml",
         )
     if plan:
         return (*hardening.look(api, config.patches), *addons.look(config, api))
-    prompt = clusters.connect(config.cluster, PROMPT)
-    assert prompt is not None  # noqa: S101 - as api is
-    with lease.hold(prompt, "harden", say=lambda said: print(said, file=sys.stderr)):
-        # k3s is told to leave its AddOns alone before they are changed, so that it does not change them back between.
+    lease_api = clusters.connect(config.cluster, PROMPT)
+    assert lease_api is not None  # noqa: S101 - same configuration as api
+    with lease.hold(lease_api, "harden", say=lambda message: print(message, file=sys.stderr)):
+        # Make k3s skip its AddOns first, or it could revert the patches.
         skipped = addons.skip(config, api)
         return (*hardening.apply(api, config.patches), *skipped, *addons.own(config, api))
 

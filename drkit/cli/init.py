@@ -23,24 +23,24 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def init(
-    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Where the configuration goes.")] = Path(
+    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Configuration file to write.")] = Path(
         "drkit.yaml"
     ),
-    name: Annotated[str, typer.Option("--name", help="How recovery points call the cluster.")] = "k3s",
+    name: Annotated[str, typer.Option("--name", help="Name of the cluster in recovery points.")] = "k3s",
     kubeconfig: Annotated[
         Path | None,
         typer.Option("--kubeconfig", help="Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."),
     ] = None,
-    ssh_user: Annotated[str, typer.Option("--ssh-user", help="Whom the machines know.")] = "root",
+    ssh_user: Annotated[str, typer.Option("--ssh-user", help="SSH user for the nodes.")] = "root",
     ssh_key: Annotated[
-        Path | None, typer.Option("--ssh-key", help="Default: the agent's, and those in ~/.ssh.")
+        Path | None, typer.Option("--ssh-key", help="Private key. Default: the keys of ssh-agent and ~/.ssh.")
     ] = None,
     ssh_known_hosts: Annotated[
         Path | None, typer.Option("--ssh-known-hosts", help="Default: ~/.ssh/known_hosts.")
     ] = None,
     ssh_port: Annotated[int | None, typer.Option("--ssh-port", min=1, max=65535)] = None,
     vault: Annotated[
-        str, typer.Option("--vault", metavar="URL", help="Below which both vaults are: ssh://… or a directory.")
+        str, typer.Option("--vault", metavar="URL", help="Parent location of both vaults: ssh://… or a directory.")
     ] = "",
     storage_box: Annotated[
         str,
@@ -54,10 +54,13 @@ def init(
     make_passphrase: Annotated[
         bool, typer.Option("--make-passphrase", help="Create a passphrase and an SSH key for each vault.")
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Write over a configuration that is there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Find cluster, machines, databases and Hetzner project, and write a commented drkit.yaml."""
+    """Discover the cluster and write a commented drkit.yaml.
+
+    Looks for nodes, databases, health URLs and the Hetzner project.
+    """
     from drkit.setup.found import AUTHORIZED_KEYS_FILE, STORAGE_BOX, Login
     from drkit.setup.look import Asked, look
     from drkit.setup.render import render
@@ -68,22 +71,22 @@ def init(
     _see_vault(vault)
     token = _storage_box_token(vault) if storage_box else ""
     login = Login(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
-    found = look(Asked(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _full(vault)))
+    discovery = look(Asked(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _full(vault)))
     if storage_box:
-        found, credentials = _set_up_storage_box(found, storage_box, token, to.parent)
+        discovery, credentials = _set_up_storage_box(discovery, storage_box, token, to.parent)
     else:
         credentials = make_credentials(to.parent, vault or STORAGE_BOX) if make_passphrase else {}
-    write(to, render(found), force=force)  # last, so that a failed run can be repeated without --force
+    write(to, render(discovery), force=force)  # last, so that a failed run can be repeated without --force
     if as_json:
-        show_json(_document(found, to, [path for path, created in credentials.items() if created]))
+        show_json(_document(discovery, to, [path for path, created in credentials.items() if created]))
         return
-    _show(found)
+    _show(discovery)
     for path, created in credentials.items():
         advice = "keep a copy outside the cluster"
         if path.name == AUTHORIZED_KEYS_FILE:
             advice = "add its lines to .ssh/authorized_keys on the vault's host"
         print(printable(f"{'created' if created else 'kept'}: {path}; {advice}"))
-    print(f"written: {printable(str(to))}; look through it, then: drkit check --config {printable(str(to))}")
+    print(f"written: {printable(str(to))}; review it, then run: drkit check --config {printable(str(to))}")
 
 
 def _storage_box_token(vault: str) -> str:
@@ -91,7 +94,7 @@ def _storage_box_token(vault: str) -> str:
     from drkit.masking import register
 
     if vault:
-        raise UsageError("--storage-box and --vault both name the place of the vaults", "use one of them")
+        raise UsageError("--storage-box and --vault both set the location of the vaults", "use one of them")
     if not (token := os.environ.get("STORAGE_BOX_TOKEN", "").strip()):
         raise UsageError(
             "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
@@ -125,40 +128,39 @@ def _full(path: str) -> str:
 
 
 def _see_vault(url: str) -> None:
-    """Refuse an address that no configuration takes."""
     from pydantic import ValidationError
 
     from drkit.config.model import Secret, VaultConfig
     from drkit.errors import UsageError
 
     try:
-        _ = VaultConfig(url=url or "/", passphrase=Secret(env="NOT_ASKED_FOR"))
+        _ = VaultConfig(url=url or "/", passphrase=Secret(env="UNUSED"))
     except ValidationError as error:
-        told = error.errors()[0]["msg"].removeprefix("Value error, ")
-        raise UsageError(f"--vault: {told}") from None
+        message = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise UsageError(f"--vault: {message}") from None
 
 
 def _show(found: Found) -> None:
     lines = [f"kubeconfig: {found.kubeconfig}"] if found.kubeconfig else []
-    for each in found.machines:
-        role = "server" if each.is_server else "agent"
-        lines.append(f"{role}: {each.name} at {each.address}{'' if each.trouble else ', SSH works'}")
-    lines += [f"PostgreSQL: {each.name}: {', '.join(each.databases) or 'databases unknown'}" for each in found.postgres]
-    lines += [f"page: {each.url}: {each.said}" for each in found.pages]
+    for node in found.machines:
+        role = "server" if node.is_server else "agent"
+        lines.append(f"{role}: {node.name} at {node.address}{'' if node.trouble else ', SSH works'}")
+    lines += [f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}" for cluster in found.postgres]
+    lines += [f"health URL: {probe.url}: {probe.said}" for probe in found.pages]
     if found.project is not None:
         lines.append(f"Hetzner: {found.project.server_type} in {found.project.location}")
     for line in lines:
         print(printable(line))
-    for lack in found.missing:
-        print(printable(f"not found: {lack.what}: {' '.join(lack.why.split())}"))
-        if lack.hint:
-            print(printable(f"    hint: {lack.hint}"))
+    for item in found.missing:
+        print(printable(f"not found: {item.what}: {' '.join(item.why.split())}"))
+        if item.hint:
+            print(printable(f"    hint: {item.hint}"))
 
 
 def _document(found: Found, to: Path, created: list[Path]) -> dict[str, object]:
     from dataclasses import asdict
 
-    told = asdict(found)
-    for part in (told, told["login"]):
-        part.update({key: str(value) for key, value in part.items() if isinstance(value, Path)})
-    return {"written": str(to), "created": [str(path) for path in created], "found": told}
+    document = asdict(found)
+    for section in (document, document["login"]):
+        section.update({key: str(value) for key, value in section.items() if isinstance(value, Path)})
+    return {"written": str(to), "created": [str(path) for path in created], "found": document}

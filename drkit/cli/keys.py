@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, show_json
-from drkit.observe.text import printable as shown
+from drkit.observe.text import printable as sanitize
 
 if TYPE_CHECKING:
     from drkit.keys.standing import Standing
 
 BundleOption = Annotated[
     Path | None,
-    typer.Option("--bundle", metavar="FILE", help="What export wrote; or a text file with the lines of its page."),
+    typer.Option("--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."),
 ]
 IdentityOption = Annotated[
     Path | None,
-    typer.Option("--identity", metavar="FILE", help="The key of a recipient: of age-keygen, or a private key of SSH."),
+    typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key."),
 ]
 
 
@@ -31,16 +31,16 @@ def add_to(app: typer.Typer) -> None:
     group.command("check", epilog=exits(10, 11, 12, 13))(check)
     group.command("open", epilog=exits(12, 13, 14))(open_)
     group.command("delegate", epilog=exits(12))(delegate)
-    below = typer.Typer(rich_markup_mode=None, epilog=exits(10, 11, 12), no_args_is_help=True)
-    below.callback()(rotate)
-    below.command("passphrase", epilog=exits(10, 11, 12))(rotate_passphrase)
-    below.command("signing-key", epilog=exits(12))(rotate_signing_key)
-    group.add_typer(below, name="rotate")
+    rotate_group = typer.Typer(rich_markup_mode=None, epilog=exits(10, 11, 12), no_args_is_help=True)
+    rotate_group.callback()(rotate)
+    rotate_group.command("passphrase", epilog=exits(10, 11, 12))(rotate_passphrase)
+    rotate_group.command("signing-key", epilog=exits(12))(rotate_signing_key)
+    group.add_typer(rotate_group, name="rotate")
     app.add_typer(group, name="keys")
 
 
 def keys() -> None:
-    """What opens the backups: kept elsewhere, proven, changed."""
+    """Export, verify and rotate the keys to the backups."""
 
 
 @handled
@@ -50,12 +50,15 @@ def export(
     ] = None,
     printable: Annotated[
         Path | None,
-        typer.Option("--printable", metavar="FILE.html", help="A page for the drawer; without --to, nothing else."),
+        typer.Option("--printable", metavar="FILE.html", help="Write a paper copy. Add --to to write the bundle too."),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write everything that a blank machine needs into a bundle that escrow.recipients open, and nobody else."""
+    """Export the configuration and keys as an encrypted bundle.
+
+    The bundle contains everything needed to restore from a new machine. Only escrow.recipients can decrypt it.
+    """
     from drkit.clock import SystemClock
     from drkit.config.load import find, load
     from drkit.keys import export as exporting
@@ -63,19 +66,19 @@ def export(
     file = find(config_file)
     if to is None and printable is None:
         to = exporting.default_name(load(file))
-    done = exporting.export(file, to, printable, SystemClock().now())
+    result = exporting.export(file, to, printable, SystemClock().now())
     if as_json:
-        show_json(done.as_json())
+        show_json(result.as_json())
     else:
-        for written in (done.bundle, done.printable):
-            if written is not None:
-                print(f"written: {shown(str(written))}")
-        print(f"{len(done.items)} things for {len(done.recipients)} recipients; SHA-256 {done.sha256}")
-        for missing in done.missing:
-            print(f"NOT IN IT: {shown(missing.name)}: {shown(missing.why)}")
-        print("take it away from this machine, and keep the identity elsewhere")
-        print("try whether both open the vaults: drkit keys check --identity FILE")
-    if done.missing:
+        for path in (result.bundle, result.printable):
+            if path is not None:
+                print(f"written: {sanitize(str(path))}")
+        print(f"{len(result.items)} items for {len(result.recipients)} recipients; SHA-256 {result.sha256}")
+        for missing in result.missing:
+            print(f"NOT INCLUDED: {sanitize(missing.name)}: {sanitize(missing.why)}")
+        print("store the bundle away from this machine, and the identity in a different place")
+        print("test that the bundle opens the vaults: drkit keys check --identity FILE")
+    if result.missing:
         raise typer.Exit(3)
 
 
@@ -86,7 +89,10 @@ def check(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove that a bundle opens the vaults; without an identity, see whether the last export is up to date."""
+    """Verify that a bundle opens the vaults.
+
+    Without --identity, only check that the last export is up to date.
+    """
     from drkit.config.load import find, load, read_text
     from drkit.errors import UsageError
     from drkit.keys import record
@@ -101,16 +107,16 @@ def check(
     if bundle is None:
         last = record.last(load(find(config_file)).cluster.name)
         if last is None:
-            raise UsageError("this machine knows of no export", "name the bundle: --bundle FILE")
+            raise UsageError("no export is recorded on this machine", "specify the bundle: --bundle FILE")
         bundle = Path(last.file)
-    opened = decrypted(bundle, identity)
-    proofs = prove(opened)
+    contents = decrypted(bundle, identity)
+    results = prove(contents)
     if as_json:
-        show_json({"ok": True, "made": opened.manifest.get("made"), "vaults": [each.as_json() for each in proofs]})
+        show_json({"ok": True, "made": contents.manifest.get("made"), "vaults": [result.as_json() for result in results]})
         return
-    print(f"the bundle of {shown(str(opened.manifest.get('made')))} was opened")
-    for each in proofs:
-        print(f"vault {shown(each.vault)}: {shown(each.said)}{f' ({each.point})' if each.point else ''}")
+    print(f"decrypted the bundle created at {sanitize(str(contents.manifest.get('made')))}")
+    for result in results:
+        print(f"vault {sanitize(result.vault)}: {sanitize(result.said)}{f' ({result.point})' if result.point else ''}")
 
 
 def _tell(standing: Standing, bundle: Path | None, *, as_json: bool) -> None:
@@ -121,63 +127,72 @@ def _tell(standing: Standing, bundle: Path | None, *, as_json: bool) -> None:
 
     if bundle is not None and standing.last and hashlib.sha256(read(bundle)).hexdigest() != standing.last.sha256:
         raise VerificationFailed(
-            f"{bundle} is not the last export, which was made {standing.last.made}",
-            "look into it with an identity: --identity FILE",
+            f"{bundle} is not the last export, which was created at {standing.last.made}",
+            "to verify its contents, add --identity FILE",
         )
     if not standing.ok:
         raise VerificationFailed(standing.said, standing.hint)
     if as_json:
-        assert standing.last is not None  # noqa: S101 - else it would not be well
+        assert standing.last is not None  # noqa: S101 - implied by ok
         show_json({"ok": True, "made": standing.last.made, "file": standing.last.file, "sha256": standing.last.sha256})
         return
-    print(f"escrow: {shown(standing.said)}")
-    print("what opens it was not tried: drkit keys check --identity FILE")
+    print(f"escrow: {sanitize(standing.said)}")
+    print("decryption was not tested; run: drkit keys check --identity FILE")
 
 
 @handled
 def open_(
     bundle: Annotated[
         Path,
-        typer.Option("--bundle", metavar="FILE", help="What export wrote; or a text file with the lines of its page."),
+        typer.Option("--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."),
     ],
     identity: Annotated[
         Path,
-        typer.Option("--identity", metavar="FILE", help="The key of a recipient: of age, or a private key of SSH."),
+        typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key."),
     ],
     into: Annotated[
-        Path, typer.Option("--into", metavar="DIR", help="A directory that is not there; /dev/shm/… is on no disk.")
+        Path, typer.Option("--into", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk.")
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Begin on a blank machine: write the bundle's drkit.yaml and keys, in clear, into a directory of your own."""
+    """Decrypt a bundle's drkit.yaml and keys into a directory.
+
+    This is the first step of a recovery on a new machine. The files are written unencrypted.
+    """
     from drkit.keys.bundle import README
     from drkit.keys.opened import decrypted, programs, write_out
 
-    opened = decrypted(bundle, identity)
-    runs = programs(opened)
-    write_out(opened, into)
+    contents = decrypted(bundle, identity)
+    commands = programs(contents)
+    write_out(contents, into)
     if as_json:
         show_json(
-            {"directory": str(into), "files": sorted(opened.files), "made": opened.manifest.get("made"), "runs": runs}
+            {"directory": str(into), "files": sorted(contents.files), "made": contents.manifest.get("made"), "runs": commands}
         )
         return
-    for each in runs:
-        print(f"look whether this is yours, since drkit runs it where that drkit.yaml is used: {shown(each)}")
-    print(f"written, in clear: {shown(str(into))}")
-    print(f"what to do now stands in {shown(str(into / README))}; drkit works in that directory: drkit points")
+    for command in commands:
+        print(f"check that you trust this command, which the bundle's drkit.yaml runs: {sanitize(command)}")
+    print(f"written, unencrypted: {sanitize(str(into))}")
+    print(f"next: read {sanitize(str(into / README))}, then run in that directory: drkit points")
 
 
 def rotate() -> None:
-    """Change a passphrase or the signing key. Cut short, both old and new are there: give the command again."""
+    """Change a passphrase or the signing key.
+
+    An interrupted rotation keeps both the old and the new secret. Run the command again to finish it.
+    """
 
 
 @handled
 def rotate_passphrase(
-    vault: Annotated[str, typer.Argument(metavar="VAULT", help="Its name in drkit.yaml.")],
+    vault: Annotated[str, typer.Argument(metavar="VAULT", help="The vault's name in drkit.yaml.")],
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give a vault another passphrase, and every other vault whose passphrase is in the same file."""
+    """Change a vault's passphrase.
+
+    Other vaults that use the same passphrase file are changed too.
+    """
     from drkit.config.load import find, load
     from drkit.keys.passphrase import rotate
 
@@ -186,7 +201,7 @@ def rotate_passphrase(
         show_json({"changed": changed})
         return
     print(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
-    print("bring it to every other machine that uses them, and make a new escrow: drkit keys export")
+    print("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
 
 
 @handled
@@ -195,7 +210,10 @@ def delegate(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a signing key for the database CronJobs. It can sign backups of databases, and nothing else."""
+    """Create a signing key for the database CronJobs.
+
+    The key can sign only database backups.
+    """
     from drkit.config.load import find, load
     from drkit.errors import ConfigurationError, UsageError, WrongKey
     from drkit.points.signing import existing_signer
@@ -213,18 +231,21 @@ def delegate(
     if as_json:
         show_json({"written": str(to), "issuer": signer.public})
         return
-    print(f"written: {shown(str(to))}; valid wherever {signer.public} is trusted")
+    print(f"written: {sanitize(str(to))}; valid wherever {signer.public} is trusted")
 
 
 @handled
 def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Sign with another key from now on; what the old one signed is still believed."""
+    """Replace the signing key.
+
+    Recovery points signed with the old key remain trusted.
+    """
     from drkit.config.load import find
     from drkit.keys.signing_key import rotate
 
-    done = rotate(find(config_file), reporter())
+    rotation = rotate(find(config_file), reporter())
     if as_json:
-        show_json({"old": done.old, "new": done.new})
+        show_json({"old": rotation.old, "new": rotation.new})
         return
-    print(f"recovery points are signed with {done.new} from now on; {done.old} is trusted for those before")
-    print("add the new one to trusted_keys on every other machine, and make a new escrow: drkit keys export")
+    print(f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones")
+    print("add the new key to trusted_keys on every other machine, then export a new bundle: drkit keys export")

@@ -12,7 +12,7 @@ from drkit.cli.common import JsonOption, exits, handled, reporter, show_json, ta
 from drkit.lab.k3s.given import BINARY_VARIABLE, IMAGES_VARIABLE, given
 from drkit.lab.spec import MOST_AGENTS, MOST_GIB, MOST_SERVERS, Datastore, LabSpec
 
-NameOption = Annotated[str, typer.Option("--name", help="Which lab: several can run beside each other.")]
+NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -28,15 +28,18 @@ def add_to(app: typer.Typer) -> None:
 
 
 def lab() -> None:
-    """A cluster in containers on this machine, to rehearse on. Needs a Docker engine, and no configuration."""
+    """Run a practice cluster in local containers.
+
+    Needs a Docker engine, but no configuration.
+    """
 
 
 @handled
 def up(
     name: NameOption = "lab",
-    servers: Annotated[int, typer.Option(help=f"Nodes with the control plane, 1 to {MOST_SERVERS}.")] = 1,
-    agents: Annotated[int, typer.Option(help=f"Nodes without it, 0 to {MOST_AGENTS}.")] = 2,
-    datastore: Annotated[Datastore, typer.Option(help="Where the cluster keeps its objects.")] = Datastore.ETCD,
+    servers: Annotated[int, typer.Option(help=f"Number of control plane nodes, 1 to {MOST_SERVERS}.")] = 1,
+    agents: Annotated[int, typer.Option(help=f"Number of worker nodes, 0 to {MOST_AGENTS}.")] = 2,
+    datastore: Annotated[Datastore, typer.Option(help="Type of the k3s datastore.")] = Datastore.ETCD,
     k3s: Annotated[
         Path | None,
         typer.Option(
@@ -50,57 +53,60 @@ def up(
         typer.Option(
             "--k3s-images",
             envvar=IMAGES_VARIABLE,
-            help="Its air-gap archive (k3s-airgap-images-….tar.zst), where no registry can be reached.",
+            help="The k3s air-gap archive (k3s-airgap-images-….tar.zst), for use without a registry.",
         ),
     ] = None,
     memory: Annotated[
-        int, typer.Option(help=f"GiB that each node has, up to {MOST_GIB}; 0: as much as this machine has.")
+        int, typer.Option(help=f"Memory per node in GiB, up to {MOST_GIB}. 0 means no limit.")
     ] = 0,
     disk: Annotated[
-        int, typer.Option(help="GiB of the disk that each node has for k3s; 0: as much as this machine has.")
+        int, typer.Option(help="Disk space for k3s per node in GiB. 0 means no limit.")
     ] = 0,
     workload: Annotated[
-        bool, typer.Option("--workload", help="With a sample workload: PostgreSQL, PgBouncer, a web application.")
+        bool, typer.Option("--workload", help="Deploy a sample workload: PostgreSQL, PgBouncer, a web application.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Bring a lab up, or back up after a reboot. What it needs is pulled or built the first time.
+    """Create a lab, or restart it after a reboot.
 
-    A new lab runs k3s, CloudNativePG and Traefik if their images can be pulled, and stand-ins otherwise. Set
-    DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
+    Images are pulled or built on first use. A new lab runs k3s, CloudNativePG and Traefik if their images can be
+    pulled, and stand-ins otherwise. Set DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
     """
-    real = given(k3s, k3s_images)
-    spec = LabSpec(name, servers, agents, datastore, "" if real is None else real.digest, memory, disk)
+    release = given(k3s, k3s_images)
+    spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, memory, disk)
 
     from drkit.lab import engine
 
     client = engine.connect()
 
     from drkit.lab import up as labs
-    from drkit.lab.status import status as status_of
+    from drkit.lab.status import status as get_status
 
-    with reporter() as told:
-        labs.up(client, spec, told, k3s=real, workload=workload)
-    _show(status_of(client, name), as_json=as_json)
+    with reporter() as progress:
+        labs.up(client, spec, progress, k3s=release, workload=workload)
+    _show(get_status(client, name), as_json=as_json)
 
 
 @handled
 def status(name: NameOption = "lab", as_json: JsonOption = False) -> None:
-    """What a lab consists of, and where: nodes, kubeconfig, Storage Box, load balancer, and a ready drkit.yaml."""
+    """Show a lab's nodes, addresses and configuration files."""
     spec = LabSpec(name)
 
     from drkit.lab import engine
 
     client = engine.connect()
 
-    from drkit.lab.status import status as status_of
+    from drkit.lab.status import status as get_status
 
-    _show(status_of(client, spec.name), as_json=as_json)
+    _show(get_status(client, spec.name), as_json=as_json)
 
 
 @handled
 def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
-    """Remove a lab: its containers, network, volumes and files. Images stay, for the next one."""
+    """Remove a lab's containers, network, volumes and files.
+
+    Images are kept for the next lab.
+    """
     spec = LabSpec(name)
 
     from drkit.lab import engine
@@ -109,48 +115,51 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
 
     from drkit.lab import up as labs
 
-    with reporter() as told:
-        removed = labs.down(client, spec.name, told)
+    with reporter() as progress:
+        removed = labs.down(client, spec.name, progress)
     if as_json:
         show_json({"name": spec.name, "removed": removed})
     else:
-        print(f"lab {spec.name}: {'removed' if removed else 'there was nothing to remove'}")
+        print(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
 
 
 @handled
 def balancer(
     name: NameOption = "lab",
     interval: Annotated[int, typer.Option(help="Seconds between two checks of a target, at least 3.")] = 15,
-    timeout: Annotated[int, typer.Option(help="Seconds for a check, no more than the interval.")] = 10,
-    retries: Annotated[int, typer.Option(help="Checks in a row that have to fail, or to succeed.")] = 3,
+    timeout: Annotated[int, typer.Option(help="Timeout of a check in seconds, at most the interval.")] = 10,
+    retries: Annotated[int, typer.Option(help="Consecutive results needed to change a target's state.")] = 3,
     as_json: JsonOption = False,
 ) -> None:
-    """Have the lab's load balancer check its targets otherwise: by default as the reference cluster's does."""
+    """Configure the health check of the lab's load balancer.
+
+    The defaults are those of the reference cluster.
+    """
     from drkit.errors import PreflightFailed, UsageError
     from drkit.lab.balancer import Check
 
     try:
         check = Check(interval, timeout, retries)
     except ValueError as error:
-        raise UsageError(f"Hetzner has no such check: {error}") from None
+        raise UsageError(f"Hetzner does not support this health check: {error}") from error
 
     from drkit.lab import containers, engine, traffic
     from drkit.lab.topology import Role
 
     client = engine.connect()
-    found = containers.find(client, name)
-    there = None if found is None else containers.get(client, found.the(Role.BALANCER).name)
-    if there is None:
-        raise PreflightFailed(f"there is no lab {name}", f"make it: drkit lab up --name {name}")
-    traffic.check_targets(there, check)
+    layout = containers.find(client, name)
+    container = None if layout is None else containers.get(client, layout.the(Role.BALANCER).name)
+    if container is None:
+        raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
+    traffic.check_targets(container, check)
     if as_json:
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:
-        print(f"lab {name}: targets are checked every {interval} s, for {timeout} s, {retries} times in a row")
+        print(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
 
 
 class Mode(StrEnum):
-    """How a cluster is brought back."""
+    """The restore mode of a rehearsal."""
 
     ETCD = "etcd"
     MANIFESTS = "manifests"
@@ -159,13 +168,13 @@ class Mode(StrEnum):
 @handled
 def rehearse(
     name: NameOption = "rehearsal",
-    mode: Annotated[Mode, typer.Option(help="The same identity (etcd), or a fresh one (manifests).")] = Mode.ETCD,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the lab and the restored cluster afterwards.")] = False,
+    mode: Annotated[Mode, typer.Option(help="Keep the cluster's identity (etcd), or create a new one (manifests).")] = Mode.ETCD,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the lab and the restored cluster afterwards.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Lose a cluster and bring it back: lab up, backup, every node destroyed, restore through Hetzner's API.
+    """Create a lab, back it up, destroy it and restore it.
 
-    The API is a stand-in whose servers are the lab's containers.
+    The restore uses a stand-in for Hetzner's API that creates containers as servers.
     """
     spec = LabSpec(name)
 
@@ -173,16 +182,16 @@ def rehearse(
 
     client = engine.connect()
 
-    from drkit.lab.rehearse import rehearse as whole
+    from drkit.lab.rehearse import rehearse as run_rehearsal
 
-    with reporter() as told:
-        document = whole(client, spec, mode.value, told, keep=keep)
+    with reporter() as progress:
+        document = run_rehearsal(client, spec, mode.value, progress, keep=keep)
     if as_json:
         show_json(document)
         return
-    print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; proofs are equal")
-    for host, found in document["sites"].items():
-        print(f"http://{host}/health answers {found['health']}, {found['there']} of {found['documents']} documents")
+    print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match")
+    for host, site in document["sites"].items():
+        print(f"http://{host}/health answers {site['health']}, {site['there']} of {site['documents']} documents")
     print(f"report         {document['report']}")
 
 
@@ -196,13 +205,13 @@ def _show(document: dict[str, Any], *, as_json: bool) -> None:
         for node in document["nodes"]
     ]
     table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
-    box = document["box"]
+    storage_box = document["box"]
     print(
         f"log in         ssh -i {document['ssh']['key']} -o UserKnownHostsFile={document['ssh']['known_hosts']} root@…"
     )
     print(f"k3s            {document['k3s']['version'] or 'does not answer'}")
     print(f"kubeconfig     {document['kubeconfig'] or 'none yet'}")
-    print(f"Storage Box    {box['url']}")
+    print(f"Storage Box    {storage_box['url']}")
     print(f"load balancer  {document['load_balancer']['address']}")
     print(f"DNS server     {document['dns']['address']} for {document['dns']['zone']}")
     print(f"configuration  {document['config']}")

@@ -1,4 +1,4 @@
-"""The entry point: puts the commands together."""
+"""The entry point, which registers all commands."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 _LOCK_SECONDS = 30.0
-"""A vault that is in use is told as that; whoever publishes after a job does not wait for the end of the next one."""
+"""Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -27,58 +27,58 @@ def metrics(
     textfile: Annotated[
         Path | None,
         typer.Option(
-            "--textfile", metavar="FILE", help="Write them for node_exporter's textfile collector: NAME.prom."
+            "--textfile", metavar="FILE", help="Write NAME.prom for node_exporter's textfile collector."
         ),
     ] = None,
-    push: Annotated[str, typer.Option("--push", metavar="URL", help="Send them to a Pushgateway.")] = "",
+    push: Annotated[str, typer.Option("--push", metavar="URL", help="Push to a Pushgateway.")] = "",
     serve: Annotated[
         int | None,
-        typer.Option("--serve", metavar="PORT", min=0, max=65535, help="Answer Prometheus until a signal comes."),
+        typer.Option("--serve", metavar="PORT", min=0, max=65535, help="Serve the metrics over HTTP until stopped."),
     ] = None,
     address: Annotated[
-        str, typer.Option("--address", help="Where --serve listens; no password, no TLS.")
+        str, typer.Option("--address", help="Listen address for --serve. There is no authentication or TLS.")
     ] = "127.0.0.1",
-    every: Annotated[float, typer.Option("--every", min=1, help="How often --serve asks the vaults, seconds.")] = 300,
+    every: Annotated[float, typer.Option("--every", min=1, help="Refresh interval for --serve in seconds.")] = 300,
     config_file: ConfigOption = None,
 ) -> None:
-    """Where the cluster stands, as metrics for Prometheus. Without an option they are printed.
+    """Export the cluster's status as Prometheus metrics.
 
-    With `metrics:` in drkit.yaml, `drkit schedule` writes and pushes them by itself whenever a job has ended. A vault
-    that does not answer is a metric, not an error. monitoring/ has alert rules and a dashboard for them.
+    Prints the metrics by default. If drkit.yaml has a `metrics` section, `drkit schedule` publishes them after each
+    job. An unreachable vault is reported as a metric, not as an error. See monitoring/ for alert rules and a dashboard.
     """
     from drkit.errors import UsageError
     from drkit.masking import mask
     from drkit.observe.metrics import exposition
 
     if serve is not None and (textfile is not None or push):
-        raise UsageError("--serve goes alone; --textfile and --push may be said together")
+        raise UsageError("--serve cannot be combined with --textfile or --push")
     setup = set_up(config_file, lock_wait=_LOCK_SECONDS)
     if serve is not None:
         _serve(setup, address, serve, every)
         return
-    standing, _ = standing_of(setup)
+    status, _ = standing_of(setup)
     if textfile is None and not push:
-        print(mask(exposition.text(standing)), end="")
+        print(mask(exposition.text(status)), end="")
     try:
         if textfile is not None:
-            exposition.write(standing, textfile)
-    finally:  # who is pushed to gets them even where the file cannot be written
+            exposition.write(status, textfile)
+    finally:  # push even if the file cannot be written
         if push:
-            exposition.push(standing, push, setup.config.metrics.part)
+            exposition.push(status, push, setup.config.metrics.part)
 
 
 def _serve(setup: Setup, address: str, port: int, every: float) -> None:
-    """Ask again every so many seconds, in this thread; who asks meanwhile gets what was known last."""
+    """Serve the last known status, and refresh it every ``interval`` seconds."""
     from drkit import process
     from drkit.errors import DrkitError
     from drkit.observe.metrics import exposition
 
-    newest, _ = standing_of(setup)
-    with reporter() as told, exposition.served(lambda: newest, address, port) as listening:
-        told.note(f"serving metrics on {address} port {listening}")
+    status, _ = standing_of(setup)
+    with reporter() as progress, exposition.served(lambda: status, address, port) as bound_port:
+        progress.note(f"serving metrics on {address} port {bound_port}")
         while True:
             process.pause(every)
             try:
-                newest, _ = standing_of(setup)
+                status, _ = standing_of(setup)
             except DrkitError as error:
-                told.warn(error.message)
+                progress.warn(error.message)

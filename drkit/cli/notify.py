@@ -16,24 +16,25 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def notify(
-    test: Annotated[bool, typer.Option("--test", help="Send a message that says it is a test.")] = False,
+    test: Annotated[bool, typer.Option("--test", help="Send a test message.")] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Tell people what is new about where the cluster stands: for cron, where no scheduler of drkit runs.
+    """Send notifications about new and resolved problems.
 
-    Each trouble is told once, again every day while it lasts, and once when it is over. A vault that does not answer is
-    a trouble, not an error. notify: in drkit.yaml says who is told.
+    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, daily while it lasts,
+    and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured under
+    `notify` in drkit.yaml.
     """
     from drkit.clock import SystemClock
     from drkit.masking import mask
     from drkit.observe.notify.notifier import Notifier
 
     setup = set_up(config_file)
-    with reporter() as told:
-        notifier = Notifier(setup.config, SystemClock(), told)
-        said = notifier.test() if test else notifier.standing(standing_of(setup)[0])
+    with reporter() as progress:
+        notifier = Notifier(setup.config, SystemClock(), progress)
+        message = notifier.test() if test else notifier.standing(standing_of(setup)[0])
     if as_json:
-        show_json({"told": None if said is None else {"kind": said.kind, "title": said.title, "body": said.body}})
+        show_json({"told": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}})
         return
-    print("nothing is new" if said is None else mask(f"{said.title}\n{said.body}"))
+    print("nothing new to report" if message is None else mask(f"{message.title}\n{message.body}"))

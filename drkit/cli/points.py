@@ -36,7 +36,10 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def points(context: typer.Context, config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Recovery points: list them (the default), show one, or show what changed between two."""
+    """List, inspect and compare recovery points.
+
+    Without a subcommand, list them.
+    """
     if context.invoked_subcommand is None:
         _list(config_file, as_json=as_json)
 
@@ -51,24 +54,24 @@ def _list(config_file: Path | None, *, as_json: bool) -> None:
     from drkit.errors import WrongKey
 
     setup = set_up(config_file)
-    catalogue = setup.catalogue()
-    for problem in catalogue.problems:
+    catalog = setup.catalogue()
+    for problem in catalog.problems:
         reporter().warn(f"{problem.message}" + (f" ({problem.hint})" if problem.hint else ""))
     if as_json:
-        problems = [problem.message for problem in catalogue.problems]
-        show_json({"points": [summary(point) for point in catalogue.points], "problems": problems})
-    elif catalogue.points:
-        _print_list(catalogue)
-    elif catalogue.problems:
-        print(f"no recovery point that can be trusted; {len(catalogue.problems)} that cannot")
+        problems = [problem.message for problem in catalog.problems]
+        show_json({"points": [summary(point) for point in catalog.points], "problems": problems})
+    elif catalog.points:
+        _print_list(catalog)
+    elif catalog.problems:
+        print(f"no trusted recovery point; {len(catalog.problems)} untrusted or unreadable")
     else:
-        print("no recovery point yet; make one: drkit backup")
-    if not catalogue.points and any(isinstance(problem, WrongKey) for problem in catalogue.problems):
+        print("no recovery point yet; create one: drkit backup")
+    if not catalog.points and any(isinstance(problem, WrongKey) for problem in catalog.problems):
         raise typer.Exit(WrongKey.exit_code)
 
 
 def summary(point: Point) -> dict[str, Any]:
-    """A point as ``points --json`` shows it."""
+    """Return a point's entry in the output of ``points --json``."""
     from dataclasses import asdict
 
     verified = point.verified
@@ -95,27 +98,27 @@ def _print_list(catalogue: Catalogue) -> None:
 
     rows = []
     for point in catalogue.points:
-        never = "in part" if point.proofs() else "no"
-        verified = f"{point.verified.level} {point.verified.at}" if point.verified else never
-        whole = point.whole_sources
-        count = f"{len(whole)} of {len(point.sources)}"
-        moved = size(sum(each.size for each in whole))
+        unverified = "partial" if point.proofs() else "no"
+        verified = f"{point.verified.level} {point.verified.at}" if point.verified else unverified
+        intact = point.whole_sources
+        count = f"{len(intact)} of {len(point.sources)}"
+        total_size = size(sum(source.size for source in intact))
         condition = f"{state(point)}, SHRANK" if point.shrinkage else state(point)
-        rows.append([point.id, point.summary.created, condition, count, moved, verified])
+        rows.append([point.id, point.summary.created, condition, count, total_size, verified])
     table(["POINT", "CREATED", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
 
 
 def state(point: Point) -> str:
-    """Whether it is whole, for people; of one that is whole, where it is not."""
+    """Describe whether a point is complete, naming any vault whose copy is not."""
     if not point.complete:
-        return "thinned out" if point.thinned_out else "INCOMPLETE"
-    lacks = [f"incomplete in vault {name}" for name in point.incomplete_in]
-    return ", ".join(["complete", *lacks])
+        return "partly pruned" if point.thinned_out else "INCOMPLETE"
+    notes = [f"incomplete in vault {name}" for name in point.incomplete_in]
+    return ", ".join(["complete", *notes])
 
 
 @handled
 def show(
-    point: Annotated[str, typer.Argument(help="Its id, or the beginning of it; or latest.")] = "latest",
+    point: Annotated[str, typer.Argument(help="The point's id, the start of it, or latest.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -123,23 +126,23 @@ def show(
     from drkit.points.catalogue import open_descriptor
 
     setup = set_up(config_file)
-    found = setup.catalogue().find(point)
-    descriptor = open_descriptor(found, setup.vaults, setup.verifier)
+    recovery_point = setup.catalogue().find(point)
+    descriptor = open_descriptor(recovery_point, setup.vaults, setup.verifier)
     if as_json:
-        # Comments of other points, which only who prunes reads.
-        own = {name: value for name, value in descriptor.as_json().items() if name != "earlier"}
+        # "earlier" holds the archive comments of other points, which only prune needs.
+        document = {name: value for name, value in descriptor.as_json().items() if name != "earlier"}
         show_json(
             {
-                **own,
-                "complete": found.complete,
-                "missing": list(found.missing),
-                "removed": list(found.removed),
-                "incomplete_in": list(found.incomplete_in),
-                "verified": summary(found)["verified"],
+                **document,
+                "complete": recovery_point.complete,
+                "missing": list(recovery_point.missing),
+                "removed": list(recovery_point.removed),
+                "incomplete_in": list(recovery_point.incomplete_in),
+                "verified": summary(recovery_point)["verified"],
             }
         )
     else:
-        _print_descriptor(found, descriptor)
+        _print_descriptor(recovery_point, descriptor)
 
 
 def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
@@ -152,9 +155,9 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
     for loss in descriptor.shrinkage:
         print(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
     for source in descriptor.sources:
-        gone = " (its archive is GONE or changed)" if (source.name, source.vault) in point.gone else ""
-        gone = " (removed by retention)" if gone and source.vault in point.thinned else gone
-        print(f"\n{printable(descriptor.called(source))}: {source.status}{gone}")
+        note = " (archive MISSING or changed)" if (source.name, source.vault) in point.gone else ""
+        note = " (removed by retention)" if note and source.vault in point.thinned else note
+        print(f"\n{printable(descriptor.called(source))}: {source.status}{note}")
         if not source.ok:
             print(f"  {printable(source.error)}")
         if not source.stored:
@@ -164,36 +167,39 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
         version = source.details.get("versions", {}).get("postgresql")
         if version:
             print(f"  PostgreSQL {version}")
-        for name, counted in source.details.get("proof", {}).get("tables", {}).items():
-            print(f"  {counted['rows']:>12}  {printable(name)}")
+        for name, fingerprint in source.details.get("proof", {}).get("tables", {}).items():
+            print(f"  {fingerprint['rows']:>12}  {printable(name)}")
 
 
 @handled
 def diff(
-    old: Annotated[str, typer.Argument(help="The earlier point; left out, the one before the last.")] = "",
-    new: Annotated[str, typer.Argument(help="The later point; left out, the last.")] = "latest",
+    old: Annotated[str, typer.Argument(help="The earlier point. Default: the second newest.")] = "",
+    new: Annotated[str, typer.Argument(help="The later point.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what changed between two recovery points: objects and their fields, tables and rows, versions, servers."""
+    """Show what changed between two recovery points.
+
+    Compares objects and their fields, tables and row counts, versions and servers.
+    """
     from drkit.errors import NoSuchPoint
     from drkit.points.catalogue import open_descriptor
     from drkit.points.diff import between
     from drkit.points.history import inside
 
     setup = set_up(config_file)
-    catalogue = setup.catalogue()
-    later = catalogue.find(new)
+    catalog = setup.catalogue()
+    later = catalog.find(new)
     if old:
-        earlier = catalogue.find(old)
+        earlier = catalog.find(old)
     else:
-        before = catalogue.points[catalogue.points.index(later) + 1 :]
-        if not before:
-            raise NoSuchPoint(f"there is no recovery point before {later.id}", "make another: drkit backup")
-        earlier = before[0]
-    opened = [(point, open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
-    best = [point.drawn_on(descriptor) for point, descriptor in opened]
-    copies = [replace(descriptor, sources=tuple(point.usable(descriptor.sources))) for point, descriptor in opened]
+        older = catalog.points[catalog.points.index(later) + 1 :]
+        if not older:
+            raise NoSuchPoint(f"there is no recovery point before {later.id}", "create another: drkit backup")
+        earlier = older[0]
+    descriptors = [(point, open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
+    best = [point.drawn_on(descriptor) for point, descriptor in descriptors]
+    copies = [replace(descriptor, sources=tuple(point.usable(descriptor.sources))) for point, descriptor in descriptors]
     with reporter() as progress:
         changes = (*between(best[0], best[1]), *inside(copies[0], copies[1], setup.vaults, progress.warn))
     if as_json:
@@ -203,12 +209,11 @@ def diff(
     if not changes:
         print("no difference")
         return
-    rows = [[printable(each.source), printable(each.what), each.change, printable(_values(each))] for each in changes]
-    table(["SOURCE", "WHAT", "CHANGE", ""], rows)
+    rows = [[printable(change.source), printable(change.what), change.change, printable(_values(change))] for change in changes]
+    table(["SOURCE", "ITEM", "CHANGE", ""], rows)
 
 
 def _values(change: Change) -> str:
-    """What a change was from and to; nothing where it is only known that something changed."""
     if change.before is None and change.after is None:
         return ""
     return {"added": f"{change.after}", "removed": f"{change.before}"}.get(
@@ -235,17 +240,17 @@ def accept(
     if bool(point) == accept_all:
         raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
     setup = set_up(config_file)
-    catalogue = setup.catalogue()
-    for problem in catalogue.problems:
+    catalog = setup.catalogue()
+    for problem in catalog.problems:
         reporter().warn(problem.message)
-    chosen = catalogue.points if accept_all else [catalogue.find(point)]
-    messages = [notice.message for notice in shrinkage.notices(shrinkage.unaccepted(chosen))]
+    selected = catalog.points if accept_all else [catalog.find(point)]
+    messages = [notice.message for notice in shrinkage.notices(shrinkage.unaccepted(selected))]
     if messages:
         consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
         require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
-        acceptance.store(chosen, setup.vaults, signing.signer(setup.config, may_create=False), SystemClock().now())
+        acceptance.store(selected, setup.vaults, signing.signer(setup.config, may_create=False), SystemClock().now())
     if as_json:
-        show_json({"accepted": [found.id for found in chosen if found.shrinkage]})
+        show_json({"accepted": [candidate.id for candidate in selected if candidate.shrinkage]})
     else:
         print("\n".join(f"accepted: {message}" for message in messages) or "nothing to accept; see: drkit status")
 

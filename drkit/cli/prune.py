@@ -16,36 +16,36 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def prune(
-    plan: Annotated[bool, typer.Option("--plan", help="Show what would go, and change nothing.")] = False,
+    plan: Annotated[bool, typer.Option("--plan", help="Show what would be removed, and change nothing.")] = False,
     accept_vanished: Annotated[
         list[str] | None,
-        typer.Option(metavar="POINT", help="A point of which archives are gone or changed, which is as it should be."),
+        typer.Option(metavar="POINT", help="Accept that archives of this point are missing or changed."),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove the recovery points that no retention rule keeps, then free their room.
+    """Remove recovery points according to the retention rules.
 
-    Stops with 13 before it changes anything where archives that were sealed are gone or changed: on a box that only
-    appends they can still be had back then.
+    Also frees their space. If sealed archives are missing or changed, exits with 13 before changing anything, so that
+    they can still be recovered from an append-only vault.
     """
     from drkit.clock import SystemClock
     from drkit.points.prune import Prune
 
     setup = set_up(config_file, pruning=True)
-    with reporter() as telling:
-        work = Prune(setup.config, setup.vaults, setup.verifier, SystemClock(), telling)
-        results = work.execute(carry_out=not plan, accepted=accept_vanished or ())
+    with reporter() as progress:
+        pruner = Prune(setup.config, setup.vaults, setup.verifier, SystemClock(), progress)
+        results = pruner.execute(carry_out=not plan, accepted=accept_vanished or ())
     if as_json:
         show_json(
             {
                 "carried_out": not plan,
-                "vaults": {each.vault: {"kept": each.kept, "removed": each.removed} for each in results},
+                "vaults": {result.vault: {"kept": result.kept, "removed": result.removed} for result in results},
             }
         )
         return
-    rows = [[each.vault, point, f"kept: {why}"] for each in results for point, why in each.kept.items()]
+    rows = [[result.vault, point, f"kept: {reason}"] for result in results for point, reason in result.kept.items()]
     rows += [
-        [each.vault, point, "would be removed" if plan else "removed"] for each in results for point in each.removed
+        [result.vault, point, "would be removed" if plan else "removed"] for result in results for point in result.removed
     ]
     table(["VAULT", "POINT", ""], sorted(rows, key=lambda row: (row[0], row[1]), reverse=True))

@@ -18,25 +18,25 @@ def add_to(app: typer.Typer) -> None:
 
 @handled
 def restore(
-    to: Annotated[str, typer.Option("--to", help="The target, as drkit.yaml names it under clusters.")] = "",
+    to: Annotated[str, typer.Option("--to", help="Name of a target under clusters in drkit.yaml.")] = "",
     into: Annotated[Path | None, typer.Option("--into", help="Write the archives into this directory instead.")] = None,
     point: Annotated[
-        str, typer.Option("--point", help="One point's id; or latest: the newest of each source.")
+        str, typer.Option("--point", help="A recovery point's id, or latest for the newest backup of each source.")
     ] = "latest",
     at: Annotated[
-        str, typer.Option("--at", help="The newest of each source at or before this time (ISO 8601, UTC).")
+        str, typer.Option("--at", help="Use the newest backup of each source at or before this time (ISO 8601, UTC).")
     ] = "",
     mode: Annotated[
         str,
-        typer.Option("--mode", help="Of a cluster: etcd (the same identity) or manifests (a fresh one)."),
+        typer.Option("--mode", help="etcd keeps the cluster's identity; manifests creates a new one."),
     ] = "",
     only: Annotated[
         list[str] | None,
-        typer.Option("--only", help="KIND or KIND/NAME, or manifests/NAMESPACE/KIND/NAME; may be repeated."),
+        typer.Option("--only", help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated."),
     ] = None,
     namespace: Annotated[
         list[str] | None,
-        typer.Option("--namespace", help="Give a namespace another name: OLD=NEW; may be repeated."),
+        typer.Option("--namespace", help="Rename a namespace: OLD=NEW; may be repeated."),
     ] = None,
     from_vault: Annotated[
         str,
@@ -46,12 +46,12 @@ def restore(
         list[str] | None,
         typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
     ] = None,
-    plan: Annotated[bool, typer.Option("--plan", help="Show the steps, and do nothing.")] = False,
-    resume: Annotated[bool, typer.Option("--resume", help="Go on with the last restore to this target.")] = False,
+    plan: Annotated[bool, typer.Option("--plan", help="Show the steps without running them.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")] = False,
     replace: Annotated[
         bool,
         typer.Option(
-            "--replace", help="New servers take over the names of the old ones, which are switched off first."
+            "--replace", help="Power off the old servers first, and give their names to the new ones."
         ),
     ] = False,
     old_is_dead: Annotated[
@@ -61,13 +61,13 @@ def restore(
         ),
     ] = False,
     switch_off: Annotated[
-        bool, typer.Option("--switch-off", help="Switch off what is left of the old cluster when all data is back.")
+        bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
     ] = False,
     accept_incomplete: Annotated[
-        bool, typer.Option("--accept-incomplete", help="Do without what an incomplete point or a registry lacks.")
+        bool, typer.Option("--accept-incomplete", help="Continue even if sources or images are missing.")
     ] = False,
     accept_data_loss: Annotated[
-        bool, typer.Option("--accept-data-loss", help="Start workloads whose volumes no source has, empty.")
+        bool, typer.Option("--accept-data-loss", help="Start workloads with empty volumes if there is no backup.")
     ] = False,
     destroy: Annotated[
         bool,
@@ -76,17 +76,17 @@ def restore(
     rehearsal: Annotated[
         str,
         typer.Option(
-            metavar="TIME", help="Rehearse beside the living cluster: quarantined, and over after so long, as in 24h."
+            metavar="TIME", help="Restore an isolated copy next to the live cluster that expires after TIME, such as 24h."
         ),
     ] = "",
     reap: Annotated[
-        bool, typer.Option("--reap", help="Remove what rehearsals made and whose time is over, and nothing else.")
+        bool, typer.Option("--reap", help="Only remove expired rehearsals.")
     ] = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Bring back what was backed up, and prove that it is the same."""
+    """Restore a cluster or databases and verify the result."""
     from drkit.cli.restore_options import contradictions, lifetime, moment, renamed
     from drkit.cli.restore_reap import remove_outlived
     from drkit.cli.restore_work import Restoring
@@ -94,30 +94,30 @@ def restore(
     from drkit.errors import UsageError
     from drkit.restore.planning import Asked
 
-    chosen = bool(at or only or point != "latest" or mode or namespace or replace or rehearsal)
-    of_clusters = bool(mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal)
-    more = bool(plan or resume or old_is_dead or switch_off or accept_data_loss or accept_incomplete)
-    more = more or bool(from_vault or expect_point)
+    has_selection = bool(at or only or point != "latest" or mode or namespace or replace or rehearsal)
+    has_cluster_options = bool(mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal)
+    has_run_options = bool(plan or resume or old_is_dead or switch_off or accept_data_loss or accept_incomplete)
+    has_run_options = has_run_options or bool(from_vault or expect_point)
     if reap:
-        if chosen or into or more or destroy:
-            raise UsageError("--reap removes what has outlived its time; give at most --to with it")
+        if has_selection or into or has_run_options or destroy:
+            raise UsageError("--reap can only be combined with --to")
         remove_outlived(load(find(config_file)), to, as_json=as_json)
         return
     if bool(to) == bool(into):
-        raise UsageError("say where to: either --to TARGET or --into DIR")
+        raise UsageError("expected either --to TARGET or --into DIR")
     contradictions(
         {
-            "--point and --at exclude each other": point != "latest" and bool(at),
-            "--resume takes up the plan of the restore that was interrupted; give no other choice with it": resume
-            and (chosen or bool(into)),
-            "--into only writes archives out: what is for clusters makes no sense with it": bool(into) and of_clusters,
-            "--destroy removes what the last restore to a target made; give only --to with it": destroy
-            and (chosen or bool(into) or more),
-            "--old-is-dead: nothing is switched off then; leave out --switch-off": old_is_dead and switch_off,
+            "--point and --at cannot be combined": point != "latest" and bool(at),
+            "--resume continues the interrupted plan; omit the options that would change it": resume
+            and (has_selection or bool(into)),
+            "--into only extracts archives; omit the cluster options": bool(into) and has_cluster_options,
+            "--destroy can only be combined with --to and --confirm": destroy
+            and (has_selection or bool(into) or has_run_options),
+            "--old-is-dead and --switch-off cannot be combined": old_is_dead and switch_off,
             f"--mode {mode}: expected etcd or manifests": mode not in {"", "etcd", "manifests"},
         }
     )
-    asked = Asked(
+    request = Asked(
         point,
         moment(at),
         tuple(only or ()),
@@ -131,12 +131,12 @@ def restore(
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
     )
-    work = Restoring(set_up(config_file), to, as_json=as_json, confirm=confirm)
+    command = Restoring(set_up(config_file), to, as_json=as_json, confirm=confirm)
     if into is not None:
-        work.write_out(asked, into)
+        command.write_out(request, into)
     elif destroy:
-        work.destroy()
+        command.destroy()
     elif plan:
-        work.show(asked, resume=resume)
+        command.show(request, resume=resume)
     else:
-        work.execute(asked, resume=resume, accept_data_loss=accept_data_loss)
+        command.execute(request, resume=resume, accept_data_loss=accept_data_loss)

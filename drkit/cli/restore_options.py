@@ -1,4 +1,4 @@
-"""What the options of ``drkit restore`` say, as values."""
+"""Option parsing and confirmation prompts of ``drkit restore``."""
 
 from __future__ import annotations
 
@@ -17,44 +17,40 @@ _SHORTEST_SECONDS = 60.0
 
 
 def contradictions(found: Mapping[str, bool]) -> None:
-    """Raise for the first of these sentences that is true.
-
-    Raises:
-        UsageError: with it.
-    """
-    for sentence, holds in found.items():
-        if holds:
-            raise UsageError(sentence)
+    """Raise ``UsageError`` with the first message whose condition is true."""
+    for message, applies in found.items():
+        if applies:
+            raise UsageError(message)
 
 
 def moment(text: str) -> datetime | None:
-    """A time, UTC where it says none."""
+    """Parse ``--at``. A time without a zone is UTC."""
     try:
         return from_text(text) if text else None
-    except ValueError:
-        raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from None
+    except ValueError as error:
+        raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from error
 
 
 def lifetime(text: str) -> float:
-    """Seconds; 0 where it is no rehearsal."""
+    """Parse ``--rehearsal`` into seconds. Return 0 if the option is empty."""
     try:
-        found = seconds(text) if text else 0.0
+        duration = seconds(text) if text else 0.0
     except ValueError as error:
-        raise UsageError(f"--rehearsal {text}: {error}") from None
-    if text and found < _SHORTEST_SECONDS:
-        raise UsageError(f"--rehearsal {text}: expected a minute at least")
-    return found
+        raise UsageError(f"--rehearsal {text}: {error}") from error
+    if text and duration < _SHORTEST_SECONDS:
+        raise UsageError(f"--rehearsal {text}: expected at least one minute")
+    return duration
 
 
 def renamed(wishes: list[str]) -> tuple[tuple[str, str], ...]:
-    """Old and new names of namespaces; RFC 1123 labels, as Kubernetes has them."""
+    """Parse ``--namespace OLD=NEW`` options into pairs of RFC 1123 labels."""
     label = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-    found = [re.fullmatch(rf"({label})=({label})", wish) for wish in wishes]
-    for wish, match in zip(wishes, found, strict=True):
+    matches = [re.fullmatch(rf"({label})=({label})", option) for option in wishes]
+    for option, match in zip(wishes, matches, strict=True):
         if match is None or match[1] == match[2]:
-            raise UsageError(f"--namespace {wish}: expected OLD=NEW, two names of namespaces")
-    pairs = [(match[1], match[2]) for match in found if match is not None]
+            raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
+    pairs = [(match[1], match[2]) for match in matches if match is not None]
     for names in zip(*pairs, strict=True):
         if len(set(names)) < len(names):
-            raise UsageError("--namespace: expected each namespace once, and no two under one name")
+            raise UsageError("--namespace: each old and each new name may appear only once")
     return tuple(pairs)

@@ -16,50 +16,50 @@ if TYPE_CHECKING:
 
 
 def remove_outlived(config: Config, to: str, *, as_json: bool) -> None:
-    """What rehearsals made and whose time is over, of one target, or of all of them; no vault is needed for it."""
+    """Remove the expired rehearsals of target ``to``, or of all targets if it is empty. Needs no vault."""
     now = SystemClock().now()
-    with reporter() as telling:
+    with reporter() as progress:
         if to:
             named(config, to)
-            done = Reaped({to: reap(config, to, now, telling)}, {}, {})
+            result = Reaped({to: reap(config, to, now, progress)}, {}, {})
         else:
-            done = reap_all(config, now, telling)
-        for target, error in done.quiet.items():
-            telling.note(f"{target} could not be looked at, where this machine began no rehearsal: {error.message}")
-        for target, error in done.failed.items():
-            telling.warn(f"{target}: a rehearsal has outlived its time and may still be there: {error.message}")
-    _show(done, as_json=as_json)
-    if done.failed:
-        raise typer.Exit(next(iter(done.failed.values())).exit_code)
+            result = reap_all(config, now, progress)
+        for target, error in result.quiet.items():
+            progress.note(f"cannot check {target} (no rehearsal was started from this machine): {error.message}")
+        for target, error in result.failed.items():
+            progress.warn(f"{target}: an expired rehearsal may still exist: {error.message}")
+    _show(result, as_json=as_json)
+    if result.failed:
+        raise typer.Exit(next(iter(result.failed.values())).exit_code)
 
 
 def _show(done: Reaped, *, as_json: bool) -> None:
     if as_json:
-        shown = {
-            target: [{"kind": each.kind, "name": each.name, "became": each.became} for each in things]
-            for target, things in done.removed.items()
+        removed = {
+            target: [{"kind": resource.kind, "name": resource.name, "became": resource.became} for resource in resources]
+            for target, resources in done.removed.items()
         }
-        said = {target: error.message for target, error in done.failed.items()}
-        show_json({"reaped": shown, "failed": said, "not_looked_at": sorted(done.quiet)})
+        errors = {target: error.message for target, error in done.failed.items()}
+        show_json({"reaped": removed, "failed": errors, "not_looked_at": sorted(done.quiet)})
         return
-    for target, things in done.removed.items():
-        for thing in things:
-            print(f"{target}: {thing.kind} {thing.name}: {thing.became}")
+    for target, resources in done.removed.items():
+        for resource in resources:
+            print(f"{target}: {resource.kind} {resource.name}: {resource.became}")
     if not any(done.removed.values()) and not done.failed:
-        print("nothing has outlived its time")
+        print("no expired rehearsals")
 
 
 def named(config: Config, to: str) -> Target:
-    """A target of the configuration.
+    """Return the target named ``to``.
 
     Raises:
-        ConfigurationError: there is none of that name.
+        ConfigurationError: the target is not configured.
     """
     target = config.clusters.get(to)
     if target is None:
-        there = ", ".join(config.clusters) or "none"
+        configured = ", ".join(config.clusters) or "none"
         raise ConfigurationError(
-            f"clusters: there is no target {to} (there is: {there})",
+            f"clusters: there is no target {to} (configured: {configured})",
             f"add it: clusters: {{{to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: …}}}}}}, for a"
             " whole cluster; or {databases: [{name: …, dsn: {env: …}}]}",
         )

@@ -1,4 +1,4 @@
-"""What ``drkit restore`` does, once its options are understood."""
+"""The actions of ``drkit restore``: plan, execute, extract, destroy and reap."""
 
 from __future__ import annotations
 
@@ -48,108 +48,108 @@ if TYPE_CHECKING:
 
 
 class Restoring:
-    """One call of the command."""
+    """One invocation of ``drkit restore``."""
 
     def __init__(self, setup: Setup, to: str, *, as_json: bool, confirm: str) -> None:
         self._setup, self._to, self._as_json = setup, to, as_json
         self._confirm = confirm
 
     def write_out(self, asked: Asked, into: Path) -> None:
-        """``--into``: archives become files."""
+        """Write the archives to a directory (``--into``)."""
         planning = self._planning(asked)
-        chosen = asked.chosen(planning.catalogue, asked.only, known_by(self._setup.config))
-        see_vaults(chosen.chosen, self._setup.vaults)
-        sources = planning.usable(chosen.chosen)
+        selected = asked.chosen(planning.catalogue, asked.only, known_by(self._setup.config))
+        see_vaults(selected.chosen, self._setup.vaults)
+        sources = planning.usable(selected.chosen)
         warnings: list[str] = []
-        with reporter() as telling:
+        with reporter() as progress:
 
             def warn(warning: str) -> None:
                 warnings.append(warning)
-                telling.warn(warning)
+                progress.warn(warning)
 
-            for warning in (*chosen.warnings, *planning.fallbacks, *_from_other_vaults(asked, chosen.chosen)):
+            for warning in (*selected.warnings, *planning.fallbacks, *_from_other_vaults(asked, selected.chosen)):
                 warn(warning)
-            paths = write_out(into, sources, self._setup.vaults, telling, warn)
+            paths = write_out(into, sources, self._setup.vaults, progress, warn)
         if self._as_json:
             show_json({"files": [str(path) for path in paths], "warnings": warnings})
         else:
             print("\n".join(map(str, paths)))
 
     def destroy(self) -> None:
-        """``--destroy``: what the last restore to the target made is removed."""
+        """Delete the resources that the last restore to the target created (``--destroy``)."""
         self._target()
-        found = earlier.to_remove(self._begun())
-        if found is None:
-            raise PreflightFailed(f"no restore to {self._to} was begun on this machine, so what it made is not known")
-        begun, history = found
+        previous = earlier.to_remove(self._begun())
+        if previous is None:
+            raise PreflightFailed(f"no restore to {self._to} was started on this machine, so its resources are unknown")
+        run, history = previous
         if self._has_own_hosts():
             raise PreflightFailed(
-                f"the hosts of {self._to} are your own: drkit made none, and removes none",
+                f"the hosts of {self._to} are your own: drkit does not delete hosts that it did not create",
                 "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
-                " restore; or go on: --resume",
+                " restore; or continue with --resume",
             )
-        confirm_destroy(self._setup, self._to, begun.restore, history, given=self._confirm)
-        with reporter() as telling:
-            things = rebuild.destroy(self._setup.config, begun, self._to, telling)
+        confirm_destroy(self._setup, self._to, run.restore, history, given=self._confirm)
+        with reporter() as progress:
+            resources = rebuild.destroy(self._setup.config, run, self._to, progress)
         if self._as_json:
-            shown = [{"kind": each.kind, "name": each.name, "became": each.became} for each in things]
-            show_json({"restore": begun.restore, "things": shown})
+            entries = [{"kind": resource.kind, "name": resource.name, "became": resource.became} for resource in resources]
+            show_json({"restore": run.restore, "things": entries})
             return
-        for each in things:
-            print(f"{each.kind} {each.name}: {each.became}")
-        print(f"restore {begun.restore} to {self._to}: {'destroyed' if things else 'there was nothing to remove'}")
+        for resource in resources:
+            print(f"{resource.kind} {resource.name}: {resource.became}")
+        print(f"restore {run.restore} to {self._to}: {'destroyed' if resources else 'nothing to remove'}")
 
     def show(self, asked: Asked, *, resume: bool) -> None:
-        """``--plan``: the steps, how long they are likely to take, and what the target lacks."""
+        """Print the steps, their estimated duration and any missing target settings (``--plan``)."""
         self._see_flags(asked)
         planning = self._planning(asked)
         if resume:
-            made = self._interrupted()[1]
+            plan = self._interrupted()[1]
         else:
-            made, chosen = self._planned(asked, planning)
-            made = replace(made, warnings=_advance_warnings(made, planning, chosen))
-        likely = estimate.of(made.steps, estimate.remembered(), GROUPS)
-        lacks = self._lacks(made, planning)
+            plan, selected = self._planned(asked, planning)
+            plan = replace(plan, warnings=_advance_warnings(plan, planning, selected))
+        forecast = estimate.of(plan.steps, estimate.remembered(), GROUPS)
+        missing = self._lacks(plan, planning)
         if self._as_json:
-            show_json({"plan": {**made.as_json(), "estimate": likely.as_json(), "lacks": lacks}})
+            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "lacks": missing}})
             return
-        for line in text.of_plan(made, likely):
+        for line in text.of_plan(plan, forecast):
             print(mask(line))
-        if lacks:
-            print(mask(f"\nNOT READY, it would be refused: {lacks}"))
+        if missing:
+            print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
 
     def _lacks(self, made: Plan, planning: Planning) -> str:
-        """What the target does not say, and machines cannot be made without; empty where it says all."""
+        """Describe the target settings that are missing to create servers, or return an empty string."""
         if not made_by(made):
             return ""
-        known = planning.topology(planning.full(planning.as_planned(made)))
+        topology = planning.topology(planning.full(planning.as_planned(made)))
         try:
             with Machines(made, self._setup.config) as machines:
-                wanted_by(made, self._target(), known, "plan", machines.public_keys())
+                wanted_by(made, self._target(), topology, "plan", machines.public_keys())
         except ConfigurationError as error:
             return f"{error.message} ({error.hint})"
         return ""
 
     def execute(self, asked: Asked, *, resume: bool, accept_data_loss: bool) -> None:
-        """Restore, from the beginning or from where it was cut short."""
+        """Start a restore, or resume an interrupted one."""
         self._see_flags(asked)
-        begun, interrupted = self._interrupted() if resume else (None, None)
+        run, interrupted = self._interrupted() if resume else (None, None)
         planning = self._planning(asked)
         if interrupted is not None:
-            made, chosen = interrupted, planning.as_planned(interrupted)
+            plan, selected = interrupted, planning.as_planned(interrupted)
         else:
-            made, chosen = self._planned(asked, planning)
-            self._see_alone(made)
+            plan, selected = self._planned(asked, planning)
+            self._see_alone(plan)
             if not accept_data_loss:
-                _see_volumes(made)
-        if any(step.action == FENCE for step in made.steps):
+                _see_volumes(plan)
+        if any(step.action == FENCE for step in plan.steps):
             confirm_takeover(self._setup.config, asked, given=self._confirm)
-        with reporter() as telling:
-            for warning in _advance_warnings(made, planning, chosen):
-                telling.warn(warning)
-            copies = planning.full(chosen)
-            work = WithFallback(self._work(made, copies, asked, telling), copies, planning.sealed(chosen), telling)
-            report = execute(made, work, begun, SystemClock(), telling, keep)
+        with reporter() as progress:
+            for warning in _advance_warnings(plan, planning, selected):
+                progress.warn(warning)
+            copies = planning.full(selected)
+            work = WithFallback(self._work(plan, copies, asked, progress), copies, planning.sealed(selected), progress)
+            report = execute(plan, work, run, SystemClock(), progress, keep)
         self._show(report)
 
     def _target(self) -> Target:
@@ -159,76 +159,79 @@ class Restoring:
         if self._target().databases_only and asked.has_cluster_options:
             raise UsageError(
                 "--mode, --namespace, --replace, --old-is-dead, --switch-off, --rehearsal:"
-                f" {self._to} is no cluster, it has databases alone"
+                f" {self._to} has only databases, so these options do not apply"
             )
         if asked.replace and not self._target().makes_machines:
-            raise UsageError(f"--replace: the servers of target {self._to} exist and have their names")
+            raise UsageError(f"--replace: target {self._to} uses existing servers, which keep their names")
 
     def _planning(self, asked: Asked) -> Planning:
         setup = self._setup
         # Before the vaults are listed: a backup that ends in between would look missing.
         recorded = pins.read_all(setup.vaults, setup.config.cluster.name)
-        catalogue = setup.catalogue(from_vault=asked.from_vault)
-        missing = freshness.missing_points(setup.config.cluster.name, catalogue, recorded, setup.verifier)
-        catalogue = replace(catalogue, missing=missing)
+        catalog = setup.catalogue(from_vault=asked.from_vault)
+        missing = freshness.missing_points(setup.config.cluster.name, catalog, recorded, setup.verifier)
+        catalog = replace(catalog, missing=missing)
         for expected in asked.expect_points:
-            freshness.require_point(catalogue, expected)
-        can_tell = asked.expect_points or any(known.archives for known in recorded.values())
-        if catalogue.points and asked.point == LATEST and not can_tell:
-            with reporter() as telling:
-                telling.note(
-                    f"the newest recovery point is {catalogue.points[0].id}; this machine has no records that would"
+            freshness.require_point(catalog, expected)
+        can_detect_rollback = asked.expect_points or any(record.archives for record in recorded.values())
+        if catalog.points and asked.point == LATEST and not can_detect_rollback:
+            with reporter() as progress:
+                progress.note(
+                    f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
                     " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
                 )
         if asked.accept_incomplete:
-            catalogue = catalogue.within(setup.vaults)
-        return Planning(setup.config, setup.vaults, setup.verifier, catalogue, SystemClock().now())
+            catalog = catalog.within(setup.vaults)
+        return Planning(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
 
     def _planned(self, asked: Asked, planning: Planning) -> tuple[Plan, list[Chosen]]:
-        planner = planning.cluster if planning.needs_cluster(asked, self._to) else planning.databases
-        made, chosen = planner(asked, self._to)
-        planning.full(chosen)  # opens the descriptors, so that the plan reports a damaged one
-        warnings = (*made.warnings, *planning.fallbacks, *_from_other_vaults(asked, chosen))
-        return replace(made, warnings=warnings), chosen
+        plan_for = planning.cluster if planning.needs_cluster(asked, self._to) else planning.databases
+        plan, selected = plan_for(asked, self._to)
+        planning.full(selected)  # opens the descriptors, so that the plan reports a damaged one
+        warnings = (*plan.warnings, *planning.fallbacks, *_from_other_vaults(asked, selected))
+        return replace(plan, warnings=warnings), selected
 
     def _begun(self) -> list[tuple[Journal, History]]:
-        """The restores to this target that were begun here, the newest first."""
-        read = ((each, journal.read(each)) for each in reversed(journal.every(slug(self._to))))
-        return [(begun, history) for begun, history in read if history is not None]
+        """Return the restores to this target that were started on this machine, newest first."""
+        runs = ((run, journal.read(run)) for run in reversed(journal.every(slug(self._to))))
+        return [(run, history) for run, history in runs if history is not None]
 
     def _interrupted(self) -> tuple[Journal, Plan]:
-        found = earlier.interrupted(self._begun())
-        if found is None:
+        previous = earlier.interrupted(self._begun())
+        if previous is None:
             raise PreflightFailed(
                 f"no restore to {self._to} was interrupted on this machine", "start one without --resume"
             )
-        return found[0], from_json(found[1].plan)
+        return previous[0], from_json(previous[1].plan)
 
     def _has_own_hosts(self) -> bool:
         target = self._target()
         return bool(target.servers) and not target.makes_machines
 
     def _see_alone(self, made: Plan) -> None:
-        """Refuse to make a second cluster beside half a one, unless the target is held: then its holder is named."""
+        """Refuse to create a second cluster next to an unfinished one.
+
+        If a restore is still running, the target's lock reports that later.
+        """
         if not made_by(made) or self._has_own_hosts() or at_work([self._to]):
             return
-        found = earlier.in_the_way(self._begun())
-        if found is None:
+        previous = earlier.in_the_way(self._begun())
+        if previous is None:
             return
-        begun, history = found
+        run, history = previous
         if history.destroyed:
             raise PreflightFailed(
-                f"the removal of the restore {begun.restore} to {self._to} was cut short", "end it first: --destroy"
+                f"the removal of restore {run.restore} to {self._to} was interrupted", "finish it with --destroy"
             )
         raise PreflightFailed(
-            f"the restore {begun.restore} to {self._to} was cut short, and what it made is there",
+            f"the restore {run.restore} to {self._to} was interrupted, and its resources still exist",
             "continue it with --resume; or, if its servers are not in use, delete them with --destroy",
         )
 
     def _work(self, made: Plan, sources: Copies, asked: Asked, telling: Reporter) -> Work:
         config, vaults = self._setup.config, self._setup.vaults
         target = self._target()
-        dsns = {each.name: dsn_of(each, f"clusters.{self._to}.databases") for each in target.databases}
+        dsns = {database.name: dsn_of(database, f"clusters.{self._to}.databases") for database in target.databases}
         if made.mode == "databases":
             return DatabaseRestore(config, vaults, made, sources, dsns)
         allowed = (asked.accept_incomplete, asked.switch_off)
@@ -255,10 +258,9 @@ def _advance_warnings(made: Plan, planning: Planning, chosen: list[Chosen]) -> t
 
 
 def _see_volumes(made: Plan) -> None:
-    """Refuse to start workloads on volumes that come back empty."""
     empty = [volume for step in made.steps for volume in step.details.get("empty_volumes", ())]
     if empty:
         raise PreflightFailed(
-            f"no source has the data of {', '.join(empty)}: what uses them would start empty; nothing was touched",
-            "bring their data back by other means afterwards, or do without it: --accept-data-loss",
+            f"no backup of {', '.join(empty)}: workloads would start with empty volumes; nothing was changed",
+            "to continue with empty volumes, add --accept-data-loss",
         )

@@ -23,28 +23,29 @@ def add_to(app: typer.Typer) -> None:
 @handled
 def runbook(
     situation: Annotated[
-        str, typer.Argument(metavar="SITUATION", help="A page's name, or the id of a rule of the audit.")
+        str, typer.Argument(metavar="SITUATION", help="The name of a runbook, or the id of an audit rule.")
     ] = "",
     html_file: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Write it as one HTML page for printing as well.")
+        Path | None, typer.Option("--html", metavar="FILE", help="Also write the runbook as a printable HTML page.")
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """What to do: a page with your own names and newest recovery point; without SITUATION, which pages there are.
+    """Show recovery instructions filled in for your cluster.
 
-    Where drkit.yaml or the vault is lost, it is printed all the same, and says which names on it are examples.
+    Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
+    says which names are examples.
     """
     from drkit.runbook.pages import named, pages, shipped
 
-    known = pages(shipped())
+    runbooks = pages(shipped())
     if not situation:
         if as_json:
-            show_json({"situations": [{"situation": each.situation, "title": each.title} for each in known]})
+            show_json({"situations": [{"situation": page.situation, "title": page.title} for page in runbooks]})
         else:
-            table(["SITUATION", "WHAT IT IS ABOUT"], [[each.situation, each.title] for each in known])
+            table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks])
         return
-    page = named(known, situation)
+    page = named(runbooks, situation)
     config, points, notes = _known(config_file)
     from drkit.runbook.fill import fill
     from drkit.runbook.names import own_names
@@ -59,7 +60,7 @@ def runbook(
 
 
 def _known(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], list[str]]:
-    """What is to be had on this machine, points newest first; what is not is said, and no reason to print nothing."""
+    """Return the configuration, the points (newest first) and notes. Errors become notes, so the runbook prints."""
     from drkit.config.load import find, load
     from drkit.errors import DrkitError
     from drkit.points.catalogue import read
@@ -71,19 +72,19 @@ def _known(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], 
     notes = []
     try:
         config = load(find(config_file))
-        catalogue = read(config.cluster.name, vaults(config), verifier(config))
+        catalog = read(config.cluster.name, vaults(config), verifier(config))
     except DrkitError as error:
-        what = "The newest recovery point is not known" if config else "Your names are not known"
-        notes.append(f"{what}: {error.message.splitlines()[0]}")
+        summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
+        notes.append(f"{summary}: {error.message.splitlines()[0]}")
     else:
-        points = catalogue.points
-        notes += [f"Not all of the vaults could be read: {each.message.splitlines()[0]}" for each in catalogue.problems]
+        points = catalog.points
+        notes += [f"Not all of the vaults could be read: {problem.message.splitlines()[0]}" for problem in catalog.problems]
         if not points:
             notes.append("There is no recovery point.")
         for point in points[:1]:
-            whole = "" if point.complete else ", which is incomplete"
+            suffix = "" if point.complete else ", which is incomplete"
             notes.append(
-                f"The newest recovery point is {point.id}, begun at {point.created:%Y-%m-%dT%H:%M:%SZ}{whole}."
+                f"The newest recovery point is {point.id}, started at {point.created:%Y-%m-%dT%H:%M:%SZ}{suffix}."
             )
     return config, points, notes
 
@@ -94,11 +95,11 @@ def _write(filled: Filled, file: Path) -> None:
     from drkit.masking import mask
     from drkit.runbook.sheet import html
 
-    foot = f"drkit runbook {filled.situation}, printed on {SystemClock().now():%Y-%m-%d}"
+    footer = f"drkit runbook {filled.situation}, printed on {SystemClock().now():%Y-%m-%d}"
     try:
-        file.write_text(mask(html(filled, foot)), encoding="utf-8")
+        file.write_text(mask(html(filled, footer)), encoding="utf-8")
     except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror}", "name another file") from None
+        raise UsageError(f"cannot write {file}: {error.strerror}", "choose another path") from error
 
 
 def _print(filled: Filled) -> None:
@@ -106,8 +107,8 @@ def _print(filled: Filled) -> None:
     from drkit.observe.text import printable
 
     print(mask(f"# {printable(filled.title)}\n"))
-    for said in filled.head:
-        print(mask(f"> {printable(said)}"))
+    for note in filled.head:
+        print(mask(f"> {printable(note)}"))
     if filled.head:
         print()
     for line in filled.text.splitlines():

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from drkit.schedule.runner import Runner, Shared
 
 
-_UNTIMED = "vault {} has no schedule: nothing is backed up into it by itself"
+_UNTIMED = "vault {} has no schedule: it receives no automatic backups"
 
 
 def add_to(app: typer.Typer) -> None:
@@ -35,33 +35,37 @@ def add_to(app: typer.Typer) -> None:
 
 
 def schedule() -> None:
-    """Backups, verification, retention, drills and rehearsals at their times, on a host outside the cluster."""
+    """Run backups, verification and drills on a schedule.
+
+    Also prunes and rehearses restores. Run the scheduler on a host outside the cluster.
+    """
 
 
 @handled
 def once(
     name: Annotated[
         str,
-        typer.Argument(metavar="JOB", help="As `schedule show` names it; `backup` is everything as one point."),
+        typer.Argument(metavar="JOB", help="A job from `schedule show`, or `backup` to back up everything."),
     ],
     patience: Annotated[
         str,
         typer.Option(
-            metavar="TIME", help="Try again for so long, as in 3h, where a vault does not answer or is locked."
+            metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."
         ),
     ] = "0",
     part_will_do: Annotated[
         bool,
         typer.Option(
             "--part-will-do",
-            help="End with 0 where a backup lacks a source and was sealed: Kubernetes would begin all of it again.",
+            help="Exit with 0 if a partial backup was sealed, so that Kubernetes does not repeat the job.",
         ),
     ] = False,
     config_file: ConfigOption = None,
 ) -> None:
-    """Run one job now, where something else keeps the times, such as Kubernetes; ends with the job's own exit code.
+    """Run one job now and exit with its exit code.
 
-    Its records, dead man's switch, messages and metrics are those of `schedule run`.
+    For external schedulers such as Kubernetes. Job records, pings, notifications and metrics work as with `schedule
+    run`.
     """
     from drkit.config.times import seconds
     from drkit.errors import BackupFailed, UsageError
@@ -69,19 +73,19 @@ def once(
     from drkit.schedule.runner import Runner
 
     try:
-        patient = seconds(patience)
+        retry_seconds = seconds(patience)
     except ValueError as error:
-        raise UsageError(f"--patience {patience}: {error}") from None
+        raise UsageError(f"--patience {patience}: {error}") from error
     config, file = _read(config_file)
     job = one(config, file, name)
     if job is None:
-        raise UsageError(f"{file}: no job {name} is scheduled", "see their names: drkit schedule show")
-    ending, status = _to_its_end(Runner(job, _shared(config, file)), patient)
-    raise typer.Exit(0 if part_will_do and ending.sealed and status == BackupFailed.exit_code else status)
+        raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
+    result, status = _to_its_end(Runner(job, _shared(config, file)), retry_seconds)
+    raise typer.Exit(0 if part_will_do and result.sealed and status == BackupFailed.exit_code else status)
 
 
 def _shared(config: Config, file: Path) -> Shared:
-    """What the jobs share: records on this machine, and those who are told."""
+    """Create the record store, log and listeners that all jobs share."""
     import threading
 
     from drkit import process
@@ -93,66 +97,70 @@ def _shared(config: Config, file: Path) -> Shared:
     from drkit.schedule.runner import Shared
     from drkit.schedule.store import Store
 
-    log, cluster, ending = make_log(), config.cluster.name, threading.Event()
-    told = Notifier(config, SystemClock(), JsonReporter(log))
-    listeners: list[Listener] = [told]
-    if publishes := publish.arguments(config, file):
-        listeners.append(publish.Publisher((*process.DRKIT, *publishes), ending, log))
+    log, cluster, stopping = make_log(), config.cluster.name, threading.Event()
+    notifier = Notifier(config, SystemClock(), JsonReporter(log))
+    listeners: list[Listener] = [notifier]
+    if metrics_args := publish.arguments(config, file):
+        listeners.append(publish.Publisher((*process.DRKIT, *metrics_args), stopping, log))
     store = Store(cluster, log)
-    return Shared(cluster, store, Lanes(), SystemClock(), log, ending, listeners, starters=(told.started,))
+    return Shared(cluster, store, Lanes(), SystemClock(), log, stopping, listeners, starters=(notifier.started,))
 
 
 def _to_its_end(runner: Runner, patience: float) -> tuple[Ended, int]:
-    """Run it in a thread, for a signal comes to this one; how it ended, and the exit code."""
+    """Run the job in a thread, leaving the main thread to handle signals. Return its result and exit code."""
     from concurrent.futures import ThreadPoolExecutor
 
     from drkit import process
     from drkit.schedule.events import Outcome
 
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(runner.run_now, patience)
+        future = pool.submit(runner.run_now, patience)
         try:
-            ending = running.result()
+            result = future.result()
         except KeyboardInterrupt:
             process.forget_interrupt()
             runner.end()
-            ending = running.result()
-    if ending.outcome is Outcome.INTERRUPTED:
-        return ending, 130
-    status = ending.exit_code
-    return ending, 1 if status is None or status < 0 or ending.outcome is Outcome.TIMED_OUT else status
+            result = future.result()
+    if result.outcome is Outcome.INTERRUPTED:
+        return result, 130
+    status = result.exit_code
+    return result, 1 if status is None or status < 0 or result.outcome is Outcome.TIMED_OUT else status
 
 
 @handled
 def run(config_file: ConfigOption = None) -> None:
-    """Run the jobs at their times until told to end; SIGTERM and Ctrl-C undo what runs, and end with 0.
+    """Run the scheduler until it is stopped.
 
-    Runs that were missed, such as while the machine was off, are made up for by one. A configuration that was changed
-    is seen within half a minute and counts as soon as no job runs; a wrong one is told of, and changes nothing. Says
-    what it does on stderr: in lines of JSON where that is no terminal, or as DRKIT_LOG=json|text has it.
+    SIGTERM and Ctrl-C stop running jobs, revert their changes and exit with 0. A job that missed runs, for example
+    while the machine was off, runs once to catch up.
+
+    Changes to drkit.yaml are noticed within 30 seconds and applied when no job is running. If the new file is invalid,
+    drkit reports it, keeps the old schedule and fails jobs until you fix it.
+
+    Logs go to stderr: text on a terminal and JSON lines otherwise. Set DRKIT_LOG=json|text to override.
     """
     from drkit import process
     from drkit.observe.log import Level
     from drkit.schedule.daemon import Daemon
 
-    found = _prepared(config_file)
+    current = _prepared(config_file)
     try:
         while True:
-            log, daemon = found.shared.log, Daemon(found.jobs, found.shared)
-            for name in found.untimed:
+            log, daemon = current.shared.log, Daemon(current.jobs, current.shared)
+            for name in current.untimed:
                 log.say(Level.WARNING, _UNTIMED.format(name))
             with daemon.running():
-                log.say(Level.INFO, f"runs {len(found.jobs)} jobs: {', '.join(job.name for job in found.jobs)}")
-                found = _changed(config_file, found, daemon)
-            log.say(Level.INFO, "the configuration has changed: begins anew with it")
+                log.say(Level.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}")
+                current = _changed(config_file, current, daemon)
+            log.say(Level.INFO, "the configuration has changed: reloading")
     except KeyboardInterrupt:
         process.forget_interrupt()
-        found.shared.log.say(Level.INFO, "ended")
+        current.shared.log.say(Level.INFO, "stopped")
 
 
 @dataclass(frozen=True)
 class _Prepared:
-    """What a scheduler runs, and how the configuration said it."""
+    """The scheduler's jobs, and the configuration text that they came from."""
 
     text: str
     jobs: tuple[Job, ...]
@@ -165,19 +173,18 @@ def _prepared(config_file: Path | None) -> _Prepared:
 
     file = find(config_file).resolve()
     text = read_text(file)
-    config, wanted = _wanted(file)
-    return _Prepared(text, wanted, _shared(config, file), _untimed(config))
+    config, scheduled = _wanted(file)
+    return _Prepared(text, scheduled, _shared(config, file), _untimed(config))
 
 
 def _untimed(config: Config) -> tuple[str, ...]:
-    """The vaults whose time nobody says."""
     from drkit.config.model import GROUPS
 
     return tuple(name for name, vault in config.vaults.items() if vault.schedule is None and name in GROUPS)
 
 
 def _changed(config_file: Path | None, known: _Prepared, daemon: Daemon) -> _Prepared:
-    """Wait until the configuration says something else, is right, and no job runs."""
+    """Wait until the configuration has changed, is valid, and no job is running."""
     import time
 
     from drkit.config.load import find, read_text
@@ -185,45 +192,48 @@ def _changed(config_file: Path | None, known: _Prepared, daemon: Daemon) -> _Pre
     from drkit.observe.log import Level
     from drkit.schedule.daemon import LOOK_SECONDS
 
-    told = ""
+    last_error = ""
     while True:
         time.sleep(LOOK_SECONDS)  # or until a signal
         try:
             text = read_text(find(config_file))
             if text != known.text and not daemon.busy:
                 return _prepared(config_file)
-            told = "" if text == known.text else told
+            last_error = "" if text == known.text else last_error
         except DrkitError as error:
-            if error.message != told:
-                told = error.message
-                said = f"the configuration has changed and cannot be used: jobs fail until it is mended: {told}"
-                known.shared.log.say(Level.ERROR, said)
+            if error.message != last_error:
+                last_error = error.message
+                message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
+                known.shared.log.say(Level.ERROR, message)
 
 
 @handled
 def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """What comes next, and how each job went. Without a scheduler that runs, what would come."""
+    """Show each job's next run and last result."""
     from drkit import state
     from drkit.clock import SystemClock
     from drkit.observe.log import TextLog
     from drkit.schedule.show import HEADINGS, View
     from drkit.schedule.store import Store, lock_name
 
-    config, wanted = _wanted(config_file)
+    config, scheduled = _wanted(config_file)
     cluster = config.cluster.name
-    records = Store(cluster, TextLog()).all(job.name for job in wanted)
-    view = View(cluster, state.holder(lock_name(cluster)), wanted, records, SystemClock().now())
+    records = Store(cluster, TextLog()).all(job.name for job in scheduled)
+    view = View(cluster, state.holder(lock_name(cluster)), scheduled, records, SystemClock().now())
     if as_json:
         show_json(view.as_json())
         return
-    runs = "NO SCHEDULER RUNS" if view.scheduler is None else f"scheduler: {view.scheduler}"
-    print(f"cluster {printable(cluster)}: {runs}")
+    status = "SCHEDULER NOT RUNNING" if view.scheduler is None else f"scheduler: {view.scheduler}"
+    print(f"cluster {printable(cluster)}: {status}")
     table(list(HEADINGS), view.rows())
 
 
 @handled
 def unit(config_file: ConfigOption = None) -> None:
-    """Print a systemd unit that runs the scheduler as the user who asks for it."""
+    """Print a systemd unit for the scheduler.
+
+    The service runs as the current user.
+    """
     import getpass
 
     from drkit import process, state
@@ -234,23 +244,22 @@ def unit(config_file: ConfigOption = None) -> None:
     for name in _untimed(config):
         typer.echo(f"warning: {_UNTIMED.format(name)}: add vaults.{name}.schedule", err=True)
     command = (*process.DRKIT, "schedule", "run", "--config", str(find(config_file).resolve()))
-    place = units.Place(getpass.getuser(), command, state.state_dir(), state.cache_dir(), units.writable(config))
+    installation = units.Place(getpass.getuser(), command, state.state_dir(), state.cache_dir(), units.writable(config))
     on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    print(units.text(config.cluster.name, place, on_servers=on_servers), end="")
+    print(units.text(config.cluster.name, installation, on_servers=on_servers), end="")
 
 
 def _wanted(config_file: Path | None) -> tuple[Config, tuple[Job, ...]]:
-    """The configuration, and the jobs that it asks for."""
     from drkit.errors import ConfigurationError
     from drkit.schedule.jobs import jobs
 
     config, file = _read(config_file)
-    wanted = jobs(config, file)
-    if not wanted:
+    scheduled = jobs(config, file)
+    if not scheduled:
         raise ConfigurationError(
-            f"{file}: nothing is scheduled", 'give a vault its times, such as schedule: "0 3 * * *"'
+            f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
         )
-    return config, wanted
+    return config, scheduled
 
 
 def _read(config_file: Path | None) -> tuple[Config, Path]:

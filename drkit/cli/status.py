@@ -19,26 +19,26 @@ def add_to(app: typer.Typer) -> None:
 @handled
 def status(
     html: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Write it as one self-contained page too.")
+        Path | None, typer.Option("--html", metavar="FILE", help="Also write the status as a self-contained HTML page.")
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Could this cluster be lost right now? First the answer, then why, and where everything stands.
+    """Show whether the cluster could be restored right now.
 
-    For each source the newest whole backup, its age against its schedule, and when a restore last proved it; then
-    vaults, drills, restores and jobs. The answer is safe, at risk or would be lost.
+    The answer is safe, at risk or would be lost, followed by what to fix. Then lists the newest complete backup of each
+    source with its age and last verification, and the state of vaults, drills, restores and jobs.
     """
     from drkit import state
     from drkit.observe.standing import page, text
 
-    standing, refused = standing_of(set_up(config_file))
+    result, vault_error = standing_of(set_up(config_file))
     if html is not None:
-        state.write_durably(html, mask(page.html(standing)))
-    if refused is not None:
-        raise refused
+        state.write_durably(html, mask(page.html(result)))
+    if vault_error is not None:
+        raise vault_error
     if as_json:
-        show_json(standing.as_json())
+        show_json(result.as_json())
         return
-    for line in text.of_standing(standing):
+    for line in text.of_standing(result):
         print(mask(line))

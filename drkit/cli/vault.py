@@ -28,10 +28,10 @@ def accept_rollback(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Use a vault again that you restored from a snapshot, and give up the recovery points made since.
+    """Accept a vault that you restored from a snapshot.
 
-    Run it once, on any machine with the signing key, before the next backup. If you did not restore the vault
-    yourself, read this first: drkit runbook vault-rolled-back
+    The recovery points created after the snapshot are given up. Run this once, on any machine with the signing key,
+    before the next backup. If you did not restore the vault yourself, first read: drkit runbook vault-rolled-back
     """
     from drkit.backup.accept_rollback import accept, is_rolled_back
     from drkit.clock import SystemClock

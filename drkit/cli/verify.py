@@ -28,7 +28,7 @@ def add_to(app: typer.Typer) -> None:
 @handled
 def verify(
     point: Annotated[
-        str, typer.Argument(help="One point; left out, all of them (with --deep, the newest of each source).")
+        str, typer.Argument(help="A recovery point. Default: all, or with --deep the newest backup of each source.")
     ] = "",
     deep: Annotated[
         bool, typer.Option("--deep", help="Restore into a scratch server and compare the contents.")
@@ -36,17 +36,19 @@ def verify(
     api: Annotated[
         Path | None,
         typer.Option(
-            "--api", metavar="KUBECONFIG", help="With --deep: try every object on this cluster too, as a dry run."
+            "--api", metavar="KUBECONFIG", help="With --deep: also apply every object to this cluster as a dry run."
         ),
     ] = None,
     from_vault: Annotated[str, typer.Option(metavar="NAME", help="Verify only the copies in this vault.")] = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove that what the vaults hold is what was sealed; with --deep, that it can be restored.
+    """Verify that backups are intact and can be restored.
 
-    Without a point, it reads the newest archives and some older ones, so that each is read once in
-    vaults.NAME.read_every (30 days). With a point, it reads all archives of that point.
+    Compares the archives with their signed checksums. Only --deep tests a restore.
+
+    Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
+    (30 days). With POINT, reads all archives of that point.
     """
     from drkit.clock import SystemClock, to_text
     from drkit.errors import NoSuchPoint, UsageError
@@ -54,31 +56,31 @@ def verify(
     from drkit.verify.run import Verify
 
     if api is not None and not deep:
-        raise UsageError("--api belongs to --deep")
+        raise UsageError("--api requires --deep")
     setup = set_up(config_file)
-    with reporter() as telling:
-        work = Verify(setup.config, setup.vaults, setup.verifier, SystemClock(), telling, from_vault=from_vault)
-        catalogue = setup.catalogue(from_vault=from_vault)
-        point = catalogue.find(point).id if point else ""
-        if point and from_vault and not catalogue.find(point).part(from_vault):
+    with reporter() as progress:
+        verification = Verify(setup.config, setup.vaults, setup.verifier, SystemClock(), progress, from_vault=from_vault)
+        catalog = setup.catalogue(from_vault=from_vault)
+        point = catalog.find(point).id if point else ""
+        if point and from_vault and not catalog.find(point).part(from_vault):
             raise NoSuchPoint(f"no archive of {point} found in vault {from_vault}", f"drkit points show {point}")
         if not point:
-            work.everything(catalogue)
+            verification.everything(catalog)
         elif not deep:
-            work.checksums(catalogue.find(point))
+            verification.checksums(catalog.find(point))
         if deep:
-            chosen = _to_restore(catalogue, point, setup.config)
-            for warning in chosen.warnings:
-                telling.warn(warning)
-            work.restored(chosen, _connect(api))
-        covered = {} if point else work.read_due(catalogue)
+            selected = _to_restore(catalog, point, setup.config)
+            for warning in selected.warnings:
+                progress.warn(warning)
+            verification.restored(selected, _connect(api))
+        covered = {} if point else verification.read_due(catalog)
     now = to_text(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
-    remembered.note(setup.config.cluster.name, work.findings.items, now, deep=deep, point=scope)
-    _show(work.findings, [each.message for each in work.unreached], covered, deep=deep, as_json=as_json)
-    if work.findings.wrong:
+    remembered.note(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
+    _show(verification.findings, [error.message for error in verification.unreached], covered, deep=deep, as_json=as_json)
+    if verification.findings.wrong:
         raise typer.Exit(13)
-    for error in work.unreached:
+    for error in verification.unreached:
         raise error
 
 
@@ -92,31 +94,31 @@ def _to_restore(catalogue: Catalogue, point: str, config: Config) -> RecoverySet
 
 
 def _show(findings: Findings, unreached: list[str], covered: dict[str, Coverage], *, deep: bool, as_json: bool) -> None:
-    wrong = findings.wrong
+    failures = findings.wrong
     if as_json:
-        looked_at = [{"what": item.what, "wrong": list(item.wrong)} for item in findings.items]
-        verified = not wrong and not unreached
+        checked = [{"what": item.what, "wrong": list(item.wrong)} for item in findings.items]
+        verified = not failures and not unreached
         show_json(
             {
                 "verified": verified,
                 "deep": deep,
-                "looked_at": looked_at,
+                "looked_at": checked,
                 "unreached": unreached,
                 "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
             }
         )
         return
     for item in findings.items:
-        print(f"{'WRONG' if item.wrong else 'ok':<6}{printable(item.what)}")
+        print(f"{'FAIL' if item.wrong else 'ok':<6}{printable(item.what)}")
         for text in item.wrong:
             print(indented(text, 6))
     for vault, coverage in covered.items():
         print(f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {age(coverage.period)}")
     unread = sum(coverage.archives - coverage.read for coverage in covered.values())
-    whole = "all that could be looked at is as it was sealed" if unreached else "everything is as it was sealed"
+    summary = "all reachable archives are intact" if unreached else "everything is intact"
     if unread:
-        whole = f"no damage found; {unread} archives were not read yet, later runs read them"
-    print(whole if not wrong else f"NOT as it was sealed: {len(wrong)}")
+        summary = f"no damage found; {unread} archives were not read yet, later runs read them"
+    print(summary if not failures else f"FAILED checks: {len(failures)}")
 
 
 def _connect(kubeconfig: Path | None) -> Api | None:

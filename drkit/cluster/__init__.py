@@ -1,1 +1,1 @@
-"""The cluster as it runs: its nodes, its API, and what k3s and CloudNativePG keep where."""
+"""Access to a running cluster: the Kubernetes API, nodes, k3s and CloudNativePG."""

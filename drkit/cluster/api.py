@@ -1,4 +1,8 @@
-"""A cluster's API over HTTP; see ``drkit.cluster.kube`` for what it promises."""
+"""The Kubernetes API client, which implements the protocols of ``drkit.cluster.kube`` over HTTP.
+
+Since Kubernetes 1.26, discovery returns one aggregated document (KEP-3352). Older servers return a list of groups,
+which must be queried one by one.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,9 @@ if TYPE_CHECKING:
     from drkit.cluster.watching import ObjectWatch
 
 PAGE: Final = 500
-"""Objects in a page; kubectl's and client-go's own number."""
+"""Objects per page, as in kubectl and client-go."""
 LARGEST_PAGE: Final = 4 * 1024 * 1024
-"""Bytes of a page: one that has more is asked for again with fewer objects, so that memory does not grow with them."""
+"""A larger page is requested again with fewer objects, to bound memory use."""
 _FEWER: Final = 8
 _JSON: Final = "application/json"
 _APPLY: Final = "application/apply-patch+yaml"
@@ -45,64 +49,56 @@ _FAILED: Final = 400
 _SHOWN: Final = 400
 _HINTS: Final = {
     _UNAUTHORIZED: NOT_ACCEPTED,
-    _FORBIDDEN: "give that user the rights in drkit/cluster/rbac.yaml",
+    _FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
 }
 
 
 class HttpApi:
-    """One API server. Safe to use from several threads."""
+    """A thread-safe client for one API server."""
 
     def __init__(self, transport: Transport | Tunnel) -> None:
         self._transport = transport
 
     @property
     def server(self) -> str:
-        """Its address, for messages."""
         return self._transport.server
 
     def connection(self) -> Connection:
-        """What another protocol needs to reach the same server as the same user."""
+        """Return the address and credentials for opening a streaming connection."""
         return self._transport.connection()
 
     def get(self, path: str) -> Object:
-        """What is at a path, query included."""
         return self._ask(path)
 
     def discover(self) -> Discovery:
-        """Every kind that the API serves, one version of each."""
-        found: list[Resource] = []
+        resources: list[Resource] = []
         failed: dict[str, str] = {}
         for root in ("/api", "/apis"):
             document = self._ask(root, accept=discovery.ACCEPT)
             try:
                 if document.get("kind") == discovery.AGGREGATED:
-                    fresh, one_by_one = discovery.aggregated(document)
-                    found += fresh
+                    fresh, unresolved = discovery.aggregated(document)
+                    resources += fresh
                 else:
-                    one_by_one = discovery.versions(document)
+                    unresolved = discovery.versions(document)
             except (TypeError, KeyError, AttributeError):
                 self._malformed(root)
-            found += self._kinds(one_by_one, failed)
-        return Discovery(discovery.one_version_each(found), failed)
+            resources += self._kinds(unresolved, failed)
+        return Discovery(discovery.one_version_each(resources), failed)
 
     def _kinds(self, group_versions: list[str], failed: dict[str, str]) -> list[Resource]:
-        """The kinds of group versions that have to be asked for; those that cannot be had go to ``failed``."""
-        found: list[Resource] = []
+        """Query each group version for its resource types, and record errors in ``failed``."""
+        resources: list[Resource] = []
         for name, root in zip(group_versions, discovery.roots(group_versions), strict=True):
             try:
-                found += discovery.kinds(self._ask(root, patient=False))
+                resources += discovery.kinds(self._ask(root, patient=False))
             except KubeRefused as error:
                 failed[name] = error.message
             except (TypeError, KeyError, AttributeError):
-                failed[name] = "what it says that it serves is malformed"
-        return found
+                failed[name] = "its discovery document is malformed"
+        return resources
 
     def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
-        """The pages of a list, each with its ``items`` and the list's ``metadata.resourceVersion``.
-
-        Raises:
-            KubeExpired: the list's next page is gone (410): what came so far is not the whole.
-        """
         query = {"labelSelector": selector} if selector else {}
         token, limit = "", PAGE
         while True:
@@ -112,52 +108,47 @@ class HttpApi:
                 self._malformed(path)
             page["items"] = items or []
             yield page
-            following = metadata.get("continue") or ""
-            if following and following == token:
-                self._malformed(path)  # it would go on for ever
-            token = following
+            next_token = metadata.get("continue") or ""
+            if next_token and next_token == token:
+                self._malformed(path)  # a repeated token would loop forever
+            token = next_token
             if not token:
                 return
 
     def _page(self, path: str, query: Mapping[str, str], limit: int) -> tuple[Object, int]:
-        """One page, and the number of objects that the next one may have."""
+        """Return one page and the limit to use for the next."""
         while limit > 1:
             try:
                 return self._ask(f"{path}?{urlencode({**query, 'limit': limit})}", largest=LARGEST_PAGE), limit
             except TooLarge:
                 limit = max(1, limit // _FEWER)
-        # One object can be as large as the API lets it; so can a list whose server does not know of pages.
+        # No page size limit here: one object may exceed it, and some servers do not support pagination.
         return self._ask(f"{path}?{urlencode({**query, 'limit': 1})}"), 1
 
     @contextmanager
     def watch(self, path: str, version: str) -> Iterator[ObjectWatch]:
-        """Begin to watch the objects that are listed at a path, from a list's version on. Leaving the body ends it."""
         try:
-            with opened(self.connection(), path, version, self._transport.limits) as begun:
-                yield begun
+            with opened(self.connection(), path, version, self._transport.limits) as stream:
+                yield stream
         except Refusal as error:
             self._object(path, Answer(error.status, error.kind, error.body))
             self._malformed(path)
 
     def create(self, path: str, obj: Object) -> Object:
-        """Make one object where none of its name is; 409 where one is."""
         return self._change("POST", path, {"fieldManager": FIELD_MANAGER}, _JSON, json.dumps(obj).encode())
 
     def apply(
         self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
     ) -> Object:
-        """Server-side apply of one object."""
         query = {"fieldManager": manager} | ({"force": "true"} if take_over else {})
         query |= {"dryRun": "All"} if dry_run else {}
-        # As YAML, not as JSON: the server reads it with a YAML parser, which breaks lines inside JSON's text at U+0085.
+        # The server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
         return self._change("PATCH", path, query, _APPLY, emit(obj).encode())
 
     def patch(self, path: str, patch: Object) -> Object:
-        """Merge into one object that is there (RFC 7386: lists are replaced, ``None`` removes), and return it."""
         return self._change("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, json.dumps(patch).encode())
 
     def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
-        """Let one object be deleted, and say whether it was there."""
         options: Object = {"kind": "DeleteOptions", "apiVersion": "v1"}
         options["propagationPolicy"] = "Orphan" if orphan else "Background"
         if grace is not None:
@@ -173,7 +164,6 @@ class HttpApi:
         return True
 
     def evict(self, path: str, *, uid: str) -> bool:
-        """Let one pod be deleted as far as its disruption budgets allow, and say whether it was there."""
         namespace, _, name = path.partition("/namespaces/")[2].split("/")
         eviction = {
             "kind": "Eviction",
@@ -192,77 +182,71 @@ class HttpApi:
     def _change(
         self, method: str, path: str, query: Mapping[str, str], kind: str, body: bytes, *, patient: bool = True
     ) -> Object:
-        """The answer to a request that changes something, and may be repeated."""
+        """Send a write request, which must be safe to repeat."""
         target = f"{path}?{urlencode(query)}" if query else path
         headers = {"Accept": _JSON, "Content-Type": kind}
         try:
-            answer = self._transport.request(method, target, headers=headers, body=body, patient=patient)
+            response = self._transport.request(method, target, headers=headers, body=body, patient=patient)
         except TooLarge:
             raise self._too_large(path) from None
-        return self._object(path, answer)
+        return self._object(path, response)
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
     ) -> AbstractContextManager[PodExecution]:
-        """Start a program in a container. Leaving the body ends it there too; see ``drkit.cluster.execution``."""
         return execute(self.connection(), namespace, pod, container, argv, stdin=stdin)
 
     def _ask(self, path: str, *, accept: str = _JSON, largest: int = LARGEST_BYTES, patient: bool = True) -> Object:
         try:
-            answer = self._transport.request(
+            response = self._transport.request(
                 "GET", path, headers={"Accept": accept, "Accept-Encoding": "gzip"}, largest=largest, patient=patient
             )
         except TooLarge:
             if largest < LARGEST_BYTES:
                 raise
             raise self._too_large(path) from None
-        return self._object(path, answer)
+        return self._object(path, response)
 
     def _object(self, path: str, answer: Answer) -> Object:
-        """The answer's JSON object.
-
-        Raises:
-            KubeRefused: it is an error.
-        """
         try:
-            found: Any = json.loads(answer.body, parse_constant=_no_number)
+            document: Any = json.loads(answer.body, parse_constant=_no_number)
         except (ValueError, RecursionError):
-            found = None
+            document = None
         if answer.status >= _FAILED:
-            raise self._refused(path, answer, found)
-        if answer.status >= 300 or not isinstance(found, dict):  # noqa: PLR2004 - HTTP: neither done nor an error
+            raise self._refused(path, answer, document)
+        if answer.status >= 300 or not isinstance(document, dict):  # noqa: PLR2004 - HTTP redirects
             self._malformed(path)
-        return found
+        return document
 
     def _refused(self, path: str, answer: Answer, found: Any) -> KubeRefused:
         message = found.get("message") if isinstance(found, dict) else None
-        said = message if isinstance(message, str) and message else answer.body[:_SHOWN].decode(errors="replace")
-        said = " ".join(said.split())[:_SHOWN]
-        kind = KubeExpired if answer.status == _GONE else KubeRefused
-        where = path.partition("?")[0]
-        return kind(
+        reason = message if isinstance(message, str) and message else answer.body[:_SHOWN].decode(errors="replace")
+        reason = " ".join(reason.split())[:_SHOWN]
+        error_type = KubeExpired if answer.status == _GONE else KubeRefused
+        resource_path = path.partition("?")[0]
+        return error_type(
             answer.status,
-            f"the API at {self.server} answered {answer.status} to {where}: {said}",
+            f"the API at {self.server} returned {answer.status} for {resource_path}: {reason}",
             _HINTS.get(answer.status, ""),
-            said,
+            reason,
             _causes(found),
         )
 
     def _malformed(self, path: str) -> NoReturn:
         raise KubeUnreachable(
-            f"what answers at {self.server} is no Kubernetes API, or a broken one: {path.partition('?')[0]}",
-            "look at the server in cluster.kubeconfig",
+            f"{self.server} did not return a valid Kubernetes API response: {path.partition('?')[0]}",
+            "check the server address in cluster.kubeconfig",
         )
 
     def _too_large(self, path: str) -> DrkitError:
-        return KubeRefused(0, f"the API at {self.server} answered {path.partition('?')[0]} with more than drkit reads")
+        return KubeRefused(0, f"the API at {self.server} sent an oversized response for {path.partition('?')[0]}")
 
 
 def _causes(found: Any) -> tuple[Cause, ...]:
     details = found.get("details") if isinstance(found, dict) else None
     causes = details.get("causes") if isinstance(details, dict) else None
-    named = [each for each in causes if isinstance(each, dict)] if isinstance(causes, list) else []
-    return tuple(Cause(*(str(each.get(key) or "") for key in ("reason", "field", "message"))) for each in named)
+    valid = [cause for cause in causes if isinstance(cause, dict)] if isinstance(causes, list) else []
+    return tuple(Cause(*(str(cause.get(key) or "") for key in ("reason", "field", "message"))) for cause in valid)
 
 
 def _are_objects(items: Any) -> bool:
@@ -270,9 +254,9 @@ def _are_objects(items: Any) -> bool:
 
 
 def _no_number(text: str) -> NoReturn:
-    raise ValueError(text)  # NaN and Infinity, which Python reads and JSON does not have
+    raise ValueError(text)  # Python accepts NaN and Infinity, but JSON does not
 
 
 def connect(access: Access, limits: Limits = POLITE) -> HttpApi:
-    """The API that a kubeconfig describes. Nothing is asked of it yet."""
+    """Return a client that connects on first use."""
     return HttpApi(Transport(access, SystemClock(), limits=limits))

@@ -1,4 +1,4 @@
-"""Which claims' files are backed up, and where the volume of a claim is: on which node's disk, at which path. Pure."""
+"""Select the claims to back up, locate their volumes, and find the volumes that no backup covers."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ HOST = "kubernetes.io/hostname"
 
 @dataclass(frozen=True)
 class Place:
-    """Where a volume's files are: a node, as its label of the host name has it, and an absolute path there."""
+    """The location of a volume: a node's hostname label and an absolute path."""
 
     node: str
     path: str
 
 
 def chosen(entries: Iterable[Volumes], claims: Iterable[Object]) -> dict[Claim, tuple[str, ...]]:
-    """The claims that entries of ``volumes`` mean, with the vaults of each; one that is named need not be there."""
-    there = list(claims)
-    found: dict[Claim, tuple[str, ...]] = {}
+    """Return the vaults for each claim that ``volumes`` selects. A claim selected by name need not exist."""
+    existing = list(claims)
+    vaults_by_claim: dict[Claim, tuple[str, ...]] = {}
     for entry in entries:
-        for claim in _meant(entry, there):
-            found[claim] = tuple(dict.fromkeys((*found.get(claim, ()), *entry.vaults)))
-    return dict(sorted(found.items()))
+        for claim in _meant(entry, existing):
+            vaults_by_claim[claim] = tuple(dict.fromkeys((*vaults_by_claim.get(claim, ()), *entry.vaults)))
+    return dict(sorted(vaults_by_claim.items()))
 
 
 def _meant(entry: Volumes, claims: Sequence[Object]) -> list[Claim]:
@@ -49,30 +49,25 @@ def _meant(entry: Volumes, claims: Sequence[Object]) -> list[Claim]:
 
 
 def key_of(claim: Object) -> Claim:
-    """A claim's namespace and name."""
+    """Return a claim's namespace and name."""
     return claim["metadata"].get("namespace", ""), claim["metadata"]["name"]
 
 
 def place(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Object]) -> Place:
-    """Where a claim's volume is.
-
-    Args:
-        claim: its namespace and name.
-        claims: all claims.
-        volumes: all volumes by name.
+    """Return the node and path of a claim's volume.
 
     Raises:
-        SourceFailed: it has none, or one that is not on one node's own disk.
+        SourceFailed: the claim is missing or unbound, or its volume is not local to one node.
     """
-    named = "/".join(claim)
+    label = "/".join(claim)
     if claim not in claims:
-        raise SourceFailed(f"there is no claim {named}", "see what there is: kubectl get pvc -A")
+        raise SourceFailed(f"claim {label} not found", "list the claims: kubectl get pvc -A")
     volume = volumes.get((claims[claim].get("spec") or {}).get("volumeName") or "")
     if volume is None:
-        raise SourceFailed(f"the claim {named} has no volume yet", "it gets one with the first pod that mounts it")
+        raise SourceFailed(f"the claim {label} has no volume yet", "start a pod that mounts the claim")
     if not is_bound(claims[claim], volume):
         raise SourceFailed(
-            f"the claim {named} names the volume {volume['metadata']['name']}, which is not bound to it",
+            f"the claim {label} names the volume {volume['metadata']['name']}, which is not bound to it",
             f"inspect the claim: kubectl describe pvc -n {claim[0]} {claim[1]}",
         )
     spec = volume.get("spec") or {}
@@ -80,11 +75,11 @@ def place(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Ob
     hosts = _hosts(spec)
     if not path or len(hosts) != 1:
         raise SourceFailed(
-            f"the volume of {named} is not on the disk of one node, as those of local-path are",
-            "leave it out of volumes, and back it up where it is",
+            f"the volume of {label} is not local to one node, as local-path volumes are",
+            "remove it from `volumes` and back it up with its storage system",
         )
     if not path.startswith("/") or path == "/" or {"", ".", ".."} & set(path.strip("/").split("/")):
-        raise SourceFailed(f"the volume of {named} says that it is at {path!r}, where no volume is")
+        raise SourceFailed(f"the volume of {label} has the invalid path {path!r}")
     return Place(hosts[0], path.rstrip("/"))
 
 
@@ -98,17 +93,16 @@ def is_bound(claim: Object, volume: Object) -> bool:
 
 
 def _hosts(spec: Mapping[str, Any]) -> list[str]:
-    """The hosts that a volume's affinity names."""
     required = (spec.get("nodeAffinity") or {}).get("required") or {}
     return [
         str(value)
         for term in required.get("nodeSelectorTerms") or []
-        for each in term.get("matchExpressions") or []
-        if each.get("key") == HOST and each.get("operator") == "In"
-        for value in each.get("values") or []
+        for expression in term.get("matchExpressions") or []
+        if expression.get("key") == HOST and expression.get("operator") == "In"
+        for value in expression.get("values") or []
     ]
 
 
 def node_names(nodes: Iterable[Object]) -> dict[str, str]:
-    """Names of nodes by their labels of the host name, which is another one where a cloud gives it."""
-    return {(each["metadata"].get("labels") or {}).get(HOST, ""): each["metadata"]["name"] for each in nodes}
+    """Map hostname labels to node names. The two can differ with a cloud provider."""
+    return {(node["metadata"].get("labels") or {}).get(HOST, ""): node["metadata"]["name"] for node in nodes}

@@ -1,4 +1,4 @@
-"""The clusters of CloudNativePG, and which of a cluster's instances a backup reads."""
+"""Find CloudNativePG clusters and choose the instance to back up."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ CLUSTER_LABEL = "cnpg.io/cluster"
 POOLER_LABEL = "cnpg.io/poolerName"
 CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
-"""How long a source waits for a primary: longer than a failover takes where nothing is tuned (about a minute)."""
+"""How long to wait for a primary. A failover with default settings takes about a minute."""
 _LOOK_SECONDS = 1.0
-# What is said, in the C locale, to a client by a server that leaves it, or of one that has not begun to listen again.
+# Client errors, in the C locale, that indicate a server shutdown, restart or failover.
 _LEFT = re.compile(
-    r"terminating connection|server closed the connection|connection to server was lost|the connection was cut"
+    r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
     r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
-    r"|in a read-only transaction"  # it is the primary no more, or does not know just now whether it is
+    r"|in a read-only transaction"  # the server was demoted, or its role is undecided
     r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
 )
 
@@ -37,7 +37,7 @@ Role = Literal["primary", "replica"]
 
 @dataclass(frozen=True, order=True)
 class PostgresCluster:
-    """A cluster by its name."""
+    """The name of a CloudNativePG cluster."""
 
     namespace: str
     name: str
@@ -48,7 +48,7 @@ class PostgresCluster:
 
 @dataclass(frozen=True)
 class Instance:
-    """A running server of a cluster: its pod, and the container by its id, which a restart changes."""
+    """A running PostgreSQL server. ``container_id`` changes with every restart."""
 
     cluster: PostgresCluster
     pod: str
@@ -57,64 +57,58 @@ class Instance:
 
 
 def clusters(kube: Api) -> list[PostgresCluster]:
-    """All clusters of all namespaces; none where CloudNativePG is not installed.
-
-    Raises:
-        SourceFailed: the API does not answer, or does not let us list them.
-    """
-    found = list_if_served(kube, f"{ROOT}/clusters")
-    return sorted(PostgresCluster(each["metadata"]["namespace"], each["metadata"]["name"]) for each in found)
+    """Return the clusters of all namespaces, or an empty list if CloudNativePG is not installed."""
+    objects = list_if_served(kube, f"{ROOT}/clusters")
+    return sorted(PostgresCluster(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
 
 
 def instance(
     kube: Api, cluster: PostgresCluster, wanted: Role, *, pause: Callable[[float], None] = process.pause
 ) -> Instance:
-    """The instance to read: the primary, or where it is wanted and there is one, a replica.
-
-    Waits while a cluster fails over, and while the API is away, as a single server's is when k3s starts again.
+    """Return the instance to back up, waiting through a failover or an API server restart.
 
     Raises:
-        SourceFailed: there is no such cluster, or it had no primary within ``WAIT_SECONDS``.
+        SourceFailed: the cluster does not exist, or had no primary within ``WAIT_SECONDS``.
     """
-    until = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + WAIT_SECONDS
     while True:
         try:
-            found = _now(kube, cluster, wanted)
+            choice = _now(kube, cluster, wanted)
         except KubeUnreachable:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise
-            found = "the API does not answer"
-        if isinstance(found, Instance):
-            return found
-        if time.monotonic() > until:
+            choice = "the API server is unreachable"
+        if isinstance(choice, Instance):
+            return choice
+        if time.monotonic() > deadline:
             raise SourceFailed(
-                f"{cluster}: {found}, after {WAIT_SECONDS:.0f} s of waiting",
-                f"look at it: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+                f"{cluster}: {choice}, after {WAIT_SECONDS:.0f} s of waiting",
+                f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
             )
         pause(_LOOK_SECONDS)
 
 
 def primary_now(kube: Api, cluster: PostgresCluster) -> Instance | str:
-    """The primary, or why there is none just now.
+    """Return the primary, or the reason why there is none.
 
     Raises:
-        SourceFailed: there is no such cluster.
+        SourceFailed: the cluster does not exist.
     """
     return _now(kube, cluster, "primary")
 
 
 def says_that_it_left(message: str) -> bool:
-    """Whether these are words with which a server leaves its client. Pure."""
+    """Return whether an error message indicates a server shutdown, restart or failover."""
     return _LEFT.search(message) is not None
 
 
 def is_still(kube: Api, read: Instance) -> bool:
-    """Whether the instance that was read runs on, in the role that it had."""
+    """Return whether the instance is still ready and has kept its role."""
     return read in ready(read.cluster, *_asked(kube, read.cluster))
 
 
 def runs_on(kube: Api, read: Instance) -> bool:
-    """The same of one that may be too busy to answer its probe: what is read of it is whole all the same."""
+    """Return whether the instance still runs in its role, even if it is too busy for its readiness probe."""
     return read in _instances(read.cluster, *_asked(kube, read.cluster), busy=True)
 
 
@@ -123,55 +117,40 @@ def _now(kube: Api, cluster: PostgresCluster, wanted: Role) -> Instance | str:
 
 
 def _asked(kube: Api, cluster: PostgresCluster) -> tuple[Object, list[Object]]:
-    """A cluster's object and its pods."""
     namespace = quote(cluster.namespace, safe="")
-    found = get_if_there(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
-    if found is None:
+    obj = get_if_there(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
+    if obj is None:
         raise SourceFailed(
-            f"there is no CloudNativePG cluster {cluster}", "mend databases: in the configuration, or the cluster"
+            f"CloudNativePG cluster {cluster} not found", "fix `databases` in the configuration, or create the cluster"
         )
     query = urlencode({"labelSelector": f"{CLUSTER_LABEL}={cluster.name}"})
     pods: list[Object] = kube.get(f"/api/v1/namespaces/{namespace}/pods?{query}")["items"] or []
-    return found, pods
+    return obj, pods
 
 
 def ready(cluster: PostgresCluster, found: Object, pods: Iterable[Object]) -> list[Instance]:
-    """The instances that can be read now, by name; a primary that is being replaced is none of them. Pure.
-
-    Args:
-        cluster: its name.
-        found: the cluster's object.
-        pods: its pods.
-    """
+    """Return the ready instances sorted by name, without a primary that is being replaced."""
     return _instances(cluster, found, pods, busy=False)
 
 
 def _instances(cluster: PostgresCluster, found: Object, pods: Iterable[Object], *, busy: bool) -> list[Instance]:
-    """See ``ready``; with those that run and do not answer their probe where ``busy`` ones count too."""
     status = found.get("status") or {}
     primary, settled = status.get("currentPrimary"), status.get("targetPrimary") == status.get("currentPrimary")
-    named = status.get("instanceNames") or []
-    there = {
+    instance_names = status.get("instanceNames") or []
+    container_ids = {
         pod["metadata"]["name"]: container
         for pod in pods
-        if pod["metadata"]["name"] in named and (container := _container_id(pod, busy=busy))
+        if pod["metadata"]["name"] in instance_names and (container := _container_id(pod, busy=busy))
     }
     return [
         Instance(cluster, name, "primary" if name == primary else "replica", container)
-        for name, container in sorted(there.items())
+        for name, container in sorted(container_ids.items())
         if name != primary or settled
     ]
 
 
 def choose(cluster: PostgresCluster, found: Object, pods: Iterable[Object], wanted: Role) -> Instance | str:
-    """The instance to read, or why there is none just now; see ``ready``. Pure.
-
-    Args:
-        cluster: its name.
-        found: the cluster's object.
-        pods: its pods.
-        wanted: ``replica`` where one is preferred; the primary is read where none is ready.
-    """
+    """Return an instance in the preferred role, else the primary, else the reason why there is none."""
     status = found.get("status") or {}
     primary, target = status.get("currentPrimary"), status.get("targetPrimary")
     if not primary:
@@ -179,15 +158,15 @@ def choose(cluster: PostgresCluster, found: Object, pods: Iterable[Object], want
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
     readable = ready(cluster, found, pods)
-    chosen = [each for each in readable if each.role == wanted] + [each for each in readable if each.role == "primary"]
-    return chosen[0] if chosen else f"its primary {primary} is not ready"
+    candidates = [item for item in readable if item.role == wanted] + [item for item in readable if item.role == "primary"]
+    return candidates[0] if candidates else f"its primary {primary} is not ready"
 
 
 def _container_id(pod: Object, *, busy: bool) -> str:
-    """The id of the container with the server, where it is ready, or runs at least, and nobody has begun to end it."""
+    """Return the id of the PostgreSQL container, or an empty string if the container is unusable."""
     if pod["metadata"].get("deletionTimestamp"):
         return ""
     containers = (pod.get("status") or {}).get("containerStatuses") or []
-    server: Object = next((each for each in containers if each["name"] == CONTAINER), {})
-    serves = server.get("ready") or (busy and "running" in (server.get("state") or {}))
-    return str(server.get("containerID", "")) if serves else ""
+    server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
+    usable = server.get("ready") or (busy and "running" in (server.get("state") or {}))
+    return str(server.get("containerID", "")) if usable else ""

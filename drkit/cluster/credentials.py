@@ -1,4 +1,4 @@
-"""Who drkit says it is, kept fresh: tokens in files are renewed, plugins are asked again."""
+"""Refresh credentials from token files and exec plugins."""
 
 from __future__ import annotations
 
@@ -22,28 +22,26 @@ if TYPE_CHECKING:
 
 NOT_ACCEPTED = (
     "the credentials in cluster.kubeconfig are not accepted: renew them; "
-    "those of a pod are its ServiceAccount's, which must be there: apply the CronJobs again"
+    "in a pod, apply the CronJobs again to recreate the ServiceAccount"
 )
-"""What to do about an answer 401."""
 _PLUGIN_SECONDS = 60.0
 _TOKEN_FILE_SECONDS = 60.0
-"""client-go reads a token's file again after this time too."""
+"""The interval at which token files are reread, as in client-go."""
 
 
 @dataclass(frozen=True)
 class _Fetched:
-    """A token or certificate, and until when it serves."""
 
     token: str = field(default="", repr=False)
     certificate: bytes = b""
     key: bytes = field(default=b"", repr=False)
     expires: datetime | None = None
     read_again: float | None = None
-    """By the monotonic clock."""
+    """Monotonic time."""
 
 
 class Identity:
-    """The credentials in force now. Safe to use from several threads."""
+    """A thread-safe cache that refreshes credentials from token files and exec plugins."""
 
     def __init__(self, access: Access, clock: Clock) -> None:
         self._access = access
@@ -53,44 +51,42 @@ class Identity:
 
     @property
     def renewable(self) -> bool:
-        """Whether asking again may give others."""
         return self._access.credentials.token_file is not None or self._access.credentials.plugin is not None
 
     def forget(self) -> None:
-        """They were refused: ask again the next time."""
         with self._lock:
             self._fetched = None
 
     def headers(self) -> dict[str, str]:
-        """What each request carries.
+        """Return the authentication headers.
 
         Raises:
-            ConfigurationError: they cannot be had.
+            ConfigurationError: the token file or the plugin failed.
         """
         token = self._current().token
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def context(self) -> ssl.SSLContext:
-        """The settings of TLS: whom to trust, and the client's certificate.
+        """Return a TLS context with the cluster's CA and the client certificate.
 
         Raises:
-            ConfigurationError: a certificate or key is none, or they do not belong together.
+            ConfigurationError: a certificate or key is invalid, or the two do not match.
         """
         authority = self._access.authority
         try:
             context = ssl.create_default_context(cadata=authority.decode("ascii") if authority else None)
-        except (ssl.SSLError, ValueError):
-            raise ConfigurationError(f"certificate-authority of {self._access.server}: expected PEM") from None
-        # Clusters' own authorities often lack the key identifiers that newer Pythons ask for.
+        except (ssl.SSLError, ValueError) as error:
+            raise ConfigurationError(f"certificate-authority of {self._access.server}: expected PEM") from error
+        # Many cluster CAs omit the key identifiers that newer Python versions require.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         current = self._current()
         if current.certificate:
             try:
                 _load_pair(context, current.certificate, current.key)
-            except (ssl.SSLError, ValueError):
+            except (ssl.SSLError, ValueError) as error:
                 raise ConfigurationError(
                     f"client-certificate and client-key for {self._access.server}: expected a pair, in PEM"
-                ) from None
+                ) from error
         return context
 
     def _current(self) -> _Fetched:
@@ -105,27 +101,27 @@ class Identity:
         return fetched.expires is not None and self._clock.now() >= fetched.expires
 
     def _fetch(self) -> _Fetched:
-        known = self._access.credentials
-        if known.token_file is not None:
+        configured = self._access.credentials
+        if configured.token_file is not None:
             try:
-                token = known.token_file.read_text(encoding="utf-8").strip()
+                token = configured.token_file.read_text(encoding="utf-8").strip()
             except (OSError, UnicodeDecodeError) as error:
-                raise ConfigurationError(f"tokenFile: {known.token_file} cannot be read: {error}") from None
-            again = self._clock.monotonic() + _TOKEN_FILE_SECONDS
-            return _Fetched(register(token), known.certificate, known.key, read_again=again)
-        if known.plugin is not None and not known.token and not known.certificate:
-            return _ask(known.plugin)
-        return _Fetched(known.token, known.certificate, known.key)
+                raise ConfigurationError(f"tokenFile: {configured.token_file} cannot be read: {error}") from None
+            refresh_at = self._clock.monotonic() + _TOKEN_FILE_SECONDS
+            return _Fetched(register(token), configured.certificate, configured.key, read_again=refresh_at)
+        if configured.plugin is not None and not configured.token and not configured.certificate:
+            return _ask(configured.plugin)
+        return _Fetched(configured.token, configured.certificate, configured.key)
 
 
 def _load_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
-    """OpenSSL reads keys from files alone: this one exists in memory only."""
+    """Load the pair through an in-memory file, because OpenSSL reads keys only from files."""
     descriptor = os.memfd_create("client-certificate")
     try:
         view = memoryview(certificate.rstrip() + b"\n" + key)
         while view:
             view = view[os.write(descriptor, view) :]
-        # A key with a passphrase would be asked for on the terminal; an empty answer makes it an error.
+        # The empty password turns a terminal prompt for an encrypted key into an error.
         context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=lambda: b"")
     finally:
         os.close(descriptor)
@@ -133,7 +129,7 @@ def _load_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
 
 def _ask(plugin: Plugin) -> _Fetched:
     request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": {"interactive": False}}
-    # What else is in drkit's own environment is not the plugin's: its kubeconfig says under env what it needs.
+    # The plugin does not inherit drkit's environment. The kubeconfig lists its variables under `env`.
     env = {
         **process.clean_environment(),
         **plugin.environment,
@@ -141,23 +137,23 @@ def _ask(plugin: Plugin) -> _Fetched:
     }
     name = plugin.argv[0]
     try:
-        done = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env)
-    except FileNotFoundError:
-        raise ConfigurationError(f"the credential plugin {name} is not there", plugin.hint) from None
+        result = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env)
+    except FileNotFoundError as error:
+        raise ConfigurationError(f"the credential plugin {name} was not found", plugin.hint) from error
     except (OSError, process.DeadlineExceeded) as error:
-        raise ConfigurationError(f"the credential plugin {name} failed: {error}") from None
-    if done.status != 0:
+        raise ConfigurationError(f"the credential plugin {name} failed: {error}") from error
+    if result.status != 0:
         raise ConfigurationError(
-            f"the credential plugin {name} exited with {done.status}: {process.tail(done.stderr)}", plugin.hint
+            f"the credential plugin {name} exited with {result.status}: {process.tail(result.stderr)}", plugin.hint
         )
-    return _credential(name, done.stdout)
+    return _credential(name, result.stdout)
 
 
 def _credential(name: str, printed: bytes) -> _Fetched:
     try:
         status: dict[str, Any] = json.loads(printed)["status"]
         expires = status.get("expirationTimestamp")
-        fetched = _Fetched(
+        credentials = _Fetched(
             register(status.get("token") or ""),
             (status.get("clientCertificateData") or "").encode(),
             register(status.get("clientKeyData") or "").encode(),
@@ -165,6 +161,6 @@ def _credential(name: str, printed: bytes) -> _Fetched:
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ConfigurationError(f"the credential plugin {name} printed no ExecCredential with a status") from None
-    if not fetched.token and not (fetched.certificate and fetched.key):
-        raise ConfigurationError(f"the credential plugin {name} gave neither a token nor a certificate with its key")
-    return fetched
+    if not credentials.token and not (credentials.certificate and credentials.key):
+        raise ConfigurationError(f"the credential plugin {name} returned neither a token nor a certificate and key")
+    return credentials

@@ -1,8 +1,4 @@
-"""What an API says that it serves, read from its answers. Pure.
-
-Since Kubernetes 1.26 one aggregated document has all groups (https://kubernetes.io/docs/concepts/overview/kubernetes-api,
-KEP-3352); older servers answer the same request with a list of groups, whose kinds have to be asked for one by one.
-"""
+"""Parse API discovery documents."""
 
 from __future__ import annotations
 
@@ -24,17 +20,17 @@ _STALE: Final = "Stale"
 
 
 def group_version(group: str, version: str) -> str:
-    """As objects carry it."""
+    """Return the ``apiVersion`` for a group and version."""
     return f"{group}/{version}" if group else version
 
 
 def aggregated(document: Mapping[str, Any]) -> tuple[list[Resource], list[str]]:
-    """The kinds of an aggregated document, best version first within a group, and the group versions that are stale.
+    """Return the resource types, preferred version first, and the stale group versions.
 
     Raises:
-        TypeError, KeyError, AttributeError: it is none.
+        TypeError, KeyError, AttributeError: the document is malformed.
     """
-    found: list[Resource] = []
+    resources: list[Resource] = []
     stale: list[str] = []
     for group in document.get("items") or []:
         name = group["metadata"].get("name") or ""
@@ -42,12 +38,12 @@ def aggregated(document: Mapping[str, Any]) -> tuple[list[Resource], list[str]]:
             if version.get("freshness") == _STALE:
                 stale.append(group_version(name, version["version"]))
                 continue
-            found += [
-                _aggregated_kind(name, version["version"], each)
-                for each in version.get("resources") or []
-                if each.get("responseKind")
+            resources += [
+                _aggregated_kind(name, version["version"], entry)
+                for entry in version.get("resources") or []
+                if entry.get("responseKind")
             ]
-    return found, stale
+    return resources, stale
 
 
 def _aggregated_kind(group: str, version: str, each: Mapping[str, Any]) -> Resource:
@@ -62,43 +58,43 @@ def _aggregated_kind(group: str, version: str, each: Mapping[str, Any]) -> Resou
 
 
 def versions(document: Mapping[str, Any]) -> list[str]:
-    """The group versions of an old server's ``/api`` or ``/apis``, the preferred one of each group first.
+    """Return the group versions in a legacy ``/api`` or ``/apis`` document, preferred versions first.
 
     Raises:
-        TypeError, KeyError, AttributeError: it is none.
+        TypeError, KeyError, AttributeError: the document is malformed.
     """
     if document.get("kind") == "APIVersions":
         return list(document["versions"])
-    found: list[str] = []
+    ordered: list[str] = []
     for group in document.get("groups") or []:
         preferred = group["preferredVersion"]["groupVersion"]
-        every = [each["groupVersion"] for each in group["versions"]]
-        found += [preferred, *(each for each in every if each != preferred)]
-    return found
+        available = [version["groupVersion"] for version in group["versions"]]
+        ordered += [preferred, *(version for version in available if version != preferred)]
+    return ordered
 
 
 def kinds(document: Mapping[str, Any]) -> list[Resource]:
-    """The kinds of one group version's own document (``APIResourceList``).
+    """Return the resource types in an ``APIResourceList``.
 
     Raises:
-        TypeError, KeyError, AttributeError: it is none.
+        TypeError, KeyError, AttributeError: the document is malformed.
     """
     group, _, version = document["groupVersion"].rpartition("/")
     return [
-        Resource(group, version, each["name"], each["kind"], each["namespaced"], frozenset(each["verbs"]))
-        for each in document.get("resources") or []
-        if "/" not in each["name"]
+        Resource(group, version, entry["name"], entry["kind"], entry["namespaced"], frozenset(entry["verbs"]))
+        for entry in document.get("resources") or []
+        if "/" not in entry["name"]
     ]
 
 
 def one_version_each(found: Iterable[Resource]) -> tuple[Resource, ...]:
-    """Of each kind the version that came first, sorted."""
+    """Keep the first version of each resource type, and sort the result."""
     best: dict[tuple[str, str], Resource] = {}
-    for each in found:
-        best.setdefault((each.group, each.plural), each)
-    return tuple(sorted(best.values(), key=lambda each: (each.group, each.plural)))
+    for resource in found:
+        best.setdefault((resource.group, resource.plural), resource)
+    return tuple(sorted(best.values(), key=lambda resource: (resource.group, resource.plural)))
 
 
 def roots(group_versions: Sequence[str]) -> list[str]:
-    """Where each group version's own document is."""
-    return [f"/apis/{each}" if "/" in each else f"/api/{each}" for each in group_versions]
+    """Return the path of each group version's discovery document."""
+    return [f"/apis/{name}" if "/" in name else f"/api/{name}" for name in group_versions]

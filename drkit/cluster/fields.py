@@ -1,7 +1,6 @@
-"""Looking into objects of the API without trust in their shape. Pure.
+"""Type-safe accessors for the fields of Kubernetes objects.
 
-What the API gives fits its schema; what a vault gives may be anything. A value of another kind than is looked for
-counts as absent.
+Objects from a vault may have any shape, so a value of the wrong type counts as absent.
 """
 
 from __future__ import annotations
@@ -19,75 +18,75 @@ _VERSION = re.compile(r"v?(\d+)\.(\d+)(?:\.(\d+))?")
 
 
 def at(thing: Any, *path: str) -> Any:
-    """What is at a path of keys; None where there is nothing."""
+    """Return the value at a path of keys, or ``None``."""
     for key in path:
         thing = thing.get(key) if isinstance(thing, dict) else None
     return thing
 
 
 def text(thing: Any, *path: str) -> str:
-    """Likewise, a text; empty where there is none."""
-    found = at(thing, *path)
-    return found if isinstance(found, str) else ""
+    """Return the string at a path, or an empty string."""
+    value = at(thing, *path)
+    return value if isinstance(value, str) else ""
 
 
 def mapping(thing: Any, *path: str) -> dict[str, Any]:
-    """Likewise, a mapping."""
-    found = at(thing, *path)
-    return found if isinstance(found, dict) else {}
+    """Return the mapping at a path, or an empty mapping."""
+    value = at(thing, *path)
+    return value if isinstance(value, dict) else {}
 
 
 def items(thing: Any, *path: str) -> list[Any]:
-    """Likewise, a list."""
-    found = at(thing, *path)
-    return found if isinstance(found, list) else []
+    """Return the list at a path, or an empty list."""
+    value = at(thing, *path)
+    return value if isinstance(value, list) else []
 
 
 def number(thing: Any, *path: str) -> float | None:
-    """Likewise, a finite number."""
-    found = at(thing, *path)
-    if isinstance(found, bool) or not isinstance(found, int | float) or not math.isfinite(found):
+    """Return the finite number at a path, or ``None``."""
+    value = at(thing, *path)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
         return None
-    return float(found)
+    return float(value)
 
 
 def whole(thing: Any, *path: str) -> int:
-    """Likewise, a whole number; 0 where there is none."""
-    found = at(thing, *path)
-    return found if isinstance(found, int) and not isinstance(found, bool) else 0
+    """Return the integer at a path, or 0."""
+    value = at(thing, *path)
+    return value if isinstance(value, int) and not isinstance(value, bool) else 0
 
 
 def strings(thing: Any, *path: str) -> dict[str, str]:
-    """Likewise, the texts of a mapping."""
+    """Return the string-valued entries of the mapping at a path."""
     return {key: value for key, value in mapping(thing, *path).items() if isinstance(value, str)}
 
 
 def condition(obj: Any, kind: str) -> bool:
-    """Whether a condition of an object is ``True``."""
-    listed = items(obj, "status", "conditions")
-    return any(text(each, "type") == kind and text(each, "status") == "True" for each in listed)
+    """Return whether a status condition is ``True``."""
+    conditions = items(obj, "status", "conditions")
+    return any(text(entry, "type") == kind and text(entry, "status") == "True" for entry in conditions)
 
 
 def name(obj: Object) -> str:
-    """An object's name."""
+    """Return ``metadata.name``."""
     return text(obj, "metadata", "name")
 
 
 def namespace(obj: Object) -> str:
-    """An object's namespace; empty where it is in none."""
+    """Return ``metadata.namespace``, which is empty for cluster-scoped objects."""
     return text(obj, "metadata", "namespace")
 
 
 def labels(obj: Object) -> dict[str, str]:
-    """An object's labels."""
+    """Return ``metadata.labels``."""
     return strings(obj, "metadata", "labels")
 
 
 def selects(selector: Mapping[str, Any], chosen: Mapping[str, str]) -> bool:
-    """Whether a LabelSelector of the API (``matchLabels``, ``matchExpressions``) means something with these labels."""
+    """Return whether a LabelSelector matches the labels."""
     if any(chosen.get(key) != value for key, value in mapping(selector, "matchLabels").items()):
         return False
-    return all(_holds(each, chosen) for each in items(selector, "matchExpressions"))
+    return all(_holds(expression, chosen) for expression in items(selector, "matchExpressions"))
 
 
 def _holds(expression: Any, chosen: Mapping[str, str]) -> bool:
@@ -106,13 +105,13 @@ def _holds(expression: Any, chosen: Mapping[str, str]) -> bool:
 
 
 def version(written: str) -> tuple[int, int, int] | None:
-    """Major, minor and patch of a version such as ``v1.34.4+k3s1``; None where it is none."""
-    found = _VERSION.match(written)
-    return None if found is None else (int(found[1]), int(found[2]), int(found[3] or 0))
+    """Return major, minor and patch of a version such as ``v1.34.4+k3s1``, or ``None`` if it is invalid."""
+    match = _VERSION.match(written)
+    return None if match is None else (int(match[1]), int(match[2]), int(match[3] or 0))
 
 
 def options(words: Iterable[str], flag: str) -> Iterator[str]:
-    """What a command line says for a flag, each time it does: ``--flag value`` and ``--flag=value``."""
+    """Yield every value of a flag, given as ``--flag value`` or ``--flag=value``."""
     rest = iter(words)
     for word in rest:
         key, equals, value = word.partition("=")

@@ -1,8 +1,4 @@
-"""How a pod reaches the API of the cluster that it runs in: as its service account.
-
-https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/ says what the kubelet puts where, and that tokens
-are renewed in their file before they expire.
-"""
+"""API access from a pod, as its service account."""
 
 from __future__ import annotations
 
@@ -18,32 +14,30 @@ if TYPE_CHECKING:
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _HOST, _PORT = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
-_HINT = "in-cluster is for pods with a service account; elsewhere name a kubeconfig"
+_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
 
 
 def access(environment: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> Access:
-    """What a pod is told of the API, with the token as the file that it is read from, again and again.
+    """Return API access as this pod's service account.
 
-    Args:
-        environment: has the API's address.
-        directory: where the service account's ``token`` and ``ca.crt`` are.
+    See https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/.
 
     Raises:
-        ConfigurationError: this is no pod, or one without a service account.
+        ConfigurationError: drkit is not running in a pod with a service account.
     """
     host, port = environment.get(_HOST, ""), environment.get(_PORT, "")
     if not host or not port.isdecimal():
-        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {_HOST} and {_PORT} do not name an API", _HINT)
+        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {_HOST} or {_PORT} is missing or invalid", _HINT)
     token, authority = directory / "token", directory / "ca.crt"
     try:
         certificate = authority.read_bytes()
         with token.open("rb"):
-            pass  # whether it can be read; what is in it changes
+            pass  # only check access: the kubelet rotates the token
     except OSError as error:
         raise ConfigurationError(
             f"cluster.kubeconfig: in-cluster: {error.filename} cannot be read: {error.strerror}", _HINT
-        ) from None
-    if not certificate.strip():  # an empty one would mean the machine's own list of authorities
+        ) from error
+    if not certificate.strip():  # an empty CA would select the system trust store
         raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {authority} is empty", _HINT)
     name = f"[{host}]" if ":" in host else host
     return Access(f"https://{name}:{port}", certificate, "", Credentials(token_file=token))

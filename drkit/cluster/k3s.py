@@ -1,7 +1,7 @@
-"""How k3s on a node was told what to be, and where it keeps its files: pure functions over the texts of its files.
+"""Parse the configuration of k3s on a node, and locate its files.
 
-Rules are k3s's own: docs.k3s.io/installation/configuration, and pkg/configfilearg/parser.go, which puts what stands in
-its configuration files before the words of the command line. So those count most, then the files, then the environment.
+The command line overrides the configuration files, which override the environment. See
+docs.k3s.io/installation/configuration and pkg/configfilearg/parser.go in k3s.
 """
 
 from __future__ import annotations
@@ -25,16 +25,15 @@ BINARY = "/usr/local/bin/k3s"
 DATA_DIRECTORY = "/var/lib/rancher/k3s"
 CONFIG = "/etc/rancher/k3s/config.yaml"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
-"""Of its administrator; a server writes it."""
+"""The admin kubeconfig, which every server writes."""
 API_PORT = 6443
-"""Kubernetes's own, where k3s is told of no other."""
 CLIENT_PORT = 6444
-"""Where an agent's own proxy leads to the API, on its loopback device, unless ``lb-server-port`` says another one."""
+"""The default ``lb-server-port``: the loopback port of an agent's proxy to the API server."""
 SERVER_UNIT, AGENT_UNIT = "k3s", "k3s-agent"
 
 
 def units(name: str) -> tuple[str, ...]:
-    """A service's units, and what changes them, in the order in which later ones count more."""
+    """Return the paths of a service's units and drop-ins, in ascending precedence."""
     return (
         f"/usr/lib/systemd/system/{name}.service",
         f"/usr/local/lib/systemd/system/{name}.service",
@@ -44,7 +43,7 @@ def units(name: str) -> tuple[str, ...]:
 
 
 def environments(name: str) -> tuple[str, ...]:
-    """Where a service's environment can stand."""
+    """Return the default paths of a service's environment files."""
     return (
         f"/etc/default/{name}",
         f"/etc/sysconfig/{name}",
@@ -54,7 +53,6 @@ def environments(name: str) -> tuple[str, ...]:
 
 
 SHORT = {"-d": "data-dir", "-s": "server", "-t": "token", "-c": "config"}
-"""Flags of one letter, and the settings that they are."""
 _SWITCHES = frozenset({"cluster-init"})
 VARIABLES = {
     "K3S_DATA_DIR": "data-dir",
@@ -71,7 +69,7 @@ VARIABLES = {
     "K3S_DATASTORE_KEYFILE": "datastore-keyfile",
     "K3S_NODE_NAME": "node-name",
 }
-"""Variables of k3s's own, and the settings that they are."""
+"""Setting names by environment variable."""
 _NAMES = frozenset(
     {*VARIABLES.values(), "etcd-snapshot-dir", "https-listen-port", "supervisor-port", "bind-address"} - {"node-name"}
 )
@@ -80,7 +78,7 @@ ENVIRONMENT_LINE = re.compile(r"\s*(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)=(.*)")
 
 @dataclass(frozen=True)
 class Settings:
-    """What of k3s's settings concerns its datastore; paths are absolute, and empty where nothing was said."""
+    """The k3s settings that concern the datastore. Paths are absolute, or empty if not configured."""
 
     data_directory: str = DATA_DIRECTORY
     config: str = CONFIG
@@ -99,94 +97,90 @@ class Settings:
 
     @property
     def moved(self) -> bool:
-        """Whether k3s keeps its data elsewhere than usual."""
         return self.data_directory != DATA_DIRECTORY
 
     @property
     def server_directory(self) -> str:
-        """Where a server keeps what is its own."""
         return f"{self.data_directory}/server"
 
     @property
     def database_directory(self) -> str:
-        """Where a server keeps its datastore."""
         return f"{self.server_directory}/db"
 
 
 def settings(files: Mapping[str, bytes], unit: str = SERVER_UNIT) -> Settings:
-    """The settings that these files come to.
+    """Return the effective settings of a service.
 
     Args:
-        files: texts by absolute path; units, environment files and configuration files.
-        unit: the service whose settings they are.
+        files: the contents of units, environment files and configuration files, by absolute path.
 
     Raises:
-        SourceFailed: one of them cannot be understood.
+        SourceFailed: a file is invalid.
     """
-    told = service(files, unit)
-    named = {VARIABLES[key]: value for key, value in told.environment.items() if key in VARIABLES and value}
-    line = _options(told.words)
-    config = line.get("config") or named.get("config") or CONFIG
+    definition = service(files, unit)
+    values = {VARIABLES[key]: value for key, value in definition.environment.items() if key in VARIABLES and value}
+    flags = _options(definition.words)
+    config = flags.get("config") or values.get("config") or CONFIG
     for path in (config, *parts(files, config)):
-        named |= _configuration(path, files.get(path, b""))
-    return _settings({**named, **line}, config)
+        values |= _configuration(path, files.get(path, b""))
+    return _settings({**values, **flags}, config)
 
 
 def parts_of(config: str) -> str:
-    """The pattern of the files that add to the configuration file ``config``."""
+    """Return the glob pattern for the drop-ins of a configuration file."""
     return f"{config}.d/*.[yY]*[lL]"
 
 
 def parts(files: Mapping[str, bytes], config: str) -> list[str]:
-    """Those of them that are there, in the order in which later ones count more."""
-    inside = (path for path in files if path.rpartition("/")[0] == f"{config}.d")
-    return sorted(path for path in inside if path.lower().endswith((".yaml", ".yml")))
+    """Return the drop-ins of a configuration file, in ascending precedence."""
+    candidates = (path for path in files if path.rpartition("/")[0] == f"{config}.d")
+    return sorted(path for path in candidates if path.lower().endswith((".yaml", ".yml")))
 
 
 @dataclass(frozen=True)
 class Service:
-    """How systemd starts k3s: the command line's words, and what it finds in its environment, which may be secret."""
+    """The command line and environment with which systemd starts k3s. Both may contain secrets."""
 
     environment: dict[str, str] = field(repr=False)
     words: list[str] = field(repr=False)
     environment_files: tuple[str, ...] = ()
     programs: tuple[str, ...] = ()
-    """What the ``Exec…`` lines run, except where a failure is ignored."""
+    """The programs of all ``Exec…`` lines whose failure is not ignored."""
 
 
 def service(files: Mapping[str, bytes], unit: str) -> Service:
-    """What the units and environment files of a service come to.
+    """Merge the units and environment files of a service.
 
     Raises:
-        SourceFailed: one of them cannot be understood.
+        SourceFailed: a unit is invalid.
     """
     environment: dict[str, str] = {}
-    words: list[str] = []
+    argv: list[str] = []
     environment_files, programs = environments(unit), tuple[str, ...]()
     for path, text in _matching(files, units(unit)):
-        told = _unit(path, text)
-        environment |= told.environment
-        words = told.words or words
-        environment_files += tuple(name.replace("%N", unit) for name in told.environment_files)
-        programs += told.programs
+        fragment = _unit(path, text)
+        environment |= fragment.environment
+        argv = fragment.words or argv
+        environment_files += tuple(name.replace("%N", unit) for name in fragment.environment_files)
+        programs += fragment.programs
     for _, text in _matching(files, environment_files):
         environment |= _environment(text.decode(errors="replace"))
-    return Service(environment, words, environment_files, programs)
+    return Service(environment, argv, environment_files, programs)
 
 
 def _matching(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes]]:
-    """The files of these patterns, whose "*" stands in the last part, in the order of patterns and names."""
+    """Yield the matching files, ordered by pattern and then by name."""
     for pattern in patterns:
-        begin, star, end = pattern.partition("*")
+        prefix, star, suffix = pattern.partition("*")
         for path in sorted(files):
-            if path == pattern or (star and path.startswith(begin) and path.endswith(end)):
+            if path == pattern or (star and path.startswith(prefix) and path.endswith(suffix)):
                 yield path, files[path]
 
 
 def _unit(path: str, text: bytes) -> Service:
-    """What a systemd unit sets and starts (systemd.service(5), systemd.exec(5))."""
+    """Parse a unit according to systemd.service(5) and systemd.exec(5)."""
     environment: dict[str, str] = {}
-    words: list[str] = []
+    argv: list[str] = []
     joined = re.sub(r"\\\n", " ", text.decode(errors="replace"))
     for line in joined.splitlines():
         key, _, value = line.strip().partition("=")
@@ -194,60 +188,58 @@ def _unit(path: str, text: bytes) -> Service:
             if key == "Environment":
                 environment |= dict(word.split("=", 1) for word in shlex.split(value) if "=" in word)
             elif key == "ExecStart":
-                words = shlex.split(value)
+                argv = shlex.split(value)
         except ValueError as error:
-            raise SourceFailed(f"{path}: {key} cannot be split into words: {error}") from None
+            raise SourceFailed(f"{path}: {key} cannot be split into words: {error}") from error
     environment_files = re.findall(r"(?m)^\s*EnvironmentFile=-?(/\S+)", joined)
     programs = re.findall(r"(?m)^\s*Exec\w+=[+!]*(/\S+)", joined)
-    return Service(environment, words, tuple(environment_files), tuple(programs))
+    return Service(environment, argv, tuple(environment_files), tuple(programs))
 
 
 def _environment(text: str) -> dict[str, str]:
-    found = {}
+    variables = {}
     for line in text.splitlines():
         match = ENVIRONMENT_LINE.fullmatch(line)
         if match:
             value = match[2].strip()
             if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
                 value = value[1:-1]
-            found[match[1]] = value
-    return found
+            variables[match[1]] = value
+    return variables
 
 
 def _options(words: list[str]) -> dict[str, str]:
-    """The options of ``k3s server``; those that do not matter here are passed over."""
-    found: dict[str, str] = {}
+    flags: dict[str, str] = {}
     rest = iter(words)
     for word in rest:
         name, has_value, value = word.partition("=")
         name = SHORT.get(name) or (name[2:] if name.startswith("--") else "")
         if name in _SWITCHES:
-            found[name] = value if has_value else "true"
+            flags[name] = value if has_value else "true"
         elif name in _NAMES:
-            found[name] = value if has_value else next(rest, "")
-    return found
+            flags[name] = value if has_value else next(rest, "")
+    return flags
 
 
 def document(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
-    """What a configuration file holds.
+    """Parse a k3s configuration file.
 
     Raises:
-        SourceFailed: it is none.
+        SourceFailed: the file is not a YAML mapping.
     """
     loader.allow_duplicate_keys = True
     try:
-        found = bounded_yaml.load(text, loader)
+        content = bounded_yaml.load(text, loader)
     except YAMLError as error:
-        raise SourceFailed(f"{path}: not the YAML of a configuration: {type(error).__name__}") from None
-    if found is None:
+        raise SourceFailed(f"{path}: invalid YAML: {type(error).__name__}") from None
+    if content is None:
         return {}
-    if not isinstance(found, dict):
+    if not isinstance(content, dict):
         raise SourceFailed(f"{path}: expected keys and values")
-    return found
+    return content
 
 
 def _configuration(path: str, text: bytes) -> dict[str, str]:
-    """A configuration file's keys, those that matter here."""
     return {
         str(key): str(value).lower() if isinstance(value, bool) else str(value)
         for key, value in document(path, text, YAML(typ="rt", pure=True)).items()
@@ -288,10 +280,7 @@ def api_port(kubeconfig: bytes) -> int:
 
 
 def kept(found: Settings) -> tuple[str, ...]:
-    """What of k3s's own on a node a rebuild needs, servers' and agents'; patterns whose "*" stands for any characters.
-
-    Not the datastore, and not what an agent's containers left.
-    """
+    """Return glob patterns for the k3s files needed to rebuild a node, without datastore and containers."""
     data, server = found.data_directory, found.server_directory
     services = [
         path
@@ -317,7 +306,7 @@ def kept(found: Settings) -> tuple[str, ...]:
 
 
 def token_password(token: str) -> str:
-    """The secret part of a token: ``K10<hash>::<user>:<password>``, or the password alone (docs.k3s.io/cli/token)."""
+    """Return the password of a token, which is bare or ``K10<hash>::<user>:<password>`` (docs.k3s.io/cli/token)."""
     token = token.strip()
     if token.startswith("K10") and "::" in token:
         return token.partition("::")[2].partition(":")[2]

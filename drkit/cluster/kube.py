@@ -1,4 +1,4 @@
-"""The port: a cluster's API, as raw JSON. Typed models drop the fields that they do not know; a backup must not."""
+"""Protocols for the Kubernetes API. Objects are raw JSON, because typed models drop unknown fields."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NOT_FOUND = 404
 
 @dataclass(frozen=True, order=True)
 class Resource:
-    """A kind of object that the API serves, in the version that the API prefers."""
+    """A resource type, in the version that the API server prefers."""
 
     group: str
     """Empty for the core group."""
@@ -31,211 +31,184 @@ class Resource:
 
     @property
     def api_version(self) -> str:
-        """As objects carry it: ``v1``, ``apps/v1``."""
         return f"{self.group}/{self.version}" if self.group else self.version
 
     @property
     def path(self) -> str:
-        """Where all of its objects are listed."""
+        """The path that lists the objects of all namespaces."""
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         return f"{root}/{self.plural}"
 
     def object_path(self, namespace: str, name: str) -> str:
-        """Where one of its objects is.
+        """Return the API path of one object.
 
         Raises:
-            ValueError: no object can have such a name.
+            ValueError: the name or namespace is invalid.
         """
         if name in {"", ".", ".."} or namespace in {".", ".."} or bool(namespace) != self.namespaced:
             raise ValueError(f"{self.plural} {namespace!r} {name!r}")
         root, _, plural = self.path.rpartition("/")
-        within = f"{root}/namespaces/{quote(namespace, safe='')}" if self.namespaced else root
-        return f"{within}/{plural}/{quote(name, safe='')}"
+        scope = f"{root}/namespaces/{quote(namespace, safe='')}" if self.namespaced else root
+        return f"{scope}/{plural}/{quote(name, safe='')}"
 
 
 @dataclass(frozen=True)
 class Discovery:
-    """What the API serves, and the group versions that it names and cannot serve now, with what it said."""
+    """The available resource types, and the error for each unavailable group version."""
 
     resources: tuple[Resource, ...]
     failed: Mapping[str, str]
 
 
 class Execution(Protocol):
-    """A program in a container: its output is on its way; how it ended is known only from the API's last word."""
+    """A program running in a container."""
 
     def fileno(self) -> int:
-        """The descriptor to read its output from, to its end."""
+        """Return the file descriptor of the program's stdout."""
         ...
 
     def write(self, data: bytes) -> None:
-        """Feed its input."""
+        """Write to the program's stdin."""
         ...
 
     def end_input(self) -> None:
-        """Say that there is no more input."""
+        """Send EOF to the program."""
         ...
 
     def cut(self) -> None:
-        """Cut it off: who reads its output comes to the end of it, who feeds it fails. Safe from another thread."""
+        """Drop the connection: readers get EOF and writers fail. Thread-safe."""
         ...
 
     def finish(self) -> None:
-        """See that it ended with status 0 and that all of its output came.
+        """Check that the program succeeded and that all of its output arrived.
 
         Raises:
-            SourceFailed: it did not, or its end was never heard of; its last words on stderr are in the message.
+            SourceFailed: the program failed or its exit status is unknown. The message includes the end of stderr.
         """
         ...
 
 
 class Api(Protocol):
-    """Reading and applying objects.
+    """Reads and changes Kubernetes objects.
 
-    Every method raises ``KubeUnreachable`` where it does not answer, ``KubeRefused`` with its status else.
-
-    What passes by itself (429 with its ``Retry-After``, 5xx, a cut connection) has been tried again, within a bound.
+    All methods raise ``KubeUnreachable`` if there is no response and ``KubeRefused`` for an error status. Transient
+    errors (429, 5xx, a lost connection) are retried a limited number of times first.
     """
 
     @property
     def server(self) -> str:
-        """Its address, for messages."""
+        """The server's address, for messages."""
         ...
 
     def get(self, path: str) -> Object:
-        """What is at a path, query included."""
+        """Return the object at ``path``, which may include a query."""
         ...
 
     def discover(self) -> Discovery:
-        """Every kind that the API serves, one version of each."""
+        """Return all resource types, each in one version."""
         ...
 
     def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
-        """The pages of a list, each with its ``items`` and the list's ``metadata.resourceVersion``.
+        """Yield the pages of a list, each with ``items`` and ``metadata.resourceVersion``.
 
         Raises:
-            KubeExpired: the list's next page is gone (410): what came so far is not the whole.
+            KubeExpired: the continue token expired (410), so the list is incomplete.
         """
         ...
 
     def create(self, path: str, obj: Object) -> Object:
-        """Make one object where none of its name is; 409 where one is.
+        """Create an object in the collection at ``path``.
 
-        Where an answer was lost and the call was tried again, the one that is there may be what this call itself made.
-
-        Args:
-            path: where its kind is listed, in its namespace.
-            obj: the object.
+        Fails with 409 if the name is taken. After a lost response and a retry, this call may have taken the name
+        itself.
         """
         ...
 
     def apply(
         self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
     ) -> Object:
-        """Server-side apply of one object. What its manager applied before and leaves out now is removed.
+        """Apply an object server-side. Fields that ``manager`` applied earlier and now omits are removed.
 
         Args:
-            path: where it is.
-            obj: what is wished of it.
-            dry_run: whether it is only tried.
-            take_over: whether fields that another manager wishes otherwise become drkit's. Where they are to stay, the
-                API refuses with 409, and each such field is among the causes.
-            manager: the field manager.
+            take_over: force conflicts with other field managers. Otherwise a conflict fails with 409 and one cause for
+                each field.
         """
         ...
 
     def patch(self, path: str, patch: Object) -> Object:
-        """Merge into one object that is there (RFC 7386: lists are replaced, ``None`` removes), and return it.
+        """Apply a JSON merge patch (RFC 7386) and return the object.
 
-        A ``metadata.resourceVersion`` in the patch makes it one for that version alone; any other is refused with 409.
+        A ``metadata.resourceVersion`` in the patch is a precondition: a mismatch fails with 409.
         """
         ...
 
     def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
-        """Let one object be deleted, and say whether it was there. It may stay for as long as a finalizer holds it.
+        """Delete an object and return whether it existed. Does not wait for finalizers.
 
         Args:
-            path: where it is.
-            uid: only the object with this one: another that has its name by now is left alone, and was not there.
-            orphan: whether what it owns stays.
-            grace: seconds that a pod gets to end, where that is not for itself to say. With 0 it is gone at once, and
-                nobody waits for its node's word.
+            uid: if set, an object with another UID is kept and counts as missing.
+            orphan: keep the object's dependents.
+            grace: overrides a pod's grace period, in seconds. 0 removes the pod without waiting for its kubelet.
         """
         ...
 
     def evict(self, path: str, *, uid: str) -> bool:
-        """Let one pod be deleted as far as its disruption budgets allow, and say whether it was there.
+        """Evict the pod with this UID and return whether it existed.
 
-        What they do not allow now is refused with 429, at once.
-
-        Args:
-            path: where it is.
-            uid: only the pod with this one; another that has its name by now is left alone, and was not there.
+        Fails with 429, without retries, if a disruption budget forbids the eviction.
         """
         ...
 
 
 class Watch(Protocol):
-    """A watch that is under way."""
+    """An open watch."""
 
     def changes(self) -> Iterator[tuple[str, Object]]:
-        """Each change as it comes: ``ADDED``, ``MODIFIED`` or ``DELETED``, and the object as it is, or last was.
+        """Yield the type (``ADDED``, ``MODIFIED`` or ``DELETED``) and object of each event.
 
-        Ends where the API ends it in order, which it does now and then: list again, and watch from there.
+        The API server closes watches periodically. The caller must then list again and start a new watch.
 
         Raises:
-            KubeUnreachable: it was cut, by whomever.
-            KubeExpired: the API has no changes any more since the version that was named.
+            KubeUnreachable: the connection was lost or aborted.
+            KubeExpired: the resource version is too old.
         """
         ...
 
     def cut(self) -> None:
-        """End it: ``changes`` fails. Safe from another thread."""
+        """Drop the connection, which makes ``changes`` fail. Thread-safe."""
         ...
 
 
 class Watching(Api, Protocol):
-    """The API with what changes."""
+    """A Kubernetes API that supports watches."""
 
     def watch(self, path: str, version: str) -> AbstractContextManager[Watch]:
-        """Begin to watch. Leaving the body ends it.
-
-        Args:
-            path: where the objects are listed.
-            version: the list's ``metadata.resourceVersion``, after which changes are told.
-        """
+        """Watch the collection at ``path`` for changes after the resource version ``version``."""
         ...
 
 
 class Executor(Protocol):
-    """What runs in pods."""
+    """Runs programs in pods."""
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
     ) -> AbstractContextManager[Execution]:
-        """Start a program in a container.
+        """Start a program in a container, which must have ``sh`` and ``cat``.
 
         Args:
-            namespace: the pod's; likewise ``pod`` and ``container``, which needs ``sh`` and ``cat``.
-            pod: see ``namespace``.
-            container: see ``namespace``.
-            argv: the program and its arguments; never a secret.
-            stdin: whether it is fed. One that is not ends with drkit, and when the body is left; one that is fed sees
-                the end of its input then, and ends by that.
+            argv: must not contain secrets.
+            stdin: if false, the program is terminated when the block or drkit exits. If true, the program gets EOF
+                instead and must exit by itself.
         """
         ...
 
 
 class Kube(Api, Executor, Protocol):
-    """The API with what runs in its pods."""
+    """A Kubernetes API that can also run programs in pods."""
 
 
 def get_if_there(api: Api, path: str) -> Object | None:
-    """The object at a path, where there is one.
-
-    Raises:
-        KubeRefused: with another status than 404; likewise below.
-    """
+    """Return the object at ``path``, or ``None`` on a 404."""
     try:
         return api.get(path)
     except KubeRefused as error:
@@ -245,7 +218,7 @@ def get_if_there(api: Api, path: str) -> Object | None:
 
 
 def list_if_served(api: Api, path: str) -> Iterator[Object]:
-    """The objects of a list, as lists have them; none where the API does not serve their kind."""
+    """Yield the items of a list, or nothing if the resource type does not exist."""
     try:
         for page in api.pages(path):
             yield from page["items"]

@@ -1,7 +1,7 @@
-"""What a kubeconfig says about reaching a cluster's API, as one frozen value.
+"""Load the API server's address and credentials from a kubeconfig or a pod's service account.
 
-The format is https://kubernetes.io/docs/reference/config-api/kubeconfig.v1/. Relative paths in it are relative to the
-file's own directory, and inline data wins over a file named beside it, as in kubectl.
+The format is https://kubernetes.io/docs/reference/config-api/kubeconfig.v1/. As in kubectl, paths are relative to the
+file's directory, and inline data takes precedence over a file.
 """
 
 from __future__ import annotations
@@ -29,26 +29,23 @@ _REFUSED = {
 
 @dataclass(frozen=True)
 class Plugin:
-    """A program that prints credentials (client-go credential plugins)."""
+    """A client-go credential plugin."""
 
     argv: tuple[str, ...]
     api_version: str
     environment: Mapping[str, str] = field(repr=False)
     hint: str = ""
-    """What its author says to whoever has not installed it."""
+    """The plugin's ``installHint``."""
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """How drkit says who it is: any of these, or none."""
+    """The credentials of a kubeconfig user. All are optional; certificate and key are PEM."""
 
     certificate: bytes = b""
-    """PEM."""
     key: bytes = field(default=b"", repr=False)
-    """PEM."""
     token: str = field(default="", repr=False)
     token_file: Path | None = None
-    """Read again now and then: service account tokens are renewed."""
     plugin: Plugin | None = None
 
 
@@ -57,45 +54,40 @@ _OF_THIS_MACHINE = ("certificate-authority", "client-certificate", "client-key",
 
 @dataclass(frozen=True)
 class Access:
-    """Where an API is, how it proves that it is the right one, and who asks."""
+    """The address and CA of an API server, and the credentials for it."""
 
     server: str
-    """Its URL, without a slash at the end."""
+    """The URL, without a trailing slash."""
     authority: bytes
-    """PEM of the certificate authority; empty where the machine's own list is meant."""
+    """The CA in PEM. Empty selects the system trust store."""
     server_name: str
-    """The name that its certificate must have; empty where it is the URL's host."""
+    """The name expected in the server's certificate. Empty means the URL's host."""
     credentials: Credentials
 
 
 def read(path: Path, context: str = "") -> Access:
-    """What a kubeconfig says of one context, the current one where none is named.
+    """Load one context of a kubeconfig, by default the current one.
 
     Raises:
-        ConfigurationError: it is not there, is no kubeconfig, or asks for what drkit does not do.
+        ConfigurationError: the file is missing or invalid, or uses an unsupported feature.
     """
     return _access(path, _document(path, _read(path)), context)
 
 
 def parse(path: Path, content: bytes, server: str) -> Access:
-    """What a server's own kubeconfig says, which never was a file here, for its API under another address.
-
-    Args:
-        path: where it is on the server, for messages.
-        content: the file.
-        server: the API's URL.
+    """Parse a kubeconfig that was read from ``path`` on a node, and replace its URL with ``server``.
 
     Raises:
-        ConfigurationError: it is no kubeconfig, or names a program or a file: who has that server would have it run
-            here, or be sent what is in the file.
+        ConfigurationError: the kubeconfig is invalid, or refers to a program or file. A compromised node could use such
+            a reference to run code or read files on this machine.
     """
     document, config = _document(path, content), _Reader(path)
     entries = [*config.entries(document, "clusters"), *config.entries(document, "users")]
-    inner = [part for each in entries for part in each.values() if isinstance(part, dict)]
-    if named := sorted({key for part in inner for key in _OF_THIS_MACHINE if part.get(key)}):
+    inner = [part for entry in entries for part in entry.values() if isinstance(part, dict)]
+    if forbidden := sorted({key for part in inner for key in _OF_THIS_MACHINE if part.get(key)}):
         raise ConfigurationError(
-            f"{path} on the server: {', '.join(named)}: expected keys that stand in the file, as k3s writes it",
-            "look who changed it there: it would have this machine run a program, or read a file of its own",
+            f"{path} on the server: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
+            "find out why the file was changed: it would run a program or read a file on this machine",
         )
     return replace(_access(path, document, ""), server=server)
 
@@ -105,11 +97,11 @@ def _access(path: Path, document: Mapping[str, Any], context: str) -> Access:
     name = context or config.text(document, "current-context")
     if not name:
         raise ConfigurationError(
-            f"{path}: current-context: missing", "choose one: kubectl config use-context NAME, for this file"
+            f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
         )
-    chosen = config.named(document, "contexts", "context", name)
-    cluster = config.named(document, "clusters", "cluster", config.text(chosen, "cluster"))
-    user_name = config.text(chosen, "user")
+    entry = config.named(document, "contexts", "context", name)
+    cluster = config.named(document, "clusters", "cluster", config.text(entry, "cluster"))
+    user_name = config.text(entry, "user")
     user = config.named(document, "users", "user", user_name) if user_name else {}
     server = _server(path, config, cluster)
     return Access(
@@ -124,32 +116,32 @@ def _read(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             return file.read(_LARGEST_BYTES + 1)
-    except FileNotFoundError:
+    except FileNotFoundError as error:
         raise ConfigurationError(
-            f"cluster.kubeconfig: {path} is not there", "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600"
-        ) from None
+            f"cluster.kubeconfig: {path} not found", "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600"
+        ) from error
     except OSError as error:
-        raise ConfigurationError(f"cluster.kubeconfig: {path} cannot be read: {error.strerror}") from None
+        raise ConfigurationError(f"cluster.kubeconfig: {path} cannot be read: {error.strerror}") from error
 
 
 def _document(path: Path, raw: bytes) -> dict[str, Any]:
-    from ruamel.yaml import YAML  # noqa: PLC0415 - slow to import, and only needed with a cluster
-    from ruamel.yaml.error import YAMLError  # noqa: PLC0415 - see above
+    from ruamel.yaml import YAML  # noqa: PLC0415 - slow import
+    from ruamel.yaml.error import YAMLError  # noqa: PLC0415 - slow import
 
-    from drkit import bounded_yaml  # noqa: PLC0415 - see above
+    from drkit import bounded_yaml  # noqa: PLC0415 - slow import
 
     if len(raw) > _LARGEST_BYTES:
         raise ConfigurationError(
             f"cluster.kubeconfig: {path}: larger than {_LARGEST_BYTES} bytes; expected a kubeconfig"
         )
     try:
-        found = bounded_yaml.load(raw.decode(), YAML(typ="safe", pure=True))
+        document = bounded_yaml.load(raw.decode(), YAML(typ="safe", pure=True))
     except (YAMLError, UnicodeDecodeError):
-        # What the parser quotes of a file full of secrets is not repeated.
+        # The parser's error may quote secrets.
         raise ConfigurationError(f"cluster.kubeconfig: {path}: expected YAML or JSON in UTF-8") from None
-    if not isinstance(found, dict):
+    if not isinstance(document, dict):
         raise ConfigurationError(f"cluster.kubeconfig: {path}: expected a kubeconfig (apiVersion: v1, kind: Config)")
-    return found
+    return document
 
 
 def _server(path: Path, config: _Reader, cluster: Mapping[str, Any]) -> str:
@@ -157,18 +149,18 @@ def _server(path: Path, config: _Reader, cluster: Mapping[str, Any]) -> str:
     try:
         parts = urlsplit(server)
         _ = parts.port
-    except ValueError:
-        raise ConfigurationError(f"{path}: clusters: server: {server!r} is no URL") from None
+    except ValueError as error:
+        raise ConfigurationError(f"{path}: clusters: server: {server!r} is not a URL") from error
     if parts.scheme not in ("https", "http") or not parts.hostname:
         raise ConfigurationError(f"{path}: clusters: server: expected https://HOST:PORT, not {server!r}")
     if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
         raise ConfigurationError(
-            f"{path}: clusters: server: {server} is not encrypted; expected https, or http on this machine alone"
+            f"{path}: clusters: server: {server} is not encrypted; expected https, or http on loopback only"
         )
     if cluster.get("insecure-skip-tls-verify"):
         raise ConfigurationError(
-            f"{path}: clusters: insecure-skip-tls-verify: drkit does not talk to a server that it cannot tell apart",
-            "put its CA there instead: certificate-authority (k3s: /var/lib/rancher/k3s/server/tls/server-ca.crt)",
+            f"{path}: clusters: insecure-skip-tls-verify: drkit does not connect to unverified servers",
+            "set certificate-authority instead (k3s: /var/lib/rancher/k3s/server/tls/server-ca.crt)",
         )
     if cluster.get("proxy-url"):
         raise ConfigurationError(f"{path}: clusters: proxy-url: not supported by this version")
@@ -176,15 +168,15 @@ def _server(path: Path, config: _Reader, cluster: Mapping[str, Any]) -> str:
 
 
 def _credentials(path: Path, config: _Reader, user: Mapping[str, Any]) -> Credentials:
-    for unsupported, why in _REFUSED.items():
+    for unsupported, reason in _REFUSED.items():
         if user.get(unsupported):
-            raise ConfigurationError(f"{path}: users: {why}")
+            raise ConfigurationError(f"{path}: users: {reason}")
     certificate, key = config.data(user, "client-certificate"), config.data(user, "client-key")
     if bool(certificate) != bool(key):
         raise ConfigurationError(f"{path}: users: client-certificate and client-key: one of them is missing")
     if key:
         register(key.decode(errors="replace"))
-    # As in client-go, a token that stands there and a file with one: the file wins, since it is renewed.
+    # As in client-go, a token file takes precedence over an inline token, because the file is refreshed.
     token_file = config.text(user, "tokenFile")
     token = "" if token_file else register(config.text(user, "token"))
     plugin = config.mapping(user, "exec") if user.get("exec") else None
@@ -205,28 +197,27 @@ def _plugin(path: Path, config: _Reader, plugin: Mapping[str, Any]) -> Plugin:
             f"{path}: users: exec: expected command and apiVersion client.authentication.k8s.io/v1"
         )
     if plugin.get("interactiveMode") == "Always":
-        raise ConfigurationError(f"{path}: users: exec: {command} asks its user questions; expected one that does not")
+        raise ConfigurationError(f"{path}: users: exec: {command} is interactive, which is not supported")
     arguments = plugin.get("args") or []
     variables = plugin.get("env") or []
     if not isinstance(arguments, list) or not isinstance(variables, list):
         raise ConfigurationError(f"{path}: users: exec: expected lists under args and env")
     environment = {
-        config.text(each, "name"): config.text(each, "value") for each in variables if isinstance(each, dict)
+        config.text(item, "name"): config.text(item, "value") for item in variables if isinstance(item, dict)
     }
-    # With a slash it is a path beside the file; a bare name is looked up on PATH.
+    # A command with a slash is relative to the kubeconfig; a bare name is looked up on PATH.
     program = str(path.parent / command) if "/" in command else command
     hint = config.text(plugin, "installHint")
     return Plugin((program, *map(str, arguments)), api_version, environment, hint)
 
 
 class _Reader:
-    """Takes values of the expected kind out of an untyped document."""
+    """Reads typed values from a kubeconfig document."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def text(self, mapping: Mapping[str, Any], key: str) -> str:
-        """A string; empty where there is none."""
         value = mapping.get(key)
         if value is None:
             return ""
@@ -235,28 +226,25 @@ class _Reader:
         return value
 
     def mapping(self, mapping: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-        """A mapping."""
         value = mapping.get(key)
         if not isinstance(value, dict):
-            raise ConfigurationError(f"{self._path}: {key}: expected keys below it")
+            raise ConfigurationError(f"{self._path}: {key}: expected a mapping")
         return value
 
     def entries(self, document: Mapping[str, Any], section: str) -> list[Mapping[str, Any]]:
-        """What one of the lists has that may be an entry."""
-        found = document.get(section)
-        return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+        value = document.get(section)
+        return [entry for entry in value if isinstance(entry, dict)] if isinstance(value, list) else []
 
     def named(self, document: Mapping[str, Any], section: str, key: str, name: str) -> Mapping[str, Any]:
-        """The entry of that name in one of the lists."""
         for entry in self.entries(document, section):
             if entry.get("name") == name:
                 return self.mapping(entry, key)
         raise ConfigurationError(
-            f"{self._path}: {section}: there is none named {name!r}", "look: kubectl config view, for this file"
+            f"{self._path}: {section}: no entry named {name!r}", "inspect this file with: kubectl config view"
         )
 
     def data(self, mapping: Mapping[str, Any], key: str) -> bytes:
-        """The bytes that stand there in base64, or in the file that is named; empty where neither is."""
+        """Return the decoded ``KEY-data``, else the content of the file in ``KEY``, else empty bytes."""
         inline = self.text(mapping, f"{key}-data")
         if inline:
             try:
@@ -270,4 +258,4 @@ class _Reader:
         try:
             return file.read_bytes()
         except OSError as error:
-            raise ConfigurationError(f"{self._path}: {key}: {file} cannot be read: {error.strerror}") from None
+            raise ConfigurationError(f"{self._path}: {key}: {file} cannot be read: {error.strerror}") from error

@@ -1,4 +1,4 @@
-"""A node that is this machine."""
+"""Connect to a node: directly if it is this machine, otherwise over SSH."""
 
 from __future__ import annotations
 
@@ -17,36 +17,35 @@ if TYPE_CHECKING:
 
 
 def is_here(address: str) -> bool:
-    """Whether ``address``, a name or a number, is one of this machine's own."""
+    """Return whether a host name or IP address belongs to this machine."""
     try:
-        found = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)
+        candidates = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)
     except OSError:
         return False
-    return any(_can_listen(family, where) for family, _, _, _, where in found)
+    return any(_can_listen(family, sockaddr) for family, _, _, _, sockaddr in candidates)
 
 
 def _can_listen(family: int, where: tuple[object, ...]) -> bool:
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.bind(where)  # port 0: any that is free
+            probe.bind(where)  # port 0 picks a free port
     except OSError:
         return False
     return True
 
 
 class LocalNode(WatchedNode):
-    """This machine, called ``name`` by the cluster."""
+    """The node that drkit itself runs on."""
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> watched.Running:
-        # The kernel kills what drkit itself starts when drkit dies: ``setsid`` alone, so that the watcher can clean up.
+        # The kernel kills drkit's direct children when drkit dies. Forking lets the watcher survive to clean up.
         command = ["setsid", "--fork", "--wait", *watched.command(argv, size=size, deadline=deadline)]
         child = process.spawn(command, env=process.clean_environment(), stdin=subprocess.PIPE)
         return watched.Running(child, f"{self.name}: {argv[0]}", self._lost)
 
     def _lost(self, said: str) -> NodeUnreachable:
-        return NodeUnreachable(f"{self.name}: a program's end was not seen\n{process.tail(said)}")
+        return NodeUnreachable(f"{self.name}: a program's exit status was lost\n{process.tail(said)}")
 
     @contextmanager
     def forward(self, host: str, port: int, *, private: bool = False) -> Iterator[tuple[str, int]]:  # noqa: ARG002 - opens no port
-        """See ``Node.forward``."""
         yield host, port

@@ -1,4 +1,4 @@
-"""The machines of a cluster: which ones it has, what it calls them, and where they are reached."""
+"""The nodes of a cluster, with their names, roles and addresses."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 NODES = "/api/v1/nodes"
 _SERVER_ROLES = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 _BY_PREFERENCE = ("ExternalIP", "InternalIP")
-"""Who backs up a cluster is seldom inside of its private network; where a node has one address, it is an InternalIP."""
+"""The backup host is rarely inside the private network. A node's only address is an InternalIP."""
 
 
 @dataclass(frozen=True)
 class Member:
-    """A machine: its name in the cluster, where it is reached, and whether it runs the control plane."""
+    """A node's name and address, and whether it runs the control plane."""
 
     name: str
     address: str
@@ -27,32 +27,26 @@ class Member:
 
 
 def nodes(api: Api) -> list[Object]:
-    """The cluster's Node objects.
-
-    Raises:
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let one list them.
-    """
+    """Return the cluster's Node objects."""
     return [node for page in api.pages(NODES) for node in page["items"]]
 
 
 def members(configured: Sequence[Server], listed: Iterable[Object]) -> tuple[Member, ...]:
-    """All machines, servers first; the configuration of a server counts for more than what the API says. Pure.
+    """Merge the configured servers with the API's nodes, servers first. The configuration takes precedence.
 
-    Servers that came after the configuration was written are among them. Where the API does not know one that is
-    configured, by its name or address, any of the others may be that one: then those configured are all.
+    Servers that only the API lists are included, unless a configured server matches no node by name or address: that
+    server could be one of them under another name.
 
     Args:
-        configured: the servers in ``drkit.yaml``; where there are none, the API's word is taken.
-        listed: Node objects; none where the API could not be asked.
+        node_objects: empty if the API server is unreachable.
     """
     from_api = {member.name: member for member in map(_member, listed)}
     servers = [
         Member(server.name, server.address or _address_in(from_api, server.name), is_server=True)
         for server in configured
     ]
-    named = {server.name for server in servers} | {server.address for server in servers}
-    others = [member for member in from_api.values() if not {member.name, member.address} & named]
+    identifiers = {server.name for server in servers} | {server.address for server in servers}
+    others = [member for member in from_api.values() if not {member.name, member.address} & identifiers]
     if len(from_api) - len(others) >= len(servers):
         servers += [member for member in others if member.is_server]
     agents = [member for member in others if not member.is_server]
@@ -60,13 +54,13 @@ def members(configured: Sequence[Server], listed: Iterable[Object]) -> tuple[Mem
 
 
 def _address_in(known: dict[str, Member], name: str) -> str:
-    """Where the API knows a server to be; else its name, which the resolver or ssh may know."""
+    """Return the address from the API, else the name, which DNS or ssh may resolve."""
     return known[name].address if name in known else name
 
 
 def _member(node: Object) -> Member:
     metadata = node["metadata"]
-    addresses = {each["type"]: each["address"] for each in node.get("status", {}).get("addresses", [])}
+    addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
     address = next((addresses[kind] for kind in _BY_PREFERENCE if kind in addresses), metadata["name"])
     labels = metadata.get("labels", {})
     return Member(metadata["name"], address, is_server=any(role in labels for role in _SERVER_ROLES))

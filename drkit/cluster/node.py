@@ -1,4 +1,4 @@
-"""The port: a host where k3s runs, or this one."""
+"""The protocol for running programs and transferring files on a node."""
 
 from __future__ import annotations
 
@@ -12,102 +12,82 @@ if TYPE_CHECKING:
 
 
 LARGEST_FILE_BYTES = 4 * 1024 * 1024
-"""What ``Node.read`` takes; configuration files and keys have some kilobytes."""
+"""The limit of ``Node.read``, which is meant for configuration files and keys."""
 GRACE_SECONDS = 60
-"""How long a program on a node may clean up after drkit has gone away."""
+"""How long a program on a node may clean up after drkit disconnects."""
 
 
 class Output(Protocol):
-    """A program on a node whose output is on its way; a ``drkit.vault.port.Stream``."""
+    """The streaming output of a running program."""
 
     def fileno(self) -> int:
-        """The descriptor to read from, to its end."""
+        """Return the file descriptor to read from."""
         ...
 
     def finish(self) -> None:
-        """See that the program ended well, and that all of its output came.
+        """Check that the program succeeded and that all of its output arrived.
 
         Raises:
-            SourceFailed: it did not; its last words are in the message.
+            SourceFailed: the program failed. The message includes the end of stderr.
         """
         ...
 
     def end(self) -> None:
-        """End the program, there as well as here: its output ends too. Leaving ``open``'s body does it."""
+        """Terminate the program, which also ends its output."""
         ...
 
 
 class Node(Protocol):
-    """A host: commands are argument lists, never shell text, and reach the node with exactly these arguments.
+    """A host that runs commands. Commands are argument lists and arrive unchanged.
 
-    Programs there run with low priority, and end when drkit does, however drkit ends: they get a SIGTERM, and after
-    ``GRACE_SECONDS`` a SIGKILL.
+    Programs run with low priority. When drkit exits for any reason, they get SIGTERM, and SIGKILL after
+    ``GRACE_SECONDS``. All methods raise ``NodeUnreachable`` if the connection, authentication or host key check fails.
     """
 
     @property
     def name(self) -> str:
-        """What the cluster calls it."""
+        """The node's name in the cluster."""
         ...
 
     def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
-        """Run a program to its end and return how it ended, whatever its status.
-
-        Args:
-            argv: the program and its arguments; never a secret.
-            stdin: what to feed it.
-            deadline: seconds after which it is killed, there as well as here.
+        """Run a program and return its result, whatever the exit status. ``argv`` must not contain secrets.
 
         Raises:
-            NodeUnreachable: the node does not answer, refused the key, or has an unknown or changed host key.
-            DeadlineExceeded: it did not end in time.
+            DeadlineExceeded: the program was killed after ``deadline`` seconds.
         """
         ...
 
     def open(self, argv: Sequence[str]) -> AbstractContextManager[Output]:
-        """Start a program and read what it prints. Leaving the body ends it, there as well as here.
-
-        Raises what ``run`` does.
-        """
+        """Start a program and stream its output. Leaving the block terminates the program."""
         ...
 
     def read(self, path: str) -> bytes | None:
-        """A small file's content; nothing where there is none. Raises what ``run`` does.
+        """Return a small file's content, or ``None`` if the file does not exist.
 
         Raises:
-            SourceFailed: it may not be read, or has more than ``LARGEST_FILE_BYTES``.
+            SourceFailed: the file is unreadable or exceeds ``MAX_FILE_BYTES``.
         """
         ...
 
     def write(self, path: str, content: bytes, *, mode: int) -> None:
-        """Put a file in place, whole or not at all, with this mode. Raises what ``run`` does.
+        """Write a file atomically.
 
         Raises:
-            SourceFailed: it cannot be written.
+            SourceFailed: the file cannot be written.
         """
         ...
 
     def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
-        """Stream a file of any size into place, whole or not at all, with this mode. Raises what ``run`` does.
-
-        What ``blocks`` raises is raised, and leaves nothing there. Its bytes are at no time all in memory.
-
-        Args:
-            path: where it goes.
-            blocks: its content.
-            size: how many bytes that is.
-            sha256: what its content must be, computed there from what the disk took; in hexadecimal digits.
-            mode: permission bits.
+        """Stream a file of any size to the node atomically. An error from ``blocks`` leaves nothing behind.
 
         Raises:
-            SourceFailed: it cannot be written, or came as another one.
+            SourceFailed: the file cannot be written, or the written file does not match ``size`` or ``sha256`` (hex).
         """
         ...
 
     def forward(self, host: str, port: int, *, private: bool = False) -> AbstractContextManager[tuple[str, int]]:
-        """A way to a TCP port that the node reaches: an address and a port of this machine, for the time of the body.
+        """Open a tunnel through the node to a TCP port, and yield the local address and port.
 
         A ``private`` tunnel refuses other local users, at the cost of a relay in this process.
-
-        Raises what ``run`` does.
         """
         ...

@@ -1,8 +1,4 @@
-"""A program in a pod that ends when drkit does, and whose output proves that it is whole.
-
-Nobody ends a program in a container whose client has gone: the container runtime lets it run on, unread. All that
-reaches the container is the end of its standard input, so a shell watches that. Pure.
-"""
+"""Terminate a program in a pod when drkit disconnects."""
 
 from __future__ import annotations
 
@@ -11,11 +7,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# The input goes through `cat`, whose end is that of the program. The container runtime makes what it starts the leader
-# of a session (runc, setsid), so that signal 0's group is the shells, the program and `cat`, and nobody else.
-# The signal is sent when all who have to hear it are there: the second half says so to the first, over a pipe of which
-# the shell has both ends.
-# Nothing but the program holds the output open, or the runtime would wait for that and never report the program's end.
+# `cat` forwards stdin and signals the process group at EOF. The runtime starts the shell as a session leader (runc,
+# setsid), so that group contains only the shells, the program and `cat`.
+# The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
+# Only the program keeps stdout open: otherwise the runtime would never report its exit.
 _SCRIPT = """marker=$1; shift
 exec 3<&0 4>&2 </dev/null 2>/dev/null
 trap : TERM
@@ -37,10 +32,11 @@ exit "$?"
 
 
 def watched(argv: Sequence[str], marker: str = "") -> list[str]:
-    """How to call ``argv``, with its input passed on, so that the end of the input ends it.
+    """Wrap a command so that EOF on stdin terminates it. The container needs ``sh`` and ``cat``.
+
+    Container runtimes keep a program running after its client disconnects; they only close stdin.
 
     Args:
-        argv: the program and its arguments; the container needs ``sh`` and ``cat``.
-        marker: printed after the program's output where it ended with status 0.
+        marker: printed after the output if the program succeeds.
     """
     return ["sh", "-c", _SCRIPT, "watched", marker, *argv]

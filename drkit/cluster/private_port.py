@@ -22,7 +22,11 @@ _BLOCK = 256 * 1024
 
 @contextmanager
 def private_port(target: Path) -> Iterator[int]:
-    """Yield a port on 127.0.0.1 that relays this user's connections to the Unix socket ``target``."""
+    """Yield a port on 127.0.0.1 that relays only this user's connections to the Unix socket ``target``.
+
+    Every local user can connect to a port that ``ssh -L`` opens. So ssh listens on a private Unix socket, and this
+    relay offers that socket as a TCP port, which libpq needs for TLS.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=_accept, args=(listener, target), name="private port", daemon=True)
         thread.start()

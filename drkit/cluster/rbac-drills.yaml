@@ -1,8 +1,9 @@
-# What drills need beside rbac.yaml: to watch what happens, to hurt on purpose, and to put it right again.
-# Who may do this may stop what runs in the cluster: so it is an account of its own, which no backup uses.
-# kubectl apply -f rbac.yaml -f rbac-drills.yaml; then a token: kubectl create token drkit-driller -n drkit --duration=8760h
+# The permissions that drills need in addition to rbac.yaml, to watch the cluster and to inject and revert faults.
+# They allow stopping workloads, so they belong to a separate account that backups do not use.
+#   kubectl apply -f rbac.yaml -f rbac-drills.yaml
+#   kubectl create token drkit-driller -n drkit --duration=8760h
+# Renew the token within a year. Without --duration it expires after an hour.
 # Database probes also need rbac-databases.yaml in the namespace of the database.
-# Without a duration it serves for an hour. Renew it within the year.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -14,21 +15,21 @@ kind: ClusterRole
 metadata:
   name: drkit-drills
 rules:
-# Who is hit, and cordoned for a drain.
+# Choose fault targets, and cordon nodes for a drain.
 - apiGroups: [""]
   resources: ["nodes"]
   verbs: ["get", "list", "watch", "patch"]
 - apiGroups: [""]
   resources: ["pods"]
   verbs: ["get", "list", "watch", "delete"]
-# A drain asks; disruption budgets answer.
+# A drain evicts pods, subject to disruption budgets.
 - apiGroups: [""]
   resources: ["pods/eviction"]
   verbs: ["create"]
 - apiGroups: [""]
   resources: ["services"]
   verbs: ["list"]
-# Whether the API's servers answer is asked of the namespace kube-system.
+# API server probes read the namespace kube-system.
 - apiGroups: [""]
   resources: ["namespaces"]
   verbs: ["get"]
@@ -74,7 +75,7 @@ subjects:
   name: drkit-driller
   namespace: drkit
 ---
-# One drill at a time: whoever drills holds a lease.
+# A lease ensures that only one drill runs at a time.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -1,6 +1,6 @@
-# What drkit's source `manifests` needs of a cluster: to read every object, and nothing else.
-# kubectl apply -f rbac.yaml; then a token: kubectl create token drkit-reader -n drkit --duration=8760h
-# Without a duration it serves for an hour. Renew it within the year. A kubeconfig with nothing else in it:
+# Read-only access to all objects, for drkit's `manifests` source.
+# Apply it with: kubectl apply -f rbac.yaml
+# Then create a token and a minimal kubeconfig. Renew the token within a year; without --duration it lasts an hour.
 #   umask 077; kubectl create token drkit-reader -n drkit --duration=8760h >/etc/drkit/token
 #   kubectl config view --raw --minify --flatten >/etc/drkit/kubeconfig; export KUBECONFIG=/etc/drkit/kubeconfig
 #   kubectl config set users.drkit-reader.tokenFile /etc/drkit/token
@@ -21,9 +21,9 @@ kind: ClusterRole
 metadata:
   name: drkit-reader
 rules:
-# Every kind, those of definitions and aggregated APIs that come later included; secrets are among them. `list` gives whole
-# objects, and no subresource can be listed. `get` on everything would be one on pods/exec and nodes/proxy as well: before
-# Kubernetes 1.35 that is enough to run programs in every pod over a WebSocket, and through a kubelet it still is.
+# All kinds, including Secrets and future CRDs. `list` returns complete objects and does not apply to subresources.
+# A wildcard `get` would include pods/exec and nodes/proxy, which allow running programs in any pod: pods/exec before
+# Kubernetes 1.35, nodes/proxy in all versions.
 - apiGroups: ["*"]
   resources: ["*"]
   verbs: ["list"]
@@ -31,7 +31,7 @@ rules:
 - apiGroups: [""]
   resources: ["secrets"]
   verbs: ["get"]
-# What the API serves, and its version. Kubernetes allows it to every account that is known, unless somebody took it away.
+# Discovery and version. Kubernetes grants these to all authenticated users, unless an administrator revoked that.
 - nonResourceURLs: ["/api", "/api/*", "/apis", "/apis/*", "/version"]
   verbs: ["get"]
 ---

@@ -1,4 +1,4 @@
-"""How a node is reached: as this machine, or over SSH; and whether a port is."""
+"""Connect to a node."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _LOOK_SECONDS = 3.0
 
 
 def reach(name: str, address: str, ssh: Ssh) -> Node:
-    """The node ``name`` at ``address``. Nothing is connected to yet."""
+    """Return a node that connects on first use."""
     # Behind a jump host, the address belongs to another network, even if this machine has the same one.
     return LocalNode(name) if not ssh.jump and is_here(address) else SshNode(name, address, ssh)
 
 
 def answers(host: str, port: int) -> bool:
-    """Whether a connection to a port comes about."""
+    """Return whether a TCP connection succeeds."""
     try:
         with socket.create_connection((host, port), _LOOK_SECONDS):
             return True

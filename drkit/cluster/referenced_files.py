@@ -1,4 +1,4 @@
-"""Find the files that the settings of k3s, its components, containerd and its systemd unit name. Pure.
+"""Find the files that the settings of k3s, its components, containerd and its systemd unit refer to.
 
 Backup and restore share these rules. Any absolute path in a k3s setting counts, so a setting that drkit has never heard
 of is covered. Configuration files are searched for further paths. Only directories of configuration are read: the
@@ -86,8 +86,8 @@ def find(files: Mapping[str, bytes], unit: str) -> Referenced:
     generated = {f"{settings.server_directory}/cred/encryption-config.json"} if "secrets-encryption" in options else ()
 
     def is_provided(path: str) -> bool:
-        below = path.removeprefix(f"{settings.data_directory}/")
-        return path in generated or bool(_OF_THE_SYSTEM.match(path) or _GENERATED.match(below))
+        relative = path.removeprefix(f"{settings.data_directory}/")
+        return path in generated or bool(_OF_THE_SYSTEM.match(path) or _GENERATED.match(relative))
 
     pending = [*_defaults(settings), *_of_options(options), *_of_service(service)]
     references: list[Reference] = []
@@ -108,7 +108,7 @@ def find(files: Mapping[str, bytes], unit: str) -> Referenced:
 
 
 def missing_message(node: str, path: str) -> str:
-    """Return the warning about a named file that a recovery point does not hold."""
+    """Return the warning about a referenced file that is missing from a recovery point."""
     return (
         f"{node}: a setting names {path}, which is in no recovery point (not found, over 4 MiB, or part of a system"
         " package): provide it on the new server or in its image"
@@ -124,9 +124,9 @@ def _matching(paths: Iterable[str], patterns: tuple[str, ...]) -> list[str]:
 
 
 def _defaults(settings: k3s.Settings) -> list[Reference]:
-    """Return the places that k3s reads without any setting."""
+    """Return the paths that k3s reads without any setting."""
     etc = f"{settings.data_directory}/agent/etc"
-    places = (
+    defaults = (
         ("private-registry", "/etc/rancher/k3s/registries.yaml"),
         ("config-dir", f"{etc}/kubelet.conf.d"),
         ("config", f"{etc}/containerd/*.tmpl"),
@@ -134,7 +134,7 @@ def _defaults(settings: k3s.Settings) -> list[Reference]:
         ("image-credential-provider-config", "/var/lib/rancher/credentialprovider/config.yaml"),
         ("image-credential-provider-bin-dir", "/var/lib/rancher/credentialprovider/bin"),
     )
-    return [Reference(setting=setting, path=path) for setting, path in places]
+    return [Reference(setting=setting, path=path) for setting, path in defaults]
 
 
 def _options(files: Mapping[str, bytes], config: str, service: k3s.Service) -> dict[str, list[str]]:

@@ -1,9 +1,4 @@
-"""A PostgreSQL server of CloudNativePG from inside its own pod: over its socket, as superuser, without a password.
-
-https://cloudnative-pg.io/documentation/1.25/container_images/ says what is there: user ``postgres``, the programs
-of the server's version on PATH, the socket in ``/controller/run``. Both ends of a dump, who counts and pg_dump, are in
-one container: a snapshot of one server means nothing in another. What is restored goes in the same way.
-"""
+"""Access a CloudNativePG database inside its pod."""
 
 from __future__ import annotations
 
@@ -36,14 +31,14 @@ _USER = "postgres"
 _BLOCK = 64 * 1024
 _SAFE_OPTIONS = " ".join(f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none"}.items())
 
-# A server that is busy with a statement asks now and then whether its client is still there (PostgreSQL 14).
+# Makes the server notice a disconnected client during a long statement (since PostgreSQL 14).
 _NOTICE_OUR_END = """select pg_catalog.set_config(name, '2s', false) from pg_catalog.pg_settings
  where name = 'client_connection_check_interval'"""
 
 
 @dataclass(frozen=True)
 class InPod:
-    """One database of the server in a pod: an ``Access``, and a ``Server`` to restore into."""
+    """A database in a pod. Implements ``DumpSource`` and ``DatabaseServer``."""
 
     kube: Executor
     namespace: str
@@ -54,17 +49,14 @@ class InPod:
 
     @property
     def shown(self) -> str:
-        """For messages."""
         return f"{self.namespace}/{self.pod}/{self.database}"
 
     @property
     def address(self) -> str:
-        """The pod."""
         return f"{self.namespace}/{self.pod}"
 
     def connect(self) -> psql.PsqlSession:
-        """A new session, held by a psql in the pod."""
-        # What psql sends and prints is UTF-8, whatever the database's encoding.
+        # Use UTF-8 regardless of the database's encoding.
         argv = self._called("psql", *psql.ARGUMENTS, PGCLIENTENCODING="UTF8")
         with ExitStack() as stack:
             running = stack.enter_context(self._execute(watched(argv), stdin=True))
@@ -73,21 +65,20 @@ class InPod:
             session.execute(_NOTICE_OUR_END)
         except StatementFailed as error:
             session.close()
-            raise SourceFailed(f"{self.shown}: {error}", "look at the pod: kubectl logs", passes=error.lost) from None
+            raise SourceFailed(f"{self.shown}: {error}", "check the pod: kubectl logs", passes=error.lost) from error
         except BaseException:
             session.close()
             raise
         return session
 
     @contextmanager
-    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[Execution]:  # noqa: ARG002 - the pod's has the server's version
-        """Start the pod's own pg_dump."""
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[Execution]:  # noqa: ARG002 - the pod's pg_dump always matches
         argv = self._called("pg_dump", "--format=custom", "--compress=0", *arguments)
         with self._execute(argv) as running:
             yield running
 
     def globals(self) -> Globals:
-        """The server's roles, with the hashes of their passwords."""
+        """Dump the server's roles, including password hashes."""
         with self._execute(
             self._called("pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password")
         ) as running:
@@ -111,74 +102,64 @@ class InPod:
 
     @property
     def doors(self) -> tuple[str, ...]:
-        """What every server has."""
         return ("postgres", "template1")
 
     def of(self, database: str) -> Self:
-        """The same server, another database."""
         return replace(self, database=database)
 
     def check(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - the pod's programs have the server's version
-        """See that there is room for it, and that the dump comes as a stream.
-
-        Raises:
-            PreflightFailed: there is none, or it does not.
-        """
         if dump_format != CUSTOM:
             raise PreflightFailed(
-                f"{self.shown}: a dump that was made in a staging directory cannot be restored inside a pod",
-                "restore it by a connection string: clusters.….databases",
+                f"{self.shown}: a dump created in a staging directory cannot be restored inside a pod",
+                "restore it through a connection string: clusters.….databases",
             )
         try:
             with self._execute(["sh", "-c", 'df -Pk "$PGDATA"']) as running:
-                said = os.read(running.fileno(), _BLOCK).decode(errors="replace")
+                output = os.read(running.fileno(), _BLOCK).decode(errors="replace")
                 running.finish()
         except SourceFailed as error:
-            raise PreflightFailed(error.message, error.hint, passes=error.passes) from None
-        free = free_bytes(said)
+            raise PreflightFailed(error.message, error.hint, passes=error.passes) from error
+        free = free_bytes(output)
         if free is not None and disk_bytes is not None and free < disk_bytes:
             raise PreflightFailed(
-                f"{self.shown}: {free} bytes are free on the disk of its data; the database took {disk_bytes}",
-                "give it a larger volume, or its node a larger disk",
+                f"{self.shown}: {free} bytes are free on the data volume; the database needs {disk_bytes}",
+                "enlarge the volume or the node's disk",
             )
 
     @contextmanager
-    def whole(self, major: int, size: int) -> Iterator[Fed]:  # noqa: ARG002 - see check
-        """A load in one transaction."""
-        with stopped(self._sections(size, 1).whole()) as fed:
-            yield fed
+    def whole(self, major: int, size: int) -> Iterator[Fed]:  # noqa: ARG002 - required by the protocol
+        with stopped(self._sections(size, 1).whole()) as restore:
+            yield restore
 
-    def sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[sections.SectionLoad]:  # noqa: ARG002 - see check
-        """A load in sections."""
+    def sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[sections.SectionLoad]:  # noqa: ARG002 - required by the protocol
         return sections.loader(self._sections(size, jobs))
 
-    def unpacked(self, major: int, dump: Path, how: str) -> None:  # noqa: ARG002 - refused whatever they are
-        """Refuse it, as ``check`` does."""
+    def unpacked(self, major: int, dump: Path, how: str) -> None:  # noqa: ARG002 - required by the protocol
         raise RestoreFailed(f"{self.shown}: a directory dump cannot be restored inside a pod")
 
-    def left(self, error: DrkitError) -> bool:  # noqa: ARG002 - see below
-        """A pod's name does not say who is in it; see ``drkit.restore.cnpg.primary``."""
+    def left(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
+        """Return false: detecting a failover is up to ``drkit.restore.cnpg.primary``."""
         return False
 
     def _sections(self, size: int, jobs: int) -> InPodSections:
         program = self._called(*load.arguments(["pg_restore"], self.database), options=load.SESSION_OPTIONS)
-        what = f"pg_restore in {self.address}"
-        return InPodSections(lambda argv: self._execute(argv, stdin=True), program, what, _SOCKETS, size, jobs)
+        label = f"pg_restore in {self.address}"
+        return InPodSections(lambda argv: self._execute(argv, stdin=True), program, label, _SOCKETS, size, jobs)
 
     def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[Execution]:
         return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
 
     def _called(self, program: str, *arguments: str, options: str = "", **variables: str) -> list[str]:
-        """A program of PostgreSQL's, told by its environment where to connect: names in arguments may mean more."""
-        told = {
+        """Return a command that connects through variables, since a name argument may be read as a DSN."""
+        environment = {
             "PGHOST": _SOCKETS,
             "PGUSER": _USER,
             "PGDATABASE": self.database,
             "PGAPPNAME": self.application,
-            # What is told by the text of a message must be in one language; times are in one zone, as for ByDsn.
+            # drkit matches English error messages. A fixed time zone makes dumps reproducible.
             "PGOPTIONS": f"-c lc_messages=C {_SAFE_OPTIONS} {options}".strip(),
             "PGTZ": "UTC",
             "LC_ALL": "C.UTF-8",
             **variables,
         }
-        return ["env", *(f"{name}={value}" for name, value in told.items()), program, *arguments]
+        return ["env", *(f"{name}={value}" for name, value in environment.items()), program, *arguments]

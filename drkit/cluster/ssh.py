@@ -1,4 +1,4 @@
-"""A node over SSH: OpenSSH itself, one connection for all that is done there."""
+"""Access a node with OpenSSH, over one multiplexed connection."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from drkit.config.model import Ssh
 
 _LONGEST_SOCKET_PATH = 90
-"""A Unix socket's path ends at 108 bytes, and ssh adds some while it makes one."""
-_SHORT_DIRECTORY = Path("/tmp")  # noqa: S108 - only for a directory in it that its owner alone can enter
+"""Unix socket paths are limited to 108 bytes, and ssh appends a temporary suffix."""
+_SHORT_DIRECTORY = Path("/tmp")  # noqa: S108 - only the parent of a private directory
 _READY_SECONDS = 2 * ssh_command.CONNECT_SECONDS
-"""For the connection and all hosts on the way."""
+"""Includes jump hosts."""
 _FORWARD_SECONDS = 15.0
 _PORT_ATTEMPTS = 5
 
 
 class SshNode(WatchedNode):
-    """The host ``address``, called ``name`` by the cluster. It is connected to when first needed; ``close`` it."""
+    """A node reached over SSH. It connects on first use, and the caller must ``close`` it."""
 
     def __init__(self, name: str, address: str, ssh: Ssh) -> None:
         super().__init__(name)
@@ -51,7 +51,6 @@ class SshNode(WatchedNode):
         self._cleanup = ExitStack()
 
     def close(self) -> None:
-        """End the connection."""
         with self._lock:
             if self._master is not None:
                 process.stop(self._master)
@@ -61,57 +60,52 @@ class SshNode(WatchedNode):
 
     @contextmanager
     def forward(self, host: str, port: int, *, private: bool = False) -> Iterator[tuple[str, int]]:
-        """See ``Node.forward``."""
-        line = self._line()
+        ssh_argv = self._line()
         unix_socket = self._where().with_name(secrets.token_hex(4)) if private else None
-        here, way = self._open_forward(line, host, port, unix_socket)
+        tcp_port, spec = self._open_forward(ssh_argv, host, port, unix_socket)
         try:
-            with nullcontext(here) if unix_socket is None else private_port(unix_socket) as local_port:
+            with nullcontext(tcp_port) if unix_socket is None else private_port(unix_socket) as local_port:
                 yield "127.0.0.1", local_port
         finally:
-            if self._socket is not None:  # else the way went with its connection
-                argv = ssh_command.sharing(line, self._socket, "-O", "cancel", "-L", way)
+            if self._socket is not None:  # otherwise the tunnel closed with the connection
+                argv = ssh_command.sharing(ssh_argv, self._socket, "-O", "cancel", "-L", spec)
                 process.run(argv, deadline=_FORWARD_SECONDS, env=process.clean_environment())
 
     def _open_forward(self, line: Sequence[str], host: str, port: int, unix_socket: Path | None) -> tuple[int, str]:
-        """The port here that leads there, and what ssh calls the way."""
-        said = ""
+        """Return the local port and the argument of ``ssh -L``."""
+        stderr = ""
         for _ in range(_PORT_ATTEMPTS):
             with socket.create_server(("127.0.0.1", 0)) as probe:
-                here = int(probe.getsockname()[1])
-            local_end = unix_socket or f"127.0.0.1:{here}"
-            way = f"{local_end}:[{host}]:{port}"
-            argv = ssh_command.sharing(line, self._where(), "-O", "forward", "-L", way)
-            done = process.run(argv, deadline=_FORWARD_SECONDS, env=process.clean_environment())
-            if done.status == 0:
-                return here, way
-            said = done.stderr  # mostly: somebody else took the port meanwhile
+                tcp_port = int(probe.getsockname()[1])
+            local_end = unix_socket or f"127.0.0.1:{tcp_port}"
+            spec = f"{local_end}:[{host}]:{port}"
+            argv = ssh_command.sharing(line, self._where(), "-O", "forward", "-L", spec)
+            result = process.run(argv, deadline=_FORWARD_SECONDS, env=process.clean_environment())
+            if result.status == 0:
+                return tcp_port, spec
+            stderr = result.stderr  # usually another process took the port
         raise NodeUnreachable(
-            f"{self._title}: no way to {host}:{port} through it\n{process.tail(said)}",
-            "allow TCP forwarding there (sshd_config: AllowTcpForwarding local)",
+            f"{self._title}: cannot open a tunnel to {host}:{port}\n{process.tail(stderr)}",
+            "allow TCP forwarding on the node (sshd_config: AllowTcpForwarding local)",
         )
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> watched.Running:
-        line = self._line()
-        # The login shell splits this into words again; "exec" lets nothing stand between it and the program.
+        ssh_argv = self._line()
+        # The login shell splits this into arguments again, and "exec" replaces that shell.
         remote = "exec " + shlex.join(watched.command(argv, size=size, deadline=deadline))
         child = process.spawn(
-            [*ssh_command.sharing(line, self._where()), remote],
+            [*ssh_command.sharing(ssh_argv, self._where()), remote],
             env=process.clean_environment(),
             stdin=subprocess.PIPE,
         )
         return watched.Running(child, f"{self.name}: {argv[0]}", self._lost)
 
     def _where(self) -> Path:
-        assert self._socket is not None  # noqa: S101 - made by _line()
+        assert self._socket is not None  # noqa: S101 - set by _connect()
         return self._socket
 
     def _line(self) -> list[str]:
-        """The command line that reaches the node; connects where there is no connection, or none any more.
-
-        Raises:
-            NodeUnreachable: there can be none.
-        """
+        """Connect or reconnect if necessary, and return the ssh command line."""
         with self._lock:
             if self._master is None or self._master.poll() is not None:
                 self._connect()
@@ -128,15 +122,15 @@ class SshNode(WatchedNode):
         argv = ssh_command.sharing(self._plain, self._socket, "-M", "-N", "-o", "ExitOnForwardFailure=yes")
         master = process.spawn(argv, env=process.clean_environment(), stdout=subprocess.DEVNULL)
         assert master.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        said = process.TailReader(master.stderr)
-        until = time.monotonic() + _READY_SECONDS
+        stderr = process.TailReader(master.stderr)
+        deadline = time.monotonic() + _READY_SECONDS
         while not self._socket.exists():
-            if master.poll() is not None or time.monotonic() > until:
+            if master.poll() is not None or time.monotonic() > deadline:
                 timed_out = "" if master.poll() is not None else "timed out"
                 process.stop(master)
-                raise self._unreachable(f"{said.text()}\n{timed_out}")
-            time.sleep(0.005)  # ssh says nowhere when it is ready, other than by making its socket
-        self._master, self._said = master, said
+                raise self._unreachable(f"{stderr.text()}\n{timed_out}")
+            time.sleep(0.005)  # the control socket is ssh's only sign of readiness
+        self._master, self._said = master, stderr
 
     def _make_directory(self) -> Path:
         directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
@@ -155,31 +149,30 @@ class SshNode(WatchedNode):
             said += self._said.text()
         return NodeUnreachable(
             f"{self._title}: the connection broke, or no program could be run\n{process.tail(said)}",
-            "see that the node is up, and that its user can log in and has a POSIX shell",
+            "check that the node is up, and that its user can log in and has a POSIX shell",
         )
 
     def _unreachable(self, said: str) -> NodeUnreachable:
-        """The error for a connection that did not come about."""
         kind = ssh_command.meaning(said)
         if kind in {ssh_command.UNKNOWN_KEY, ssh_command.CHANGED_KEY}:
             return self._wrong_host_key(kind)
         if kind == ssh_command.REFUSED:
-            what = "refuses the key"
-            hint = "put the key's public half into the user's authorized_keys there, or change cluster.ssh (user, key)"
+            problem = "rejected the SSH key"
+            hint = "add the public key to the user's authorized_keys on the node, or change cluster.ssh (user, key)"
         elif kind == ssh_command.SILENT:
-            what = "does not answer"
-            hint = "see that it is up, and that address, cluster.ssh.port, network and firewall are right"
+            problem = "is unreachable"
+            hint = "check that the node is up, and check its address, cluster.ssh.port and the firewall"
         else:
-            what, hint = "cannot be logged in to", "try it by hand with ssh; cluster.ssh says how drkit does"
-        return NodeUnreachable(f"{self._title} {what}\n{process.tail(said)}", hint)
+            problem, hint = "did not accept the SSH login", "try ssh by hand with the settings in cluster.ssh"
+        return NodeUnreachable(f"{self._title} {problem}\n{process.tail(said)}", hint)
 
     def _wrong_host_key(self, kind: str) -> NodeUnreachable:
         url = f"ssh://{self._address}:{self._ssh.port or 22}"
         lines = [f"{self._title}: its host key {'has changed' if kind == ssh_command.CHANGED_KEY else 'is unknown'}"]
         lines += [f"  offered now: {key.fingerprint} ({key.kind})" for key in hostkeys.offered(url)]
-        pinned = hostkeys.pinned(url, VaultSsh(known_hosts=self._ssh.known_hosts))
-        lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in pinned]
+        known_keys = hostkeys.pinned(url, VaultSsh(known_hosts=self._ssh.known_hosts))
+        lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in known_keys]
         file = self._ssh.known_hosts or "~/.ssh/known_hosts"
-        hint = f"compare the fingerprint with the one on the node's own console; if it is right, put it into {file}"
+        hint = f"compare the fingerprint with the one on the node's console; if they match, add the key to {file}"
         attack = "; a changed key can be an attack" if kind == ssh_command.CHANGED_KEY else ""
         return NodeUnreachable("\n".join(lines), hint + attack)

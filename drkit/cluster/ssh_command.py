@@ -1,4 +1,4 @@
-"""How OpenSSH is called for nodes, and what its complaints mean: pure functions."""
+"""Access a node with OpenSSH over one multiplexed connection, and open tunnels through it."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ SILENT = "silent"
 
 
 def options(ssh: Ssh) -> list[str]:
-    """The program and its options: no file of settings, no questions, pinned host keys, an end to every wait."""
-    chosen = [
+    """Return ssh with no config file, no prompts, strict host key checking and timeouts."""
+    settings = [
         "BatchMode=yes",
         "StrictHostKeyChecking=yes",
         "UpdateHostKeys=no",
@@ -41,25 +41,25 @@ def options(ssh: Ssh) -> list[str]:
         *openssh.trust(ssh),
     ]
     argv = ["ssh", "-F", "none"]
-    for option in chosen:
+    for option in settings:
         argv += ["-o", option]
     return argv
 
 
 def connection(ssh: Ssh, address: str) -> list[str]:
-    """The whole command line up to the host, without a command.
+    """Return the ssh command line up to and including the host.
 
-    OpenSSH's own ``ProxyJump`` would reach the hosts on the way with its defaults instead of these options.
+    Jump hosts use ``ProxyCommand``, because ``ProxyJump`` would ignore drkit's options for them.
     """
-    plain = options(ssh)
-    through: list[str] = []
+    base = options(ssh)
+    proxy_options: list[str] = []
     for hop in ssh.jump.split(",") if ssh.jump else ():
         destination = hop if "://" in hop else f"ssh://{hop}"
-        # ssh puts the next host and port in for %h and %p, and takes %% for %.
-        escaped = [word.replace("%", "%%") for word in (*plain, *through)]
-        way = shlex.join([*escaped, "-W", "[%h]:%p", "--", destination.replace("%", "%%")])
-        through = ["-o", f"ProxyCommand={way}"]
-    argv = [*plain, *through]
+        # ssh expands %h and %p to the next host and port, and %% to %.
+        escaped = [word.replace("%", "%%") for word in (*base, *proxy_options)]
+        proxy_command = shlex.join([*escaped, "-W", "[%h]:%p", "--", destination.replace("%", "%%")])
+        proxy_options = ["-o", f"ProxyCommand={proxy_command}"]
+    argv = [*base, *proxy_options]
     if ssh.port is not None:
         argv += ["-p", str(ssh.port)]
     if ssh.user is not None:
@@ -68,17 +68,17 @@ def connection(ssh: Ssh, address: str) -> list[str]:
 
 
 def sharing(line: Sequence[str], socket: Path, *more: str) -> list[str]:
-    """A command line over the connection that ``socket`` stands for; ``more`` are options."""
+    """Add a control socket and further options to an ssh command line."""
     return [line[0], "-S", str(socket), *more, *line[1:]]
 
 
 def meaning(said: str) -> str:
-    """What ssh complained of: one of the constants above, or nothing of these."""
+    """Return ``CHANGED_KEY``, ``UNKNOWN_KEY``, ``REFUSED``, ``NO_RESPONSE`` or an empty string."""
     if "REMOTE HOST IDENTIFICATION HAS CHANGED" in said:
         return CHANGED_KEY
     if "Host key verification failed" in said or "host key is known for" in said:
         return UNKNOWN_KEY
     if "Permission denied" in said or "Too many authentication failures" in said:
         return REFUSED
-    silent = ("timed out", "Connection refused", "No route to host", "Network is unreachable", "Could not resolve")
-    return SILENT if any(words in said for words in silent) else ""
+    network_errors = ("timed out", "Connection refused", "No route to host", "Network is unreachable", "Could not resolve")
+    return SILENT if any(phrase in said for phrase in network_errors) else ""

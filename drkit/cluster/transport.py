@@ -1,4 +1,4 @@
-"""HTTP to a cluster's API: politely, and again where trying again helps."""
+"""HTTP requests to the API server, with rate limiting and retries."""
 
 from __future__ import annotations
 
@@ -26,70 +26,67 @@ if TYPE_CHECKING:
 
 ATTEMPTS: Final = 6
 LONGEST_WAIT: Final = 30.0
-"""Seconds before another try, whatever ``Retry-After`` says."""
+"""Also caps ``Retry-After``."""
 _FIRST_WAIT: Final = 0.2
 LARGEST_BYTES: Final = 256 * 1024 * 1024
 _BLOCK: Final = 256 * 1024
 _UNAUTHORIZED: Final = 401
 _TOO_MANY: Final = 429
 _PASSING: Final = frozenset({_TOO_MANY, 502, 503, 504})
-"""Statuses that pass by themselves. 500 too where nothing was asked to change: a webhook's refusal is one as well."""
+"""Status 500 is retried only for GET, because webhooks also reject writes with it."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """How much is asked of a server."""
+    """Concurrency, rate, timeouts and retries of a client."""
 
     connections: int
-    """At most so many requests at a time."""
     rate: float
-    """Requests in a second, and twice that at once."""
+    """Requests per second. Bursts may be twice as large."""
     connect_seconds: float = 10.0
     read_seconds: float = 60.0
-    """How long it may be silent."""
     attempts: int = ATTEMPTS
 
 
 POLITE: Final = Limits(connections=4, rate=50.0)
-"""Beside others who need the server; kubectl allows itself 50 a second and 300 at once."""
+"""For a server in production use. kubectl allows 50 requests per second, with bursts of 300."""
 ALONE: Final = Limits(connections=8, rate=5000.0)
-"""For a server that has nothing else to do, such as a new cluster's: it sets the pace itself, with 429."""
+"""For an idle server, such as a new cluster's, which throttles with 429 if necessary."""
 PROMPT: Final = Limits(connections=8, rate=100.0, connect_seconds=1.0, read_seconds=3.0, attempts=1)
-"""For who has to know soon that it does not answer, and tries again himself."""
+"""For callers that must detect an outage quickly and do their own retries."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back."""
+    """An HTTP response from the API server."""
 
     status: int
     kind: str
-    """Its ``Content-Type``."""
     body: bytes
 
 
 @dataclass(frozen=True)
 class Connection:
-    """All that another protocol over the same endpoint needs, such as a websocket."""
+    """The address and credentials for opening a WebSocket or a watch."""
 
     host: str
     port: int
     prefix: str
-    """What every path begins with; empty or ``/…``."""
+    """The prefix of all paths: empty or ``/…``."""
     context: ssl.SSLContext | None
-    """TLS; nothing for plain HTTP on this machine."""
+    """``None`` for plain HTTP on loopback."""
     server_name: str
-    """The name to ask for and to check."""
+    """The name for SNI and certificate verification."""
     headers: Mapping[str, str]
-    """With the credentials in force now: a secret."""
+    """Secret: contains the current credentials."""
 
 
 class TooLarge(Exception):
-    """The answer is longer than was allowed; it was not read to its end."""
+    """The response body exceeded the size limit."""
 
 
 class Pace:
-    """Lets requests through at a bounded rate (a token bucket). Safe to use from several threads."""
+    """A thread-safe rate limiter."""
 
     def __init__(self, rate: float, clock: Clock, pause: Callable[[float], None]) -> None:
         self._rate, self._clock, self._pause = rate, clock, pause
@@ -98,30 +95,27 @@ class Pace:
         self._at = clock.monotonic()
 
     def wait(self) -> None:
-        """Return when the next request may leave."""
+        """Block until the next request may be sent."""
         with self._lock:
             now = self._clock.monotonic()
             self._free = min(2 * self._rate, self._free + (now - self._at) * self._rate) - 1
             self._at = now
-            missing = -self._free / self._rate
-        if missing > 0:
-            self._pause(missing)
+            delay = -self._free / self._rate
+        if delay > 0:
+            self._pause(delay)
 
 
 def wait_before(attempt: int, retry_after: str) -> float:
-    """Seconds to wait before trying again, after ``attempt`` tries."""
+    """Return the seconds to wait after ``attempt`` failed attempts."""
     seconds = float(retry_after) if retry_after.isdecimal() else _FIRST_WAIT * 2 ** (attempt - 1)
     return min(seconds, LONGEST_WAIT)
 
 
 class Transport:
-    """Requests to one API server. Safe to use from several threads.
+    """Sends requests to one API server. Thread-safe.
 
     Args:
-        access: where it is.
-        clock: the time.
-        pause: waits so many seconds; raises ``KeyboardInterrupt`` where drkit is being ended.
-        limits: how much is asked of it.
+        pause: sleeps for the given seconds, and raises ``KeyboardInterrupt`` if drkit is shutting down.
     """
 
     def __init__(
@@ -137,24 +131,22 @@ class Transport:
 
     @property
     def server(self) -> str:
-        """Its URL."""
         return self._access.server
 
     @property
     def limits(self) -> Limits:
-        """How much is asked of it."""
         return self._limits
 
     def connection(self) -> Connection:
-        """What another protocol needs to reach the same server as the same user."""
-        parts = self._parts
-        secure = parts.scheme == "https"
+        """Return the address and credentials for opening a streaming connection."""
+        url = self._parts
+        secure = url.scheme == "https"
         return Connection(
-            parts.hostname or "",
-            parts.port or (443 if secure else 80),
-            parts.path,
+            url.hostname or "",
+            url.port or (443 if secure else 80),
+            url.path,
             self._identity.context() if secure else None,
-            self._access.server_name or parts.hostname or "",
+            self._access.server_name or url.hostname or "",
             self._identity.headers(),
         )
 
@@ -175,40 +167,33 @@ class Transport:
         largest: int = LARGEST_BYTES,
         patient: bool = True,
     ) -> Answer:
-        """Send one request until an answer comes that another try would not change, or the tries are used up.
+        """Send a request, retrying transient errors unless ``retry`` is false.
 
-        Args:
-            method: only ones that may be repeated: GET, DELETE, POST, which is refused the second time, and PATCH that
-                comes to the same twice.
-            path: below the server's address, query included.
-            headers: beside those of the credentials.
-            body: what to send.
-            largest: bytes of the answer's body.
-            patient: false for one try alone.
+        The request must be safe to repeat: GET, DELETE, an idempotent PATCH, or a POST that fails the second time.
 
         Raises:
-            KubeUnreachable: no whole answer came.
-            TooLarge: the answer is longer than ``largest``.
+            KubeUnreachable: no complete response arrived.
+            ResponseTooLarge: the body exceeds ``max_bytes``.
         """
         renewed = False
         attempts = self._limits.attempts if patient else 1
         for attempt in itertools.count(1):
-            last = attempt >= attempts
+            is_last = attempt >= attempts
             try:
-                answer, retry_after = self._once(method, path, headers, body, largest)
+                response, retry_after = self._once(method, path, headers, body, largest)
             except (HTTPError, OSError) as error:
-                if last or isinstance(error, SSLError):
-                    raise self._unreachable(error) from None
+                if is_last or isinstance(error, SSLError):
+                    raise self._unreachable(error) from error
                 retry_after = ""
             else:
-                if answer.status == _UNAUTHORIZED and self._identity.renewable and not renewed:
+                if response.status == _UNAUTHORIZED and self._identity.renewable and not renewed:
                     renewed = True
                     self._identity.forget()
                     self.close()
                     continue
-                passing = answer.status in _PASSING or (answer.status >= 500 and method == "GET")  # noqa: PLR2004 - HTTP
-                if last or not passing:
-                    return answer
+                transient = response.status in _PASSING or (response.status >= 500 and method == "GET")  # noqa: PLR2004 - HTTP
+                if is_last or not transient:
+                    return response
             self._pause(wait_before(attempt, retry_after))
         raise AssertionError  # the last attempt returns or raises
 
@@ -230,12 +215,12 @@ class Transport:
         try:
             content = _read(response, largest)
         except BaseException:
-            response.close()  # what is left of it must not be taken for the next answer
+            response.close()  # unread bytes would corrupt the next response
             raise
         finally:
             response.release_conn()
-        kind = response.headers.get("Content-Type", "")
-        return Answer(response.status, kind, content), response.headers.get("Retry-After", "")
+        content_type = response.headers.get("Content-Type", "")
+        return Answer(response.status, content_type, content), response.headers.get("Retry-After", "")
 
     def _open_pool(self) -> urllib3.HTTPConnectionPool:
         with self._lock:
@@ -259,19 +244,19 @@ class Transport:
         )
 
     def _unreachable(self, error: Exception) -> KubeUnreachable:
-        first = str(error.args[0]) if error.args and not isinstance(error, OSError) else str(error)
-        said = first.partition("\n")[0] or type(error).__name__
+        message = str(error.args[0]) if error.args and not isinstance(error, OSError) else str(error)
+        reason = message.partition("\n")[0] or type(error).__name__
         if isinstance(error, SSLError):
-            hint = "compare certificate-authority in cluster.kubeconfig with the server's own, and the names it has"
+            hint = "check certificate-authority in cluster.kubeconfig and the names in the server's certificate"
         elif isinstance(error, NewConnectionError):
-            hint = "is the address in cluster.kubeconfig reachable from here, and k3s running there?"
+            hint = "check that k3s is running and that the address in cluster.kubeconfig is reachable from here"
         else:
-            hint = "try again, and look at the API server's log: journalctl -u k3s"
-        return KubeUnreachable(f"the API at {self.server} does not answer: {said}", hint)
+            hint = "try again, and check the API server's log: journalctl -u k3s"
+        return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint)
 
 
 def _read(response: BaseHTTPResponse, largest: int) -> bytes:
-    """The whole body, unpacked; a small one can unpack to anything, so it is counted on the way."""
+    """Read the body. The limit applies after decompression, to stop compression bombs."""
     blocks: list[bytes] = []
     size = 0
     for block in response.stream(_BLOCK, decode_content=True):

@@ -1,4 +1,4 @@
-"""The API of a cluster that only SSH leads to: through one of its servers, with the kubeconfig that k3s wrote there."""
+"""Reach the API server through an SSH tunnel."""
 
 from __future__ import annotations
 
@@ -25,14 +25,10 @@ if TYPE_CHECKING:
 
 
 class Tunnel:
-    """Requests to the API through SSH; see ``Transport``, whose every method it has. Safe to use from several threads.
+    """A thread-safe ``HttpTransport`` equivalent that tunnels through the first reachable server.
 
-    The way is made at the first request, through the first server that lets drkit in, and made anew where it was cut.
-    What proves who the administrator is stays in memory.
-
-    Args:
-        servers: those of the cluster.
-        limits: how much is asked of the API.
+    The tunnel opens on first use and reopens if it breaks. It uses the server's admin kubeconfig, which stays in
+    memory.
     """
 
     def __init__(self, servers: Sequence[Node], limits: Limits = POLITE) -> None:
@@ -40,20 +36,17 @@ class Tunnel:
         self._lock = threading.Lock()
         self._cleanup = ExitStack()
         self._made: tuple[Transport, tuple[str, int]] | None = None
-        """What asks, and the end of the way on this machine."""
+        """The transport and the tunnel's local address."""
 
     @property
     def server(self) -> str:
-        """Where it is, for messages."""
         return f"the API of {' or '.join(node.name for node in self._servers)}, through SSH"
 
     def connection(self) -> Connection:
-        """See ``Transport.connection``. Raises ``KubeUnreachable`` where no server leads to it."""
         self._see_way()
         return self._transport().connection()
 
     def close(self) -> None:
-        """End the way."""
         with self._lock:
             self._forget()
 
@@ -67,23 +60,22 @@ class Tunnel:
         largest: int = LARGEST_BYTES,
         patient: bool = True,
     ) -> Answer:
-        """See ``Transport.request``; what was cut off with the way is asked once more."""
-        made = self._transport()
+        """Send a request, and repeat it once if the tunnel broke."""
+        transport = self._transport()
         try:
-            return made.request(method, path, headers=headers, body=body, largest=largest, patient=patient)
+            return transport.request(method, path, headers=headers, body=body, largest=largest, patient=patient)
         except KubeUnreachable:
             self._see_way()
-            again = self._transport()
-            if again is made:
+            reopened = self._transport()
+            if reopened is transport:
                 raise
-            return again.request(method, path, headers=headers, body=body, largest=largest, patient=patient)
+            return reopened.request(method, path, headers=headers, body=body, largest=largest, patient=patient)
 
     def _see_way(self) -> None:
-        """Forget a way that leads nowhere any more."""
-        made = self._made
-        if made is not None and not answers(*made[1]):
+        tunnel = self._made
+        if tunnel is not None and not answers(*tunnel[1]):
             with self._lock:
-                if self._made is made:
+                if self._made is tunnel:
                     self._forget()
 
     def _forget(self) -> None:
@@ -97,35 +89,35 @@ class Tunnel:
             return self._made[0]
 
     def _open(self) -> tuple[Transport, tuple[str, int]]:
-        said: list[str] = []
+        errors: list[str] = []
         for node in self._servers:
             try:
                 return self._through(node)
             except ConfigurationError as error:
-                raise KubeUnreachable(f"{node.name}: {error.message}", error.hint) from None
+                raise KubeUnreachable(f"{node.name}: {error.message}", error.hint) from error
             except (SourceFailed, DeadlineExceeded) as error:
-                said.append(str(error))
+                errors.append(str(error))
         raise KubeUnreachable(
-            "\n".join(["no server leads to the cluster's API through SSH:", *said]),
-            "see cluster.servers and cluster.ssh: drkit check",
+            "\n".join(["cannot reach the API through SSH on any server:", *errors]),
+            "check cluster.servers and cluster.ssh, then run: drkit check",
         )
 
     def _through(self, node: Node) -> tuple[Transport, tuple[str, int]]:
         content = node.read(KUBECONFIG)
         if content is None:
-            raise KubeUnreachable(f"{node.name}: {KUBECONFIG} is not there; k3s server writes it when its API answers")
+            raise KubeUnreachable(f"{node.name}: {KUBECONFIG} not found; k3s writes it once the API server is up")
         with ExitStack() as stack:
             host, port = stack.enter_context(node.forward("127.0.0.1", api_port(content)))
             access = kubeconfig.parse(Path(KUBECONFIG), content, f"https://{host}:{port}")
-            made = Transport(access, SystemClock(), limits=self.limits)
-            stack.callback(made.close)
-            # Before the connection that it needs is ended, which was made before.
+            transport = Transport(access, SystemClock(), limits=self.limits)
+            stack.callback(transport.close)
+            # Exit handlers run in reverse order, so the tunnel closes before its SSH connection.
             atexit.register(self.close)
             stack.callback(atexit.unregister, self.close)
             self._cleanup = stack.pop_all()
-        return made, (host, port)
+        return transport, (host, port)
 
 
 def connect(servers: Sequence[Node], limits: Limits = POLITE) -> HttpApi:
-    """The API behind these servers. Nothing is connected to yet."""
+    """Return a client that opens an SSH tunnel to one of the servers on first use."""
     return HttpApi(Tunnel(servers, limits))

@@ -1,4 +1,4 @@
-"""Volumes whose data no source covers: a rebuild makes them again, empty. Pure."""
+"""Find the volumes that no backup covers."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ Claim = tuple[str, str]
 
 @dataclass(frozen=True, order=True)
 class Volume:
-    """A volume with data that is in no vault."""
+    """A volume that is not backed up. A rebuild recreates it empty."""
 
     namespace: str
     claim: str
     size: str
-    """As the cluster writes it, such as ``10Gi``."""
+    """A Kubernetes quantity, such as ``10Gi``."""
     storage_class: str
     used_by: tuple[str, ...]
-    """What mounts it: ``StatefulSet/name`` and the like; nothing where only the data is left."""
+    """The workloads that mount the volume, such as ``StatefulSet/name``."""
 
 
 def uncovered(
@@ -37,19 +37,16 @@ def uncovered(
     covered: Collection[PostgresCluster] | None,
     backed_up: Collection[Claim] = (),
 ) -> list[Volume]:
-    """The claims with a volume that no source covers, and the volumes that outlived their claim.
+    """Return the bound claims that no source covers, and the volumes that outlived their claim.
 
     Args:
-        volumes: all PersistentVolumes.
-        claims: all PersistentVolumeClaims.
-        pods: all pods.
-        stateful_sets: all StatefulSets: one that is scaled down keeps its claims without a pod that mounts them.
-        covered: the PostgreSQL clusters whose databases are sources; None where that is all of them.
-        backed_up: the claims whose files are sources.
+        stateful_sets: needed because a scaled-down StatefulSet keeps claims that no pod mounts.
+        covered: the PostgreSQL clusters that are backed up, or ``None`` for all.
+        backed_up: the claims whose files are backed up.
     """
     users = _users(pods)
-    templates = [_template(each) for each in stateful_sets]
-    found = []
+    templates = [_template(stateful_set) for stateful_set in stateful_sets]
+    result = []
     for claim in claims:
         spec, key = claim.get("spec") or {}, _key(claim)
         label = (claim["metadata"].get("labels") or {}).get(CLUSTER_LABEL)
@@ -57,13 +54,13 @@ def uncovered(
             continue
         if key in backed_up:
             continue
-        by = users.get(key) or {owner for owner, namespace, begin in templates if _made_by(key, namespace, begin)}
-        found.append(_volume(key, claim, spec, by))
-    there = {(each.namespace, each.claim) for each in found} | {_key(claim) for claim in claims}
-    released = [each for each in volumes if (each.get("status") or {}).get("phase") == "Released"]
-    left = [(claimed, volume) for volume in released if (claimed := _claimed(volume)) and claimed not in there]
-    found += [_volume(claimed, volume, volume["spec"], ()) for claimed, volume in left]
-    return sorted(found)
+        used_by = users.get(key) or {owner for owner, namespace, prefixes in templates if _made_by(key, namespace, prefixes)}
+        result.append(_volume(key, claim, spec, used_by))
+    existing = {(volume.namespace, volume.claim) for volume in result} | {_key(claim) for claim in claims}
+    released = [volume for volume in volumes if (volume.get("status") or {}).get("phase") == "Released"]
+    orphaned = [(claimed, volume) for volume in released if (claimed := _claimed(volume)) and claimed not in existing]
+    result += [_volume(claimed, volume, volume["spec"], ()) for claimed, volume in orphaned]
+    return sorted(result)
 
 
 def _key(thing: Object) -> Claim:
@@ -71,8 +68,8 @@ def _key(thing: Object) -> Claim:
 
 
 def _volume(key: Claim, thing: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> Volume:
-    real = (thing.get("status") or {}).get("capacity") or spec.get("capacity")
-    size = real or ((spec.get("resources") or {}).get("requests") or {})
+    capacity = (thing.get("status") or {}).get("capacity") or spec.get("capacity")
+    size = capacity or ((spec.get("resources") or {}).get("requests") or {})
     return Volume(*key, str(size.get("storage", "")), str(spec.get("storageClassName") or ""), tuple(sorted(used_by)))
 
 
@@ -82,34 +79,34 @@ def _claimed(volume: Object) -> Claim | None:
 
 
 def _users(pods: Iterable[Object]) -> dict[Claim, set[str]]:
-    """By claim, what mounts it: the pods' controllers, or the pods themselves."""
-    found: dict[Claim, set[str]] = {}
+    """Return the controllers, or standalone pods, that mount each claim."""
+    users: dict[Claim, set[str]] = {}
     for pod in pods:
         namespace, name = _key(pod)
-        owner = next((each for each in pod["metadata"].get("ownerReferences") or [] if each.get("controller")), None)
+        owner = next((ref for ref in pod["metadata"].get("ownerReferences") or [] if ref.get("controller")), None)
         user = f"{owner['kind']}/{owner['name']}" if owner else f"Pod/{name}"
         for volume in (pod.get("spec") or {}).get("volumes") or []:
             claim = volume.get("persistentVolumeClaim")
             mounted = claim["claimName"] if claim else f"{name}-{volume['name']}" if "ephemeral" in volume else None
             if mounted:
-                found.setdefault((namespace, mounted), set()).add(user)
-    return found
+                users.setdefault((namespace, mounted), set()).add(user)
+    return users
 
 
 def _template(stateful_set: Object) -> tuple[str, str, tuple[str, ...]]:
-    """What a StatefulSet is called, its namespace, and what the names of its claims begin with."""
+    """Return a StatefulSet's display name, its namespace, and the name prefixes of its claims."""
     namespace, name = _key(stateful_set)
     templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
-    return f"StatefulSet/{name}", namespace, tuple(f"{each['metadata']['name']}-{name}-" for each in templates)
+    return f"StatefulSet/{name}", namespace, tuple(f"{item['metadata']['name']}-{name}-" for item in templates)
 
 
 def _made_by(claim: Claim, namespace: str, beginnings: tuple[str, ...]) -> bool:
     return claim[0] == namespace and any(
-        claim[1].startswith(begin) and claim[1].removeprefix(begin).isdecimal() for begin in beginnings
+        claim[1].startswith(prefix) and claim[1].removeprefix(prefix).isdecimal() for prefix in beginnings
     )
 
 
 def shown(volume: Mapping[str, Any]) -> str:
-    """A volume as a descriptor has it, for people."""
-    said = ", ".join(part for part in (volume["size"], volume["storage_class"], *volume["used_by"]) if part)
-    return f"{volume['namespace']}/{volume['claim']} ({said})"
+    """Format a volume entry of a descriptor for display."""
+    details = ", ".join(part for part in (volume["size"], volume["storage_class"], *volume["used_by"]) if part)
+    return f"{volume['namespace']}/{volume['claim']} ({details})"

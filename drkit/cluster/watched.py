@@ -1,10 +1,11 @@
-"""Programs on a node: how they are started there so that they never outlive drkit, and how they are seen to end.
+"""Run programs on a node under a watcher script, so that they never outlive drkit.
 
-A small shell program runs them. It reads its input to the end, which comes when drkit closes it, or dies, or the
-connection breaks; then it ends the program with all that this has started. At the end it says so on stderr: without
-these words nobody knows how the program ended. It is plain POSIX but for ``setsid``, which every Linux has; its two
-halves and what reads are one process group and tell each other of the end by a signal to all of it, while the program
-has a group of its own.
+The watcher reads stdin until EOF, which arrives when drkit closes the stream, dies or loses the connection. It then
+kills the program's process group. If the program exits first, the watcher reports the exit status on stderr; without
+that line the status is unknown.
+
+The script needs only POSIX tools and ``setsid``. The two halves of its pipeline share a process group and notify each
+other by signaling that group.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from drkit import process
 from drkit.cluster.node import GRACE_SECONDS
 from drkit.errors import SourceFailed
 from drkit.process import Completed, DeadlineExceeded
-from drkit.vault import gate
+from drkit.sources.passing import write_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -30,11 +31,10 @@ if TYPE_CHECKING:
     from drkit.errors import NodeUnreachable
 
 LONGEST_SECONDS = 6 * 3600
-"""For programs without a deadline of their own, where even the connection's end is never heard of."""
+"""Limits programs without a deadline, in case the node never notices the lost connection."""
 _LARGEST_OUTPUT_BYTES = 64 * 1024 * 1024
-"""What ``run`` holds in memory. More is not what was asked for."""
 _PATIENCE_SECONDS = 10.0
-"""How long to wait for a program that was told to end: it may have something to remove."""
+"""How long to wait for a terminated program to clean up."""
 _BLOCK = 256 * 1024
 _SAID = re.compile(r"\n?drkit: ended with (\d+)\n?\Z")
 
@@ -49,7 +49,7 @@ if command -v timeout >/dev/null; then set -- timeout -k {GRACE_SECONDS} "$secon
 trap : TERM
 : | {{
     trap : TERM
-    # Both ends of a pipe, by which the second half tells the first one that a signal would be heard.
+    # The second half reports over this pipe that its signal handler is installed.
     exec 6<&0 7>/proc/self/fd/0 0</dev/null
     {{
         exec 7>&-
@@ -60,8 +60,8 @@ trap : TERM
         read -r ready <&6
         kill -TERM 0
     }} | {{
-        gone=
-        trap "gone=yes" TERM
+        signaled=
+        trap "signaled=yes" TERM
         echo ready >&7
         exec 6<&- 7>&-
         read -r ready
@@ -71,7 +71,7 @@ trap : TERM
         exec 3<&- 4<&-
         end() {{
             trap "" TERM
-            # It is no group yet until setsid has run.
+            # The process group does not exist until setsid has run.
             until kill -TERM -"$child"; do kill -0 "$child" || break; sleep 1; done
             waited=0
             while kill -0 -"$child" && [ "$waited" -lt {GRACE_SECONDS} ]; do sleep 1; waited=$((waited + 1)); done
@@ -79,7 +79,7 @@ trap : TERM
             exit 143
         }}
         trap end TERM
-        if [ "$gone" ]; then end; fi
+        if [ "$signaled" ]; then end; fi
         wait "$child"
         status=$?
         trap "" TERM
@@ -94,32 +94,30 @@ exit "$status"
 
 
 def command(argv: Sequence[str], *, size: int = 0, deadline: float | None = None) -> list[str]:
-    """The arguments that start ``argv`` under the watcher, which takes ``size`` bytes of its input for the program.
+    """Wrap a command in the watcher, which forwards ``size`` bytes of stdin.
 
     Raises:
-        SourceFailed: an argument that no program can get.
+        SourceFailed: an argument contains a NUL.
     """
     if any("\0" in argument for argument in argv):
-        raise SourceFailed("an argument for a program on a node holds a NUL")
+        raise SourceFailed("an argument for a program on a node contains a NUL")
     seconds = LONGEST_SECONDS if deadline is None else round(deadline) + 1
     return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
 
 
 class Complain(Protocol):
-    """Makes the error for a program of which no end was heard."""
+    """Builds the error for a program whose exit status never arrived."""
 
     def __call__(self, said: str) -> NodeUnreachable:
-        """``said``: what came on stderr."""
         ...
 
 
 class Running:
-    """A program that a watcher runs. Its input stays open until ``close``, which ends it if it still runs.
+    """A program under a watcher. Its stdin stays open until ``close``, which terminates the program.
 
     Args:
-        child: what leads to the watcher, or is it; with pipes for all three streams.
-        program: its name for messages.
-        complain: see there.
+        child: the watcher, or the ssh process that runs it, with pipes for all three streams.
+        program: the name for messages.
     """
 
     def __init__(self, child: subprocess.Popen[bytes], program: str, complain: Complain) -> None:
@@ -132,52 +130,51 @@ class Running:
         self._words = process.TailReader(child.stderr)
 
     def fileno(self) -> int:
-        """Its output."""
         return self._stdout.fileno()
 
     def feed(self, data: bytes) -> None:
-        """Give it its input, in the background."""
-        # A descriptor of its own: while it writes, ``close`` may close the other.
+        """Write to stdin in the background."""
+        # Duplicated because close() may run during the write.
         descriptor = os.dup(self._stdin.fileno())
 
         def write() -> None:
-            with suppress(BrokenPipeError):  # it ended before it had read all, which it may
-                gate.write_all(descriptor, memoryview(data))
+            with suppress(BrokenPipeError):  # the program need not read all of its input
+                write_all(descriptor, memoryview(data))
             os.close(descriptor)
 
         threading.Thread(target=write, name=f"feed {self._program}", daemon=True).start()
 
     def feed_all(self, blocks: Iterable[bytes], size: int) -> None:
-        """Give it all of its input as it comes; once it does not read any more, no more is fetched.
+        """Stream blocks to stdin for as long as the program reads.
 
         Raises:
-            SourceFailed: there were fewer bytes than ``size``, for which it waits.
+            SourceFailed: the blocks total fewer than ``size`` bytes.
         """
-        fed = 0
+        written = 0
         try:
             for block in blocks:
-                gate.write_all(self._stdin.fileno(), memoryview(block))
-                fed += len(block)
+                write_all(self._stdin.fileno(), memoryview(block))
+                written += len(block)
         except BrokenPipeError:
-            return  # how it ended says why
-        if fed < size:
-            raise SourceFailed(f"{self._program}: {size} bytes were promised, and {fed} came")
+            return  # the exit status gives the reason
+        if written < size:
+            raise SourceFailed(f"{self._program}: expected {size} bytes of input, got {written}")
 
     def collect(self, deadline: float) -> Completed:
-        """Its whole output, and how it ended.
+        """Wait for the program and return its output and exit status.
 
         Raises:
-            NodeUnreachable: nobody knows.
-            DeadlineExceeded: it did not end within ``deadline`` seconds.
-            SourceFailed: it prints without end.
+            NodeUnreachable: the exit status never arrived.
+            DeadlineExceeded: the program ran for more than ``deadline`` seconds.
+            SourceFailed: the output exceeds the size limit.
         """
-        until = time.monotonic() + deadline
+        expires_at = time.monotonic() + deadline
         blocks: list[bytes] = []
         size = 0
-        while select.select([self.fileno()], [], [], max(0.0, until - time.monotonic()))[0]:
+        while select.select([self.fileno()], [], [], max(0.0, expires_at - time.monotonic()))[0]:
             block = os.read(self.fileno(), _BLOCK)
             if not block:
-                return self._ended(until, b"".join(blocks))
+                return self._ended(expires_at, b"".join(blocks))
             blocks.append(block)
             size += len(block)
             if size > _LARGEST_OUTPUT_BYTES:
@@ -187,42 +184,34 @@ class Running:
     def _ended(self, until: float, stdout: bytes) -> Completed:
         try:
             status = self._child.wait(max(0.1, until - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            raise self._late(0) from None
-        said = self._words.text() + "\n"
-        match = _SAID.search(said)
+        except subprocess.TimeoutExpired as error:
+            raise self._late(0) from error
+        stderr = self._words.text() + "\n"
+        match = _SAID.search(stderr)
         if match is None:
-            raise self._complain(said)
-        return Completed(status, stdout, said[: match.start()])
+            raise self._complain(stderr)
+        return Completed(status, stdout, stderr[: match.start()])
 
     def _late(self, deadline: float) -> DeadlineExceeded:
         return DeadlineExceeded(f"{self._program} did not end within {deadline:.0f} s and was stopped")
 
     def finish(self) -> None:
-        """See that it ended with status 0.
-
-        Raises:
-            NodeUnreachable: nobody knows.
-            SourceFailed: it did not; its last words are in the message.
-        """
-        done = self._ended(time.monotonic() + LONGEST_SECONDS, b"")
-        if done.status != 0:
-            raise SourceFailed(f"{self._program} ended with status {done.status}\n{process.tail(done.stderr)}")
+        result = self._ended(time.monotonic() + LONGEST_SECONDS, b"")
+        if result.status != 0:
+            raise SourceFailed(f"{self._program} ended with status {result.status}\n{process.tail(result.stderr)}")
 
     def end(self) -> None:
-        """End it, there as well as here."""
         with suppress(OSError):
             self._stdin.close()
-        # It may be writing what nobody reads any more.
-        until = time.monotonic() + _PATIENCE_SECONDS
-        while self._child.poll() is None and time.monotonic() < until:
+        # Drain stdout, because the program may be blocked on a write.
+        expires_at = time.monotonic() + _PATIENCE_SECONDS
+        while self._child.poll() is None and time.monotonic() < expires_at:
             if select.select([self.fileno()], [], [], 0.05)[0] and not os.read(self.fileno(), _BLOCK):
                 with suppress(subprocess.TimeoutExpired):
-                    self._child.wait(max(0.0, until - time.monotonic()))
+                    self._child.wait(max(0.0, expires_at - time.monotonic()))
         if self._child.poll() is None:
             self._child.kill()
 
     def close(self) -> None:
-        """End it, and forget it."""
         self.end()
         process.stop(self._child)

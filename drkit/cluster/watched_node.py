@@ -1,4 +1,4 @@
-"""What all nodes have in common once a program can be started there under a watcher: see ``watched``."""
+"""The base class of nodes."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _FILE_SECONDS = 60.0
 _ABSENT = 3
 _INCOMPLETE = 4
 _DIFFERENT = 5
-_NOT_WHAT_WAS_SENT = {_INCOMPLETE: "came with another size", _DIFFERENT: "came as another file"}
+_NOT_WHAT_WAS_SENT = {_INCOMPLETE: "arrived with the wrong size", _DIFFERENT: "arrived with the wrong checksum"}
 _READ = f'[ -e "$1" ] || [ -L "$1" ] || exit {_ABSENT}; exec head -c {LARGEST_FILE_BYTES + 1} -- "$1"'
-# A name that is known before the file is there: a program that is ended between the two leaves nothing. What has this
-# name already is of a process that is dead, since its number is this one's; "set -C" follows no link that is put there.
-# The signal comes to the whole group, and from timeout once more: what cleans up must not die of the second one. It
-# cleans up itself, since it may come when EXIT has begun to: "exit" in there would end the shell before the removal.
+# The name is chosen before the file exists, so the traps can always remove it. An existing file with this PID belongs
+# to a dead process. "set -C" refuses a planted symbolic link.
+# The traps ignore TERM because it arrives twice: through the process group and from timeout. The TERM trap removes the
+# file itself because it may interrupt the EXIT trap, and its "exit" would then skip the removal.
 _NEW = """umask 077
 new=$1.drkit-$$
 trap 'trap "" TERM; rm -f "$new"' EXIT
@@ -50,25 +50,20 @@ chmod "$2" "$new" && {{ sync "$new" 2>/dev/null || sync; }} && mv -f "$new" "$1"
 
 
 class WatchedNode(ABC):
-    """All of a ``Node`` but ``forward``, for whoever can start a program under a watcher.
-
-    Args:
-        name: what the cluster calls it.
-    """
+    """Implements ``Node``, except for ``forward``, on top of ``_start``."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     @abstractmethod
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> Running:
-        """Start ``watched.command`` of these arguments there.
+        """Start ``watcher_command(argv)`` on the node.
 
         Raises:
-            NodeUnreachable: the node does not answer, or may not be trusted.
+            NodeUnreachable: the node is unreachable or untrusted.
         """
 
     def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
-        """See ``Node.run``."""
         running = self._start(argv, len(stdin), deadline)
         try:
             running.feed(stdin)
@@ -78,7 +73,6 @@ class WatchedNode(ABC):
 
     @contextmanager
     def open(self, argv: Sequence[str]) -> Iterator[Output]:
-        """See ``Node.open``."""
         running = self._start(argv, 0, None)
         try:
             yield running
@@ -86,32 +80,29 @@ class WatchedNode(ABC):
             running.close()
 
     def read(self, path: str) -> bytes | None:
-        """See ``Node.read``."""
-        done = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_SECONDS)
-        if done.status == _ABSENT:
+        result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_SECONDS)
+        if result.status == _ABSENT:
             return None
-        if done.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be read: {process.tail(done.stderr)}")
-        if len(done.stdout) > LARGEST_FILE_BYTES:
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be read: {process.tail(result.stderr)}")
+        if len(result.stdout) > LARGEST_FILE_BYTES:
             raise SourceFailed(f"{self.name}: {path} has more than {LARGEST_FILE_BYTES} bytes")
-        return done.stdout
+        return result.stdout
 
     def write(self, path: str, content: bytes, *, mode: int) -> None:
-        """See ``Node.write``."""
         argv = ["sh", "-c", _WRITE, "sh", path, f"{mode:o}", str(len(content))]
-        done = self.run(argv, stdin=content, deadline=_FILE_SECONDS)
-        if done.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(done.stderr)}")
+        result = self.run(argv, stdin=content, deadline=_FILE_SECONDS)
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
 
     def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
-        """See ``Node.send``."""
         running = self._start(["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256], size, None)
         try:
             running.feed_all(blocks, size)
-            done = running.collect(LONGEST_SECONDS)
+            result = running.collect(LONGEST_SECONDS)
         finally:
             running.close()
-        if done.status in _NOT_WHAT_WAS_SENT:
-            raise SourceFailed(f"{self.name}: {path} {_NOT_WHAT_WAS_SENT[done.status]}", "try again")
-        if done.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(done.stderr)}")
+        if result.status in _NOT_WHAT_WAS_SENT:
+            raise SourceFailed(f"{self.name}: {path} {_NOT_WHAT_WAS_SENT[result.status]}", "try again")
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")

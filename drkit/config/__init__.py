@@ -1,1 +1,1 @@
-"""``drkit.yaml``: its shape, how it is read, and how the secrets that it names are fetched."""
+"""``drkit.yaml``: its model, how it is loaded, and the secrets that it refers to."""

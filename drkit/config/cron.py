@@ -14,44 +14,44 @@ _FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
 _NAME = "[A-Za-z]{3}"
 _TERM = rf"(\*|(\d{{1,2}}|{_NAME})-(\d{{1,2}}|{_NAME}))(/\d{{1,2}})?|\d{{1,2}}|{_NAME}"
 _FIELD = re.compile(rf"({_TERM})(,({_TERM}))*")
-_SHAPE = 'expected minute, hour, day, month and weekday as cron has them, such as "0 3 * * *"'
+_SHAPE = 'expected minute, hour, day, month and weekday in cron syntax, such as "0 3 * * *"'
 
 
 def cron(text: str) -> str:
-    """``text``, if it is a schedule.
+    """Validate a cron expression and return it unchanged.
 
-    What only some know is refused, so that a schedule means the same wherever it runs: seconds, ``@daily``, ``L``,
-    ``#``, a step after a single number, and 7 for Sunday, which Kubernetes refuses.
+    Accepts only the syntax that Debian's cron and Kubernetes interpret alike. That excludes seconds, ``@daily``, ``L``,
+    ``#``, a step after a single number, and 7 for Sunday.
 
     Raises:
-        ValueError: it is none, or never comes.
+        ValueError: the expression is invalid or never fires.
     """
     fields = text.split()
     if len(fields) != len(_FIELDS):
         raise ValueError(f"{_SHAPE}; found {len(fields)} fields")
     for name, field in zip(_FIELDS, fields, strict=True):
         if not _FIELD.fullmatch(field):
-            raise ValueError(f"{_SHAPE}; {field} is no {name}")
+            raise ValueError(f"{_SHAPE}; {field} is not a valid {name}")
     if "7" in re.sub(r"/\d+", "", fields[4]):
         raise ValueError("expected 0 to 6, or SUN to SAT, for the day of the week; Sunday is 0")
     try:
         CronSim(text, datetime(2000, 1, 1, tzinfo=UTC))
     except CronSimError as error:
-        raise ValueError(f"{_SHAPE}; {str(error)[:1].lower()}{str(error)[1:]}") from None
+        raise ValueError(f"{_SHAPE}; {str(error)[:1].lower()}{str(error)[1:]}") from error
     return text
 
 
 def zone_of(name: str) -> tzinfo:
-    """The time zone of that name.
+    """Return the named time zone.
 
     Raises:
-        ValueError: this machine does not know it.
+        ValueError: the zone is unknown on this machine.
     """
     try:
-        # UTC is known where a machine has no list of time zones as well.
+        # UTC works even without a time zone database.
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
-        raise ValueError(f"expected a time zone such as Europe/Berlin; {name} is not known on this machine") from None
+    except (KeyError, ValueError, OSError) as error:
+        raise ValueError(f"expected a time zone such as Europe/Berlin; {name} is not known on this machine") from error
 
 
 def _zone(name: str) -> str:

@@ -15,46 +15,36 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _WIDEST = 100_000
-"""No line is broken that was whole."""
+"""Large enough that editing never wraps a line."""
 
 TRUSTED_KEYS = "trusted_keys"
 
 Where = tuple[str | int, ...]
-"""Keys from the top, and positions in lists."""
+"""The keys and list indexes that lead from the document's root to a value."""
 
 
 def edited(text: str, changes: Mapping[Where, Any]) -> str:
-    """The text with these values in place of what is there, if anything is.
-
-    Args:
-        text: a valid configuration.
-        changes: plain values by their places; mappings on the way are made where they are missing.
-    """
+    """Return a valid configuration's text with ``changes`` applied, creating missing parent mappings."""
     document, yaml = _loaded(text)
-    for where, value in changes.items():
-        _set(document, where, value)
-    written = StringIO()
-    yaml.dump(document, written)
-    return written.getvalue()
+    for key_path, value in changes.items():
+        _set(document, key_path, value)
+    output = StringIO()
+    yaml.dump(document, output)
+    return output.getvalue()
 
 
 def with_trusted_key(text: str, key: str) -> str:
-    """The text with a public key more among ``trusted_keys``; every line that was there stays as it is.
-
-    Args:
-        text: a valid configuration.
-        key: ``ed25519:…``.
-    """
+    """Return a valid configuration's text with ``key`` added to ``trusted_keys``, leaving other lines unchanged."""
     document, _ = _loaded(text)
-    listed = document.get(TRUSTED_KEYS)
-    if not listed:
+    keys = document.get(TRUSTED_KEYS)
+    if not keys:
         if TRUSTED_KEYS in document:
             return edited(text, {(TRUSTED_KEYS,): [key]})
         return f'{text.rstrip()}\n{TRUSTED_KEYS}:\n  - "{key}"\n'
     lines = text.splitlines(keepends=True)
-    line, column = listed.lc.item(0)
+    line, column = keys.lc.item(0)
     before, after = lines[line][:column], lines[line][column:]
-    is_flow = listed.fa.flow_style()
+    is_flow = keys.fa.flow_style()
     lines[line] = f'{before}"{key}", {after}' if is_flow else f'{before}"{key}"\n{before}{after}'
     return "".join(lines)
 
@@ -64,8 +54,7 @@ def _loaded(text: str) -> tuple[Any, YAML]:
     yaml = YAML(typ="rt", pure=True)
     yaml.preserve_quotes = True
     yaml.width = _WIDEST
-    # Lists are set in from the key that they belong to, or stand right below it; where they are set in, the guess
-    # counts their dash and space to the indentation.
+    # If lists are indented under their key, the guessed indentation includes the dash and its space.
     offset = offset or 0
     yaml.indent(mapping=max((indent or 2) - (2 if offset else 0), 2), sequence=offset + 2, offset=offset)
     return bounded_yaml.load(text, yaml), yaml
@@ -81,9 +70,9 @@ def _set(document: Any, where: Sequence[str | int], value: Any) -> None:
 
 
 def _flow(value: Any) -> Any:
-    """A mapping on one line, as people write secrets' places."""
+    """Put a mapping on one line, the usual style for secret references."""
     if isinstance(value, dict):
-        made = CommentedMap(value)
-        made.fa.set_flow_style()
-        return made
+        mapping = CommentedMap(value)
+        mapping.fa.set_flow_style()
+        return mapping
     return value

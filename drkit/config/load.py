@@ -1,4 +1,7 @@
-"""Reads ``drkit.yaml``; every complaint names file, line, column, key and what was expected."""
+"""Find, load and edit ``drkit.yaml``.
+
+Errors name the file, line, column, key and expected value. Edits preserve comments and key order.
+"""
 
 from __future__ import annotations
 
@@ -16,30 +19,30 @@ if TYPE_CHECKING:
 _SORT = positioned.Sort(
     "configuration",
     "cluster, vaults and databases",
-    hint="the README shows the shape of the file, and drkit init writes one with every key explained",
-    missing="name the file with --config",
+    hint="see the README for the format, or run drkit init for a commented example",
+    missing="specify the file with --config",
     tags=UNION_TAGS,
 )
 
 
 def find(explicit: Path | None) -> Path:
-    """The configuration file: the one that was asked for, else ./drkit.yaml, the user's, /etc/drkit's.
+    """Return ``explicit``, or the first ``drkit.yaml`` in ``.``, ``$XDG_CONFIG_HOME/drkit`` and ``/etc/drkit``.
 
     Raises:
-        ConfigurationError: there is none.
+        ConfigurationError: no file was found, or ``./drkit.yaml`` belongs to another user.
     """
     if explicit is not None:
         return explicit
     base = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
-    places = [Path("drkit.yaml"), base / "drkit/drkit.yaml", Path("/etc/drkit/drkit.yaml")]
-    for place in places:
-        if place.is_file():
-            if place == places[0]:
-                _require_trusted_owner(place)
-            return place
+    candidates = [Path("drkit.yaml"), base / "drkit/drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+    for path in candidates:
+        if path.is_file():
+            if path == candidates[0]:
+                _require_trusted_owner(path)
+            return path
     raise ConfigurationError(
-        f"no configuration: looked for {', '.join(map(str, places))}",
-        "drkit init writes a drkit.yaml; or name one with --config",
+        f"no configuration: looked for {', '.join(map(str, candidates))}",
+        "create one with drkit init, or specify one with --config",
     )
 
 
@@ -55,43 +58,41 @@ def _require_trusted_owner(path: Path) -> None:
 
 
 def load(path: Path) -> Config:
-    """Read and check the file; relative paths in it are anchored in its directory.
+    """Read and validate a configuration file. Relative paths are resolved against its directory.
 
     Raises:
-        ConfigurationError: it cannot be read, is no YAML, or is not of the expected shape.
+        ConfigurationError: the file is unreadable or invalid.
     """
     directory = path.resolve().parent
-    return parse(path, read_text(path), lambda named: directory / named.expanduser())
+    return parse(path, read_text(path), lambda relative: directory / relative.expanduser())
 
 
 def parse(path: Path, text: str, anchor: Callable[[Path], Path]) -> Config:
-    """Check the text of a configuration.
+    """Validate the text of a configuration.
 
     Args:
-        path: what complaints call it.
-        text: it.
-        anchor: makes a path in it one that can be opened.
+        path: the file name for error messages.
+        resolve: converts each path in the configuration to one that can be opened.
 
     Raises:
-        ConfigurationError: as for ``load``.
+        ConfigurationError: the text is invalid.
     """
-    said = positioned.checked(path, text, _SORT, Config)
-    found = _anchor(said, anchor)
-    # Where nothing is said of pods there are none, and no repositories of theirs.
-    return _with_shares(found) if "cronjobs" in said.model_fields_set else found
+    parsed = positioned.checked(path, text, _SORT, Config)
+    config = _anchor(parsed, anchor)
+    # Per-pod repositories exist only if the file has a cronjobs section.
+    return _with_shares(config) if "cronjobs" in parsed.model_fields_set else config
 
 
 def read_text(path: Path) -> str:
-    """The file as it is written.
+    """Return the text of a configuration file.
 
     Raises:
-        ConfigurationError: it cannot be read, or is no text of a bearable size.
+        ConfigurationError: the file is unreadable, too large or not UTF-8.
     """
     return positioned.read_text(path, _SORT)
 
 
 def _anchor(config: Config, anchor: Callable[[Path], Path]) -> Config:
-    """``config`` with every path made one that can be opened."""
 
     def walk(value: Any) -> Any:
         if isinstance(value, Path):
@@ -104,16 +105,16 @@ def _anchor(config: Config, anchor: Callable[[Path], Path]) -> Config:
             return value.model_copy(update={name: walk(getattr(value, name)) for name in type(value).model_fields})
         return value
 
-    anchored: Config = walk(config)
+    resolved: Config = walk(config)
     vaults = {
         name: vault if vault.is_remote else vault.model_copy(update={"url": str(anchor(Path(vault.url)))})
-        for name, vault in anchored.vaults.items()
+        for name, vault in resolved.vaults.items()
     }
-    return anchored.model_copy(update={"vaults": vaults})
+    return resolved.model_copy(update={"vaults": vaults})
 
 
 def _with_shares(config: Config) -> Config:
-    """``config`` with the repositories that pods have for themselves: they are read like any other vault."""
-    from drkit.cronjobs.jobs import repositories  # noqa: PLC0415 - few configurations have pods
+    """Add the per-pod repositories of the CronJobs as vaults."""
+    from drkit.cronjobs.jobs import repositories  # noqa: PLC0415 - only needed with CronJobs
 
     return config.with_shares(repositories(config))

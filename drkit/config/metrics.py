@@ -10,45 +10,45 @@ from pydantic import AfterValidator, BaseModel, ConfigDict
 
 
 def gateway(url: str) -> str:
-    """The address of a Pushgateway, unchanged.
+    """Validate a Pushgateway URL and return it unchanged.
 
     Raises:
-        ValueError: it is none, or has a password: processes are given it where everybody on the machine reads it.
+        ValueError: the URL is invalid or has credentials, which would be visible in the process list.
     """
     parts = urlsplit(url)
     if parts.scheme not in {"http", "https"} or not parts.hostname:
         raise ValueError("expected http://HOST:PORT, or https")
     if parts.username is not None or parts.password is not None:
-        raise ValueError("expected no name and password in the address: let a proxy before the gateway add them")
-    _ = parts.port  # raises where it is none
+        raise ValueError("expected no user name or password in the URL: use a proxy that adds them")
+    _ = parts.port  # raises ValueError for an invalid port
     return url
 
 
 class Part(BaseModel):
-    """What a pod tells, which knows a part alone; ``drkit cronjobs render`` says it."""
+    """The subset of metrics that one pod publishes. Set by ``drkit cronjobs render``."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     name: str
-    """Of the pod's job, which has a group of its own at the gateway."""
+    """The pod's job, which has its own Pushgateway group."""
     vaults: list[str] = []
-    """Those of which it knows all, each with its sources: one group for each."""
+    """The vaults that the pod sees completely. Each has its own group, which includes its sources."""
 
 
 class Metrics(BaseModel):
-    """Who gets metrics after each job of ``drkit schedule``, as from ``drkit metrics``."""
+    """Where ``drkit schedule`` publishes metrics after each job."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     push: Annotated[str, AfterValidator(gateway)] | None = None
-    """A Pushgateway."""
+    """The URL of a Pushgateway."""
     textfile: Path | None = None
     """For node_exporter's textfile collector: ``NAME.prom``."""
     part: Part | None = None
 
     @property
     def port(self) -> int | None:
-        """The gateway's."""
+        """The Pushgateway's port."""
         if self.push is None:
             return None
         parts = urlsplit(self.push)

@@ -1,4 +1,4 @@
-"""The shape of ``drkit.yaml``, as frozen values. Paths are as written; ``Config.resolve`` anchors them."""
+"""Models of the sections of ``drkit.yaml``: cluster, vaults, sources, drills, notifications and targets."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CLUSTER, DATABASES = GROUPS = ("cluster", "databases")
-"""What is backed up together, and the vaults that have its time."""
+"""The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
 
 
 class Model(BaseModel):
-    """A part of the configuration: immutable, and an unknown key is an error."""
+    """Base class of configuration models: immutable, and unknown keys are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 class Secret(Model):
-    """Where a secret is: exactly one of a file, an environment variable or a command that prints it."""
+    """A reference to a secret: a file, an environment variable, or a command that prints it."""
 
     file: Path | None = None
     env: str | None = None
@@ -52,7 +52,7 @@ class Secret(Model):
 
 
 class Ssh(Model):
-    """How a host is logged in to. What is left out is OpenSSH's own default."""
+    """SSH settings for a host. Unset values use OpenSSH's defaults."""
 
     user: str | None = None
     key: Path | None = None
@@ -62,17 +62,17 @@ class Ssh(Model):
 
 
 class VaultSsh(Model):
-    """How a vault is logged in to; user, host and port stand in its address."""
+    """SSH settings for a vault. User, host and port are part of its URL."""
 
     key: Path | None = None
     prune_key: Path | None = None
-    """Of ``drkit prune`` alone: one with full access, where the box holds ``key`` to appending."""
+    """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
     known_hosts: Path | None = None
     jump: str | None = None
 
 
 class Server(Model):
-    """A host where k3s runs, or shall run."""
+    """A host that runs or will run k3s."""
 
     name: str
     address: str | None = None
@@ -80,7 +80,7 @@ class Server(Model):
 
 VaultName = Annotated[str, Field(pattern=r"^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
 Places = Annotated[list[VaultName], Field(min_length=1)]
-"""The vaults that a source goes to: each gets an archive of its own, so that losing one is not losing the point."""
+"""The vaults that a source is stored in. Each gets an independent archive."""
 
 
 class Cluster(Model):
@@ -88,18 +88,17 @@ class Cluster(Model):
 
     name: str = Field(default="cluster", min_length=1, max_length=63)
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
-    """Who reads the API; ``ssh`` for the administrator that a server knows, through SSH to it; ``in-cluster`` for the
-    service account of the pod that drkit runs in."""
+    """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: Ssh = Ssh()
     servers: list[Server] = []
     token: Secret | None = None
-    """Of the Hetzner Cloud project that the servers are in; reading is enough."""
+    """API token of the servers' Hetzner Cloud project. Read-only is enough."""
     vaults: Places = [CLUSTER]
-    """Of the cluster's own sources: datastore, files of servers, manifests, topology."""
+    """Vaults for the datastore, server files, manifests and topology."""
 
 
 class Keep(Model):
-    """Retention: how many recovery points each rule keeps; the rules of ``borg prune``, in UTC."""
+    """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""
 
     hourly: int = Field(default=0, ge=0)
     daily: int = Field(default=7, ge=0)
@@ -129,7 +128,7 @@ class VaultConfig(Model):
     url: str
     passphrase: Secret
     key_file: Path | None = None
-    """Borg's key, for a repository that does not hold it itself (made with ``--encryption keyfile…``)."""
+    """Borg's key, for a repository created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
@@ -162,11 +161,10 @@ class VaultConfig(Model):
 
     @property
     def is_remote(self) -> bool:
-        """Whether SSH is needed to reach it."""
         return self.url.startswith("ssh://")
 
     def beside(self, behind: str) -> Self:
-        """The repository whose address has ``behind`` at its end: opened alike, and with no time of its own."""
+        """Return the settings of a sibling repository with ``suffix`` appended to the URL, and no schedule."""
         return self.model_copy(update={"url": self.url + behind, "schedule": None})
 
 
@@ -180,7 +178,7 @@ class CnpgDatabase(Model):
 
 
 class DsnDatabase(Model):
-    """One PostgreSQL database by its connection string; ``name`` is how recovery points call it."""
+    """A PostgreSQL database reached by connection string. ``name`` identifies it in recovery points."""
 
     name: str = Field(min_length=1, max_length=200)
     dsn: Secret
@@ -188,16 +186,16 @@ class DsnDatabase(Model):
 
 
 def source_names(database: Database) -> tuple[str, ...]:
-    """How recovery points call it; a CloudNativePG cluster as a whole by the beginning of its databases' names."""
+    """Return the source names of a database entry, or their common prefix for an entire CloudNativePG cluster."""
     if isinstance(database, DsnDatabase):
         return (f"database/{database.name}",)
     if database.databases is None:
         return (f"database/{database.cnpg}",)
-    return tuple(f"database/{database.cnpg}/{each}" for each in database.databases)
+    return tuple(f"database/{database.cnpg}/{name}" for name in database.databases)
 
 
 def is_of(source: str, name: str) -> bool:
-    """Whether a source is what such a name stands for, or one of the databases that it is the beginning of."""
+    """Return whether ``source`` equals ``name`` or has it as a path prefix."""
     return source == name or source.startswith(f"{name}/")
 
 
@@ -211,11 +209,11 @@ Database = Annotated[
     Discriminator(_database_shape),
 ]
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
-"""What pydantic puts into an error's location beside the keys that stand in the file."""
+"""Parts of pydantic's error locations that are not keys in the file."""
 
 
 class Volumes(Model):
-    """Claims whose files are backed up: one, as ``namespace/name``, or those of a namespace, by their labels."""
+    """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
 
     claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
     namespace: str | None = Field(default=None, min_length=1)
@@ -230,36 +228,35 @@ class Volumes(Model):
 
 
 LOCAL = "local"
-"""The watchdog that is this machine."""
+"""The value of ``drills.watchdog`` that selects this machine."""
 
 
 class Drills(Model):
-    """Which drills a real cluster takes and when, and who has its machines' power."""
+    """Which drills are allowed, when, and through which provider."""
 
     allow: list[str] = []
-    """Scenarios by name; a lab takes all."""
+    """Scenario names. A lab allows all scenarios."""
     watchdog: str | None = None
-    """A host that undoes what befell another one, as ``cluster.ssh`` logs in to it: a dead host runs no timer."""
+    """The host that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
     hours: DayHours | None = None
-    """When drills may begin."""
+    """When drills may start."""
     backup_limit: Seconds | None = None
-    """How old the newest verified recovery point may be; 26 hours where it is left out, and in a lab any age."""
+    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited in a lab."""
     provider: Literal["hetzner", "lab"] | None = None
-    """Who has the machines' power, and the load balancer."""
+    """Controls server power and the load balancer."""
     token: Secret | None = None
-    """Of the Hetzner Cloud project; one that may write."""
+    """Hetzner Cloud API token with write access."""
     address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
-    """Where pages are asked, instead of where their names lead: the load balancer's address, mostly."""
+    """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
     database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
-    """The PostgreSQL cluster, ``namespace/name``, where probes read and write; the only one where it is left out."""
+    """The PostgreSQL cluster (``namespace/name``) for SQL probes. Optional if there is only one."""
     cooldown: Seconds = 60.0
-    """Between two drills of a suite."""
+    """The pause between two drills of a suite."""
     k3s_binary: Path | None = None
-    """The program that ``upgrade-k3s`` puts in place: a later patch release, for the nodes' processor."""
+    """The binary that ``upgrade-k3s`` installs: a later patch release for the nodes' architecture."""
 
     @property
     def in_lab(self) -> bool:
-        """Whether the cluster is a lab, where nobody is hurt."""
         return self.provider == "lab"
 
     @model_validator(mode="after")
@@ -270,37 +267,37 @@ class Drills(Model):
 
 
 class Escrow(Model):
-    """Who can open the escrow bundle: recipients of age, among which are public keys of SSH (``age(1)``, "-r")."""
+    """The age or SSH public keys that can decrypt the escrow bundle (``age(1)``, "-r")."""
 
     recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
 
 
 class Notify(Model):
-    """Who is told what. Addresses are secrets: most of them hold a token."""
+    """Notification settings. The URLs are secrets, because most contain a token."""
 
     urls: list[Secret] = []
-    """Services, as Apprise addresses them: ``mailto://…``, ``ntfy://…``, ``slack://…``; see its documentation."""
+    """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
     on: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
     remind: Seconds = 86400.0
-    """How often it is told again that something still fails."""
+    """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
-    """Dead man's switches, as healthchecks.io has them: by a job's name, or its kind, an address of its own."""
+    """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""
 
 
 class ServerFiles(Model):
-    """Files of the servers beside k3s's own; ``extra`` are absolute paths, directories with all that they hold."""
+    """Absolute paths to back up from the servers in addition to k3s's files. Directories are recursive."""
 
     extra: list[Annotated[str, Field(pattern=r"^/[^\x00]+$")]] = []
 
 
 class Health(Model):
-    """An address that must answer after a restore and during drills."""
+    """A URL that must respond after a restore and during drills."""
 
     url: str
 
 
 class Alternative(Model):
-    """What may be taken where a server type is sold out; what is left out stays as it is."""
+    """A fallback for a sold-out server type. An unset field keeps its original value."""
 
     server_type: str | None = None
     location: str | None = None
@@ -313,7 +310,7 @@ class Alternative(Model):
 
 
 class DnsName(Model):
-    """A name that leads to the cluster; ``command`` changes it, called with NAME TYPE VALUE… after its own words."""
+    """A DNS name of the cluster. ``command`` updates it, and is called with NAME TYPE VALUE… appended."""
 
     name: str = Field(min_length=1)
     command: list[str] = Field(min_length=1)
@@ -324,7 +321,7 @@ DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
 
 
 class K3sInstallation(Model):
-    """Where a server without k3s gets it from."""
+    """How k3s is installed on a new server."""
 
     installer: DownloadUrl | Path = Field(default="https://get.k3s.io", union_mode="left_to_right")
     """k3s's ``install.sh``: a URL that the server downloads, or a file on this machine."""
@@ -343,7 +340,7 @@ class K3sInstallation(Model):
 
 
 class Target(Model):
-    """A cluster that a restore builds."""
+    """The cluster or databases that a restore builds or fills."""
 
     provider: Literal["hetzner", "ssh", "lab"] | None = None
     token: Secret | None = None
@@ -351,13 +348,13 @@ class Target(Model):
     server_type: str | None = None
     image: str | None = None
     alternatives: list[Alternative] = []
-    """Tried in this order where something is sold out; none may have another CPU architecture."""
+    """Tried in order if the server type is sold out. All must have the same CPU architecture."""
     servers: list[str | Server] = []
     agents: list[str | Server] = []
     load_balancer: str | None = None
     network: str | None = None
     dns: list[str | DnsName] = []
-    """Changed last. Names without a command are looked for in the provider's zones, else told for doing by hand."""
+    """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
     ssh: Ssh = Ssh()
     k3s: K3sInstallation = K3sInstallation()
     databases: list[DsnDatabase] = []
@@ -371,22 +368,22 @@ class Target(Model):
 
     @property
     def may_hold_rehearsals(self) -> bool:
-        """Whether a rehearsal makes anything there that outlives it: servers, or namespaces; never databases alone."""
-        has_hosts = any(isinstance(each, Server) and each.address for each in self.servers)
+        """Whether a rehearsal can leave servers or namespaces on this target."""
+        has_hosts = any(isinstance(server, Server) and server.address for server in self.servers)
         return self.makes_machines or has_hosts
 
     @property
     def makes_machines(self) -> bool:
-        """Whether its machines are made for a restore, and not given by their owner."""
+        """Whether a restore creates the servers instead of using existing ones."""
         return self.provider not in {None, "ssh"}
 
 
 class Postgresql(Model):
-    """Where PostgreSQL's own programs are, where drkit does not find them by itself."""
+    """Additional places to find PostgreSQL's programs."""
 
     bin_dirs: list[Path] = []
     scratch_image: str = Field(default="postgres:{major}", pattern=r"^[A-Za-z0-9]\S*$")
-    """For a scratch server where server programs are not here; ``{major}`` stands for PostgreSQL's version."""
+    """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
 
 
 class ShrinkageSettings(Model):
@@ -397,18 +394,18 @@ class ShrinkageSettings(Model):
 
 
 class Config(Model):
-    """The whole of ``drkit.yaml``."""
+    """The contents of ``drkit.yaml``."""
 
     cluster: Cluster = Cluster()
     vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
-    """``cluster`` and ``databases`` are where sources go that name none; the times of backups stand at these two."""
+    """``cluster`` and ``databases`` are the default vaults, and carry the backup schedules."""
     signing_key: Secret = Secret(file=Path("signing.key"))
     trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
     databases: list[Database] = []
     volumes: list[Volumes] = []
     server_files: ServerFiles = ServerFiles()
     sealing: Literal["now", "later", "together"] = "now"
-    """In pods that share the databases out: what one stores is sealed ``later``, and the last seals it ``together``."""
+    """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
     proofs: Literal["rows", "content"] = "rows"
     shrinkage: ShrinkageSettings = ShrinkageSettings()
     staging: Path | None = None
@@ -426,76 +423,72 @@ class Config(Model):
 
     @property
     def shares(self) -> Mapping[str, str]:
-        """The vaults that stand nowhere in the file, and the one that each is a part of; see ``cronjobs``."""
+        """The per-pod vaults derived from ``cronjobs``, each mapped to its configured parent vault."""
         return self._shares
 
     @property
     def retention(self) -> Mapping[str, Keep]:
-        """What each vault keeps."""
+        """The retention policy of each vault."""
         return {name: vault.keep for name, vault in self.vaults.items()}
 
     def with_shares(self, parts: Mapping[str, str]) -> Self:
-        """With repositories that pods have for themselves, as vaults that are opened like those they are parts of.
+        """Return a copy with per-pod repositories added as vaults that use their parents' credentials.
 
         Args:
-            parts: a vault by each new name; what the name has behind that vault's stands behind its address too.
+            parents: the parent vault of each new name. The name's suffix is also appended to the parent's URL.
         """
-        more = {name: self.vaults[of].beside(name.removeprefix(of)) for name, of in parts.items()}
-        made = self.model_copy(update={"vaults": {**self.vaults, **more}})
-        made._shares = dict(parts)  # noqa: SLF001 - its own, and there is nothing yet that could see it change
-        return made
+        derived = {name: self.vaults[parent].beside(name.removeprefix(parent)) for name, parent in parts.items()}
+        copy = self.model_copy(update={"vaults": {**self.vaults, **derived}})
+        copy._shares = dict(parts)  # noqa: SLF001 - a new instance of this class
+        return copy
 
     @model_validator(mode="after")
     def _names_are_unique(self) -> Self:
         names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
-        twice = sorted({name for name in names if names.count(name) > 1})
-        if twice:
-            raise ValueError(f"expected each database name once; {', '.join(twice)} stands there twice")
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"expected each database name once; {', '.join(duplicates)} appears twice")
         return self
 
     @model_validator(mode="after")
     def _rehearsals_have_a_place(self) -> Self:
-        wanted = self.schedule.rehearsal and self.schedule.rehearsal.to
-        if wanted and (wanted not in self.clusters or not self.clusters[wanted].may_hold_rehearsals):
-            raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {wanted}")
+        target = self.schedule.rehearsal and self.schedule.rehearsal.to
+        if target and (target not in self.clusters or not self.clusters[target].may_hold_rehearsals):
+            raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
         return self
 
     @model_validator(mode="after")
     def _watchdog_outlives_drkit(self) -> Self:
         if self.cluster.kubeconfig == "in-cluster" and self.drills.watchdog == LOCAL:
-            raise ValueError("drills.watchdog: expected a host; what waits in drkit's own pod ends with it")
+            raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
         return self
 
     @model_validator(mode="after")
     def _vaults_are_used(self) -> Self:
-        """A vault that nothing goes to would look like a second copy, and be none."""
+        """Reject undefined vaults, and unused ones, which would look like a second copy."""
         if self.sealing == "together":
-            return self  # what goes to each of them is the other pods' to say
-        named = {*self._named(CLUSTER), *self._named(DATABASES)}
-        if absent := sorted(named - set(self.vaults) - {CLUSTER, DATABASES}):
+            return self  # the other pods' configurations assign the sources
+        referenced = {*self._named(CLUSTER), *self._named(DATABASES)}
+        if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
             raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
         for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
-            if name not in named:
+            if name not in referenced:
                 raise ValueError(
                     f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
                 )
             if self.vaults[name].schedule is not None:
                 raise ValueError(
-                    f"expected no schedule at vault {name}: a source goes to all its vaults at once, at the time that "
-                    "stands at vaults.cluster or vaults.databases"
+                    f"expected no schedule at vault {name}: a source goes to all its vaults at once, on the schedule "
+                    "of vaults.cluster or vaults.databases"
                 )
         return self
 
     def vaults_of(self, group: str) -> tuple[str, ...]:
-        """The configured vaults that a group's sources go to.
-
-        Args:
-            group: ``cluster`` or ``databases``, as ``drkit backup`` takes it.
-        """
+        """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
         return tuple(name for name in dict.fromkeys(self._named(group)) if name in self.vaults)
 
     def _named(self, group: str) -> list[str]:
         if group == CLUSTER:
-            return [*self.cluster.vaults, *(name for each in self.volumes for name in each.vaults)]
-        # Databases that are found by asking, and that no entry names, go to the first one.
-        return [DATABASES, *(name for each in self.databases for name in each.vaults)]
+            return [*self.cluster.vaults, *(name for entry in self.volumes for name in entry.vaults)]
+        # Discovered databases without an entry go to the default vault.
+        return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]

@@ -1,4 +1,4 @@
-"""The shape of ``patches:`` in ``drkit.yaml``: what ``harden`` keeps right in a cluster, and a restore puts back."""
+"""Models of ``patches`` in ``drkit.yaml``: changes that ``drkit harden`` maintains and a restore reapplies."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Discriminator, Field
 _NAME = r"^[A-Za-z0-9][A-Za-z0-9.:_-]*$"
 _OBJECT, _CHART = "object-patch", "chart-patch"
 PATCH_TAGS = frozenset({_OBJECT, _CHART, "dict", "list"})
-"""What pydantic puts into an error's location beside the keys that stand in the file; the last two are JSON's."""
+"""Parts of pydantic's error locations that are not keys in the file. The last two come from ``JsonValue``."""
 
 
 class PatchMetadata(BaseModel):
-    """Which object; labels and annotations may be among what is wished of it."""
+    """The name of the patched object, with any labels and annotations to apply."""
 
     model_config = ConfigDict(extra="allow", frozen=True)
     __pydantic_extra__: dict[str, JsonValue]
@@ -23,10 +23,10 @@ class PatchMetadata(BaseModel):
 
 
 class ObjectPatch(BaseModel):
-    """Fields of an object as server-side apply takes them: any kind, custom resources included.
+    """A server-side apply patch for an object of any kind, including custom resources.
 
-    All keys but drkit's own ones below are the object's. A list is merged by its elements' keys where the API says so
-    (containers, by their name), and is replaced else.
+    All keys except ``create``, ``take_over`` and ``own`` belong to the object. A list is merged if the API defines a
+    merge key for it (containers by name), and replaced otherwise.
     """
 
     model_config = ConfigDict(extra="allow", frozen=True)
@@ -36,33 +36,32 @@ class ObjectPatch(BaseModel):
     kind: str = Field(min_length=1)
     metadata: PatchMetadata
     create: bool = False
-    """Whether it is made where it is not there: a whole object then, such as a PodDisruptionBudget."""
+    """Whether to create a missing object, such as a PodDisruptionBudget. The patch must then be complete."""
     take_over: bool = False
-    """Whether fields that others have set otherwise become drkit's; where not, they are told and left."""
+    """Whether to overwrite fields that another manager owns. Otherwise conflicts are only reported."""
     own: bool = False
-    """Whether k3s shall leave it alone from now on: it is of a k3s AddOn, whose manifest every server then skips.
+    """Whether to take the object over from a k3s AddOn.
 
-    In its place every server gets a manifest of one's own, with what is patched as it is in the cluster.
+    Every server then skips the AddOn's manifest and gets a replacement that contains the patched object.
     """
 
     @property
     def wished(self) -> dict[str, Any]:
         """The object, without drkit's own keys."""
-        found = self.model_dump(by_alias=True, exclude={"create", "take_over", "own"})
+        document = self.model_dump(by_alias=True, exclude={"create", "take_over", "own"})
         if self.metadata.namespace is None:
-            del found["metadata"]["namespace"]
-        return found
+            del document["metadata"]["namespace"]
+        return document
 
 
 class ChartPatch(BaseModel):
-    """Values of a chart that k3s deploys itself, such as Traefik: a HelmChartConfig, which outlives upgrades of k3s."""
+    """Values for a chart that k3s deploys, such as Traefik. Stored in a HelmChartConfig to survive k3s upgrades."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     chart: str = Field(pattern=_NAME)
     """The HelmChart's name."""
     namespace: str = Field(default="kube-system", pattern=_NAME)
-    """The HelmChart's."""
     values: dict[str, JsonValue] = Field(min_length=1)
     take_over: bool = False
 
@@ -79,17 +78,16 @@ Patch = Annotated[
 
 
 def _once_each(patches: list[Patch]) -> list[Patch]:
-    """Each object in one patch alone.
+    """Reject two patches of one object.
 
-    The API server takes away what a field manager applied before and leaves out now: two patches of one object would
-    undo each other for ever.
+    Server-side apply removes the fields that a manager no longer sends, so the patches would keep undoing each other.
     """
     first: dict[tuple[str, ...], int] = {}
-    for number, patch in enumerate(patches):
-        one = _about(patch)
-        if one in first:
-            raise ValueError(f"expected one patch for each object; {first[one]} and {number} are of the same")
-        first[one] = number
+    for index, patch in enumerate(patches):
+        key = _about(patch)
+        if key in first:
+            raise ValueError(f"expected one patch for each object; {first[key]} and {index} patch the same object")
+        first[key] = index
     return patches
 
 

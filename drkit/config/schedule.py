@@ -1,4 +1,4 @@
-"""What ``drkit.yaml`` says of the jobs that ``drkit schedule run`` does by itself, as frozen values."""
+"""Models of the ``schedule``, ``cronjobs`` and ``metrics`` sections, which configure unattended jobs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from drkit.config.times import Seconds
 
 
 class Job(BaseModel):
-    """When something is done by itself; a text alone is its ``cron``."""
+    """The schedule of a job. A plain string is short for ``{cron: …}``."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     cron: Cron
     limit: Seconds | None = Field(default=None, gt=0)
-    """How long it may take; what takes longer is ended."""
+    """The time after which the job is stopped."""
 
     @model_validator(mode="before")
     @classmethod
@@ -26,27 +26,27 @@ class Job(BaseModel):
 
 
 class DrillJob(Job):
-    """When drills are run, and which."""
+    """The schedule and suite of automatic drills."""
 
     suite: str = Field(default="nightly", pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$")
 
 
 class HardenJob(Job):
-    """When the declared patches are looked at."""
+    """The schedule for reapplying the declared patches."""
 
     plan: bool = False
-    """Whether what is lost is only told, and not applied again."""
+    """Whether to only report drift."""
 
 
 class RehearsalJob(Job):
-    """When a restore is rehearsed, and how."""
+    """The schedule and options of restore rehearsals."""
 
     mode: Literal["etcd", "manifests"] | None = None
-    """``etcd`` where it is left out; in a lab alone, for no second cluster like it can be beside the living one."""
+    """``etcd``, the default in a lab, is not allowed elsewhere: the copy would share the live cluster's identity."""
     to: str | None = None
-    """The target that the newest recovery point is restored to; a lab's own cluster is lost where this is left out."""
+    """The target for the newest recovery point. If unset, a lab cluster is destroyed and restored instead."""
     lifetime: Seconds = Field(default=4 * 3600.0, ge=60)
-    """After which ``reap`` removes what was made there: servers cost money."""
+    """The time after which ``reap`` removes the rehearsal, to limit server costs."""
 
     @model_validator(mode="after")
     def _no_twin(self) -> Self:
@@ -56,22 +56,22 @@ class RehearsalJob(Job):
 
 
 class Schedule(BaseModel):
-    """What ``drkit schedule run`` does beside the backups, whose times stand at their vaults. ``null`` is never."""
+    """Scheduled jobs other than backups, which are scheduled on their vaults. ``null`` disables a job."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     time_zone: Zone = "UTC"
-    """Of all times, those of the vaults too."""
+    """Applies to all schedules, including those of the vaults."""
     limit: Seconds = Field(default=12 * 3600.0, gt=0)
-    """How long a job may take that has no limit of its own."""
+    """The default time limit of a job."""
     prune: Job | None = Job(cron="30 4 * * *")
     verify: Job | None = Job(cron="0 5 * * 1-6")
     verify_deep: Job | None = Job(cron="0 5 * * 0")
-    """Does what ``verify`` does first: so that one pauses on Sundays."""
+    """Includes a normal verification, which is why ``verify`` skips Sundays."""
     harden: HardenJob | None = HardenJob(cron="*/15 * * * *")
-    """Nothing where no patches are declared."""
+    """Runs only if patches are declared."""
     reap: Job | None = Job(cron="10 * * * *")
-    """Removes rehearsals whose time is over; nothing where no target can hold one."""
+    """Removes expired rehearsals. Runs only if a target supports rehearsals."""
     check: Job | None = Job(cron="45 5 * * *")
     """Runs ``drkit check --targets``, if a target is at Hetzner: types and images retire within three months."""
     drills: DrillJob | None = None

@@ -1,4 +1,4 @@
-"""Fetches secrets from where the configuration says they are, and registers them to be masked."""
+"""Fetch the secrets that the configuration refers to, and find credentials that several vaults share."""
 
 from __future__ import annotations
 
@@ -14,46 +14,45 @@ if TYPE_CHECKING:
     from drkit.config.model import Secret
 
 ENVIRONMENT_FILE = "/etc/drkit/environment"
-"""Where variables stand for the service, which has none of a shell's."""
+"""The file from which the systemd service reads its environment variables."""
 _COMMAND_DEADLINE = 60.0
 
 
 def fetch(secret: Secret, what: str) -> str:
-    """The value of ``secret``, without trailing newlines.
+    """Return a secret's value without trailing newlines, and register it for masking.
 
     Args:
-        secret: where it is.
-        what: its name in messages, such as ``vaults.databases.passphrase``.
+        name: the secret's name in messages, such as ``vaults.databases.passphrase``.
 
     Raises:
-        ConfigurationError: it is not there, or empty.
+        ConfigurationError: the secret is missing or empty.
     """
     if secret.file is not None:
         value: str | None = _from_file(secret, what)
-        place = str(secret.file)
+        origin = str(secret.file)
     elif secret.env is not None:
-        value, place = os.environ.get(secret.env), f"the environment variable {secret.env}"
+        value, origin = os.environ.get(secret.env), f"the environment variable {secret.env}"
     else:
-        value, place = _from_command(secret, what), "the command"
+        value, origin = _from_command(secret, what), "the command"
     if value is None:
         raise ConfigurationError(
-            f"{what}: {place} is not set",
-            f"set it: export {secret.env}=…; for the service of drkit schedule: a line of {ENVIRONMENT_FILE}",
+            f"{what}: {origin} is not set",
+            f"set it: export {secret.env}=…; for the scheduler service, add it to {ENVIRONMENT_FILE}",
         )
     value = value.rstrip("\r\n")
     if not value:
-        raise ConfigurationError(f"{what}: {place} is empty; expected a secret")
+        raise ConfigurationError(f"{what}: {origin} is empty; expected a secret")
     return register(value)
 
 
 def _from_file(secret: Secret, what: str) -> str:
-    assert secret.file is not None  # noqa: S101 - the caller's case distinction, for the type checker
+    assert secret.file is not None  # noqa: S101 - checked by the caller
     try:
         return secret.file.read_text(encoding="utf-8")
-    except FileNotFoundError:
+    except FileNotFoundError as error:
         raise ConfigurationError(
-            f"{what}: {secret.file} is not there", "write the secret into that file, mode 0600"
-        ) from None
+            f"{what}: {secret.file} does not exist", "write the secret into that file, mode 0600"
+        ) from error
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"{what}: {secret.file} cannot be read: {error}") from None
 
@@ -67,15 +66,15 @@ def _from_command(secret: Secret, what: str) -> str:
     if not argv:
         raise ConfigurationError(f"{what}: the command is empty")
     try:
-        # The user's own program, which may need the user's own variables.
-        done = process.run(argv, deadline=_COMMAND_DEADLINE, env=os.environ)
+        # The user's command may depend on any environment variable.
+        result = process.run(argv, deadline=_COMMAND_DEADLINE, env=os.environ)
     except (OSError, process.DeadlineExceeded) as error:
         raise ConfigurationError(f"{what}: the command {argv[0]} failed: {error}") from None
-    if done.status != 0:
+    if result.status != 0:
         raise ConfigurationError(
-            f"{what}: the command {argv[0]} exited with {done.status}: {process.tail(done.stderr)}"
+            f"{what}: the command {argv[0]} exited with {result.status}: {process.tail(result.stderr)}"
         )
     try:
-        return done.stdout.decode()
+        return result.stdout.decode()
     except UnicodeDecodeError:
         raise ConfigurationError(f"{what}: the command {argv[0]} printed something that is not UTF-8") from None

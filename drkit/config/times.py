@@ -1,6 +1,6 @@
-"""Times as people write them: how long something is (``26h``), when something may be (``01:00-05:00 Europe/Berlin``).
+"""Time formats in configuration: durations (``26h``), daily windows (``01:00-05:00 UTC``) and cron schedules.
 
-The same lengths are understood in ``drkit.yaml``, in scenarios and in the settings of clusters.
+The duration syntax is the same in ``drkit.yaml``, scenarios and cluster settings.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _NUMBER = r"[0-9]{1,12}(?:\.[0-9]{1,9})?"
 _PART = re.compile(rf"({_NUMBER}) ?({'|'.join(_UNITS)})")
 LENGTH = rf"{_NUMBER}|(?:{_NUMBER} ?(?:{'|'.join(_UNITS)}))+"
-"""What matches a length as text, wholly."""
 _LONGEST = 366 * 86400.0
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d) ?[-–] ?([01]\d|2[0-4]):([0-5]\d)(?: +(\S{1,64}))?")
 _MINUTES_OF_A_DAY = 24 * 60
@@ -28,12 +27,11 @@ _MINUTES_OF_A_DAY = 24 * 60
 
 @dataclass(frozen=True)
 class Hours:
-    """A part of each day, over midnight where it ends before it begins.
+    """A daily time window, which spans midnight if ``end`` is before ``begin``.
 
     Attributes:
-        begin: minutes after midnight; the first one of it.
-        end: likewise; the first one after it.
-        zone: whose midnight that is, such as ``Europe/Berlin``.
+        begin: minutes after midnight, inclusive.
+        end: minutes after midnight, exclusive.
     """
 
     begin: int
@@ -41,9 +39,9 @@ class Hours:
     zone: str = "UTC"
 
     def contain(self, moment: datetime) -> bool:
-        """Whether a moment, which has a time zone, is in it."""
-        there = moment.astimezone(_zone(self.zone))
-        minute = there.hour * 60 + there.minute
+        """Return whether a timezone-aware time falls within the window."""
+        local = moment.astimezone(_zone(self.zone))
+        minute = local.hour * 60 + local.minute
         if self.begin < self.end:
             return self.begin <= minute < self.end
         return minute >= self.begin or minute < self.end
@@ -53,10 +51,10 @@ class Hours:
 
 
 def hours(value: Any) -> Hours:
-    """The part of a day that a text such as ``01:00-05:00`` or ``22:00-04:00 Europe/Berlin`` names; UTC by default.
+    """Parse a window such as ``01:00-05:00`` (UTC) or ``22:00-04:00 Europe/Berlin``.
 
     Raises:
-        ValueError: it names none.
+        ValueError: the window or its time zone is invalid.
     """
     if isinstance(value, Hours):
         return value
@@ -69,37 +67,37 @@ def hours(value: Any) -> Hours:
     zone = match[5] or "UTC"
     try:
         _zone(zone)
-    except (KeyError, ValueError, OSError):
-        raise ValueError(f"expected a time zone such as Europe/Berlin; {zone} is not known on this machine") from None
+    except (KeyError, ValueError, OSError) as error:
+        raise ValueError(f"expected a time zone such as Europe/Berlin; {zone} is not known on this machine") from error
     return Hours(begin, end, zone)
 
 
 def length(value: Any) -> float | None:
-    """How many seconds a number stands for, or a text such as ``15``, ``200ms``, ``1m30s``, ``7d``; None: for none."""
+    """Convert a number or text such as ``15``, ``200ms`` or ``1m30s`` to seconds. Return None if it is invalid."""
     if isinstance(value, int | float) and not isinstance(value, bool):
         return float(value)
     if not isinstance(value, str) or re.fullmatch(LENGTH, value) is None:
         return None
     parts = _PART.findall(value)
-    found = sum(float(amount) * _UNITS[unit] for amount, unit in parts) if parts else float(value)
-    # 0.3, as somebody wrote it, and not what 300 times a thousandth comes to.
-    return round(found, 6)
+    total = sum(float(amount) * _UNITS[unit] for amount, unit in parts) if parts else float(value)
+    # Remove floating-point noise, so that 300ms is exactly 0.3.
+    return round(total, 6)
 
 
 def seconds(value: Any) -> float:
-    """How many seconds a number, or a text such as ``90m``, ``26h`` or ``7d``, stands for.
+    """Convert a number or text such as ``90m``, ``26h`` or ``7d`` to seconds.
 
     Raises:
-        ValueError: it is neither, or not between 0 and a year.
+        ValueError: the value is not a duration between 0 and one year.
     """
-    found = length(value)
-    if found is None or not 0 <= found <= _LONGEST:
-        raise ValueError("expected a time up to a year, in seconds or such as 90m, 26h, 7d")
-    return found
+    total = length(value)
+    if total is None or not 0 <= total <= _LONGEST:
+        raise ValueError("expected a duration of up to a year, in seconds or such as 90m, 26h, 7d")
+    return total
 
 
 def _zone(name: str) -> tzinfo:
-    # UTC is known where a machine has no list of time zones as well.
+    # UTC works even without a time zone database.
     return UTC if name == "UTC" else ZoneInfo(name)
 
 

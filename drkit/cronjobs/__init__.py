@@ -1,1 +1,1 @@
-"""drkit's work as CronJobs of the cluster: rendered as a kustomize tree, from ``drkit.yaml`` alone."""
+"""The scheduled jobs as Kubernetes CronJobs, rendered from ``drkit.yaml`` into a kustomize tree."""

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 def write(tree: Tree, to: Path) -> None:
-    """Write the tree; an earlier one's files that it has no more go, where they are in a place of its own.
+    """Write the tree and remove obsolete pod configurations from its overlay.
 
     Raises:
-        ConfigurationError: it cannot be written.
+        ConfigurationError: a file cannot be written.
     """
     try:
         for overlay in {path.split("/")[1] for path in tree.files if path.startswith("overlays/")}:
@@ -36,57 +36,57 @@ def write(tree: Tree, to: Path) -> None:
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ConfigurationError(f"--to: {error.filename} cannot be written: {error.strerror}") from None
+        raise ConfigurationError(f"--to: {error.filename} cannot be written: {error.strerror}") from error
 
 
 def left_behind(tree: Tree, to: Path, overlay: str) -> list[str]:
-    """Places of jobs that an earlier tree had and this one has not: who applied them has to take them away by hand."""
-    now = {str((to / path).parent) for path in tree.files}
-    there = (str(each.parent) for each in (to / "overlays" / overlay).glob("*/kustomization.yaml"))
-    return sorted(each for each in there if each not in now)
+    """Return the directories of jobs that are no longer rendered. The user must delete their objects."""
+    current = {str((to / path).parent) for path in tree.files}
+    existing = (str(entry.parent) for entry in (to / "overlays" / overlay).glob("*/kustomization.yaml"))
+    return sorted(entry for entry in existing if entry not in current)
 
 
 def before(to: Path | None, overlay: str) -> dict[str, int]:
-    """The share of each database in the tree that is there: as its pods' configurations have it."""
-    found: dict[str, int] = {}
-    place = None if to is None else to / "overlays" / overlay
-    for file in sorted(place.glob("*databases-*/drkit-*.yaml")) if place is not None else ():
+    """Return the share of each database in an existing tree."""
+    shares: dict[str, int] = {}
+    directory = None if to is None else to / "overlays" / overlay
+    for file in sorted(directory.glob("*databases-*/drkit-*.yaml")) if directory is not None else ():
         number = file.stem.partition("-")[2]
         if not number.isdecimal():
             continue
         for database in _databases(file):
-            found |= dict.fromkeys(source_names(database), int(number))
-    return found
+            shares |= dict.fromkeys(source_names(database), int(number))
+    return shares
 
 
 def sizes(points: Path | None) -> dict[str, int]:
-    """Bytes of each source in the newest of the listed points that has it.
+    """Return each source's size in bytes from the newest point that has it.
 
     Raises:
-        ConfigurationError: the file is not what ``drkit points list --json`` says.
+        ConfigurationError: the file is not the output of ``drkit points list --json``.
     """
     if points is None:
         return {}
-    found: dict[str, int] = {}
+    by_source: dict[str, int] = {}
     try:
         for point in json.loads(points.read_text(encoding="utf-8"))["points"]:
             for source in point["sources"]:
-                found.setdefault(str(source["name"]), int(source["size"]))
+                by_source.setdefault(str(source["name"]), int(source["size"]))
     except OSError as error:
-        raise ConfigurationError(f"--points: {points} cannot be read: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError):
-        raise ConfigurationError(f"--points: {points}: expected what drkit points list --json says") from None
-    return found
+        raise ConfigurationError(f"--points: {points} cannot be read: {error.strerror}") from error
+    except (ValueError, KeyError, TypeError) as error:
+        raise ConfigurationError(f"--points: {points}: expected the output of drkit points list --json") from error
+    return by_source
 
 
 def _databases(file: Path) -> list[Database]:
     try:
         document: Any = bounded_yaml.load(file.read_text(encoding="utf-8"), YAML(typ="safe", pure=True))
-        listed: list[Mapping[str, Any]] = document.get("databases") or []
+        entries: list[Mapping[str, Any]] = document.get("databases") or []
         if document.get("sealing") == "together":
-            return []  # it has all of them, and backs up none
+            return []  # the sealing pod lists all databases but backs up none
         return [
-            CnpgDatabase.model_validate(each) if "cnpg" in each else DsnDatabase.model_validate(each) for each in listed
+            CnpgDatabase.model_validate(entry) if "cnpg" in entry else DsnDatabase.model_validate(entry) for entry in entries
         ]
     except (OSError, YAMLError, ValueError, AttributeError, TypeError):
-        return []  # somebody changed it by hand: its databases are dealt anew
+        return []  # edited by hand: reassign its databases

@@ -25,29 +25,33 @@ _YEAR = 366
 
 
 def warnings(jobs: Iterable[Job], now: datetime) -> tuple[str, ...]:
-    """What is to be said of jobs that will not run on a night of the coming year."""
-    found = ((job, skipped(job.times, now)) for job in jobs)
+    """Return a warning for each job whose time falls into a daylight saving gap within a year.
+
+    Kubernetes skips such a run (github.com/robfig/cron, "Time zones"), whereas ``drkit schedule`` runs it right after
+    the gap.
+    """
+    gaps = ((job, skipped(job.times, now)) for job in jobs)
     return tuple(
-        f"{job.name}: Kubernetes leaves it out when clocks in {job.times.zone} skip {at}; choose another hour"
-        for job, at in found
+        f"{job.name}: Kubernetes will not run it when clocks in {job.times.zone} skip {at}; choose another hour"
+        for job, at in gaps
         if at
     )
 
 
 def skipped(times: Times, now: datetime) -> str:
-    """The first time of a schedule, on its own clock, that is left out within a year; empty where none is.
+    """Return the first scheduled local time within a year that does not exist, or an empty string.
 
-    One that comes every hour, or more often, misses a single run, and nothing is said of it.
+    Schedules with a wildcard hour are ignored, since their next run follows soon.
     """
     if times.cron.split()[1].startswith("*"):
         return ""
     zone = zone_of(times.zone)
-    lost = (each for day in _other_days(zone, now) for each in _on(times, day) if not _exists(each, zone))
-    return next((f"{each:%Y-%m-%d %H:%M}" for each in lost), "")
+    missing = (moment for day in _other_days(zone, now) for moment in _on(times, day) if not _exists(moment, zone))
+    return next((f"{moment:%Y-%m-%d %H:%M}" for moment in missing), "")
 
 
 def _other_days(zone: tzinfo, now: datetime) -> Iterator[datetime]:
-    """Midnights of the days that are longer or shorter than others."""
+    """Yield the midnight of each day on which the UTC offset changes."""
     midnight = datetime.combine(now.astimezone(zone), time())
     for day in (midnight + number * _DAY for number in range(_YEAR)):
         if day.replace(tzinfo=zone).utcoffset() != (day + _DAY).replace(tzinfo=zone).utcoffset():
@@ -55,11 +59,11 @@ def _other_days(zone: tzinfo, now: datetime) -> Iterator[datetime]:
 
 
 def _on(times: Times, day: datetime) -> Iterator[datetime]:
-    """Its times of one day, whether a clock shows them or not."""
-    for each in CronSim(times.cron, day - timedelta(minutes=1)):
-        if each >= day + _DAY:
+    """Yield the scheduled local times of a day, including nonexistent ones."""
+    for moment in CronSim(times.cron, day - timedelta(minutes=1)):
+        if moment >= day + _DAY:
             return
-        yield each
+        yield moment
 
 
 def _exists(at: datetime, zone: tzinfo) -> bool:

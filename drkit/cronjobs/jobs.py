@@ -1,4 +1,4 @@
-"""Which jobs a configuration asks for. Pure."""
+"""The CronJobs that a configuration needs, and the distribution of databases across their pods."""
 
 from __future__ import annotations
 
@@ -21,19 +21,21 @@ if TYPE_CHECKING:
 
 COMPONENTS = ("databases", "external-databases", "everything", "prune", "verify", "verify-deep", "drills")
 DATABASES, EXTERNAL, EVERYTHING, PRUNE, VERIFY, VERIFY_DEEP, DRILLS = COMPONENTS
-"""Databases in the cluster's pods, those by connection string, all that there is; what backups need; what hurts."""
+"""``databases`` run in the cluster; ``external-databases`` are reached by connection string."""
 BACK_UP_DATABASES: Final = frozenset({DATABASES, EXTERNAL})
 OF_VAULTS: Final = frozenset({PRUNE, VERIFY, VERIFY_DEEP})
-"""They read the vaults, and nothing of the cluster."""
+"""The components that access only the vaults."""
 WITHOUT_API: Final = OF_VAULTS | {EXTERNAL}
 _MAX_SUFFIX: Final = 30
 """A CronJob's name has at most 52 characters, and an Indexed Job needs some of them for host names."""
 _WHOLE: Final = {scheduled.PRUNE: PRUNE, scheduled.VERIFY: VERIFY, scheduled.VERIFY_DEEP: VERIFY_DEEP} | {
     scheduled.DRILLS: DRILLS
 }
-"""The component of each kind of job that is one CronJob. Three kinds have none, for no pod has what they need:
-``harden`` the right to change the cluster's objects and its servers, ``reap`` the tokens of targets, ``rehearsal`` an
-engine for containers."""
+"""The job kinds that map to exactly one CronJob.
+
+Some kinds cannot run in a pod: ``harden`` needs write access to the cluster and its servers, ``reap`` needs the tokens
+of restore targets, and ``rehearsal`` needs a container engine.
+"""
 
 
 @dataclass(frozen=True)
@@ -41,14 +43,12 @@ class Job:
     """One CronJob.
 
     Attributes:
-        component: one of ``COMPONENTS``: what it does, and so what it may.
-        namespace: where it runs.
-        scheduled: the job of ``drkit schedule`` that it does, by its name.
-        kind: of that one.
-        times: when.
-        limit: seconds that it may take.
-        databases: for each of its pods those that it backs up; one pod, mostly.
-        repositories: for each of its pods what its repository's name has behind that of the vault.
+        component: one of ``COMPONENTS``; determines the permissions.
+        scheduled: the name of the ``drkit schedule`` job that it runs.
+        kind: the kind of that job.
+        limit: the time limit in seconds.
+        databases: the databases to back up, per pod. Most jobs have one pod.
+        repositories: the suffix of the vault's repository, per pod.
         suffix: distinguishes the names of database jobs if several namespaces have databases.
     """
 
@@ -64,7 +64,7 @@ class Job:
 
     @property
     def name(self) -> str:
-        """Of the CronJob, and of all that belongs to it."""
+        """The name of the CronJob and its related objects."""
         return self.base_name + self.suffix
 
     @property
@@ -74,7 +74,7 @@ class Job:
 
     @property
     def place(self) -> str:
-        """Its directory in the overlay; unique."""
+        """The job's unique directory in the overlay."""
         return f"{self.component}-{self.database_namespaces[0] if self.component == DATABASES else self.namespace}"
 
     @property
@@ -84,81 +84,74 @@ class Job:
 
     @property
     def named_clusters(self) -> tuple[CnpgDatabase, ...]:
-        """The databases that are read in pods."""
-        return tuple(each for share in self.databases for each in share if isinstance(each, CnpgDatabase))
+        return tuple(database for share in self.databases for database in share if isinstance(database, CnpgDatabase))
 
     @property
     def is_shared(self) -> bool:
-        """Whether several pods share its databases, and one more seals what they stored."""
+        """Whether several pods split the databases, and an extra pod seals the recovery point."""
         return len(self.databases) > 1
 
     @property
     def uses_api(self) -> bool:
-        """Whether it asks the cluster's API for something."""
         return self.component not in WITHOUT_API
 
 
 def jobs(config: Config, sizes: Mapping[str, int], before: Mapping[str, int]) -> tuple[Job, ...]:
-    """The jobs of a configuration.
+    """Return the CronJobs for a configuration.
 
-    Each namespace with databases has a job of its own, so that none reads two. Recovery points of several jobs in one
-    repository would be thinned out as if each had everything, so each has its own repository where there are several.
+    Each namespace with databases gets its own job, so that no job can read two. Several such jobs also get separate
+    repositories, because retention would otherwise treat each job's points as complete.
 
     Args:
-        config: has the times at its vaults.
-        sizes: bytes of databases by their sources' names, where they are to be shared out.
-        before: the share of each the last time.
+        sizes: database sizes in bytes, by source name.
+        previous_shares: the share of each database in the previous rendering.
 
     Raises:
-        ConfigurationError: nothing has a time, or there is what no pod could do; see ``_see_possible``.
+        ConfigurationError: no backup is scheduled, or the configuration cannot work in pods.
     """
     _see_possible(config)
-    found: list[Job] = []
-    for each in scheduled.jobs(config, Path()):
-        own = (each.times, each.limit)
-        if each.name == f"{scheduled.BACKUP}/databases":
-            found += _database_jobs(config, each, sizes, before)
-        elif each.kind == scheduled.BACKUP:
+    planned: list[Job] = []
+    for job in scheduled.jobs(config, Path()):
+        timing = (job.times, job.limit)
+        if job.name == f"{scheduled.BACKUP}/databases":
+            planned += _database_jobs(config, job, sizes, before)
+        elif job.kind == scheduled.BACKUP:
             databases = tuple(config.databases)
-            found.append(Job(EVERYTHING, config.cronjobs.namespace, scheduled.BACKUP, each.kind, *own, (databases,)))
-        elif each.kind in _WHOLE:
-            component = _WHOLE[each.kind]
+            planned.append(Job(EVERYTHING, config.cronjobs.namespace, scheduled.BACKUP, job.kind, *timing, (databases,)))
+        elif job.kind in _WHOLE:
+            component = _WHOLE[job.kind]
             databases = () if component in OF_VAULTS else tuple(config.databases)
-            found.append(Job(component, config.cronjobs.namespace, each.name, each.kind, *own, (databases,)))
-    if not any(each.kind == scheduled.BACKUP for each in found):
-        raise ConfigurationError("vaults: no job has a time", 'say when: vaults: {cluster: {…, schedule: "0 3 * * *"}}')
-    return tuple(sorted(found, key=lambda job: COMPONENTS.index(job.component)))
+            planned.append(Job(component, config.cronjobs.namespace, job.name, job.kind, *timing, (databases,)))
+    if not any(job.kind == scheduled.BACKUP for job in planned):
+        raise ConfigurationError("vaults: no backup is scheduled", 'set vaults: {cluster: {…, schedule: "0 3 * * *"}}')
+    return tuple(sorted(planned, key=lambda job: COMPONENTS.index(job.component)))
 
 
 def left_out(config: Config) -> dict[str, str]:
-    """The jobs of the schedule that no pod does, by their names, and what is to be done about each."""
-    found: dict[str, str] = {}
-    for each in scheduled.jobs(config, Path()):
-        if each.kind not in {scheduled.BACKUP, *_WHOLE}:
-            found[each.name] = f"a host has to, by drkit schedule once {each.name}"
-        elif each.name == f"{scheduled.BACKUP}/databases" and not config.databases:
-            # On a host those of CloudNativePG are found; a pod has rights where named ones are.
-            found[each.name] = "name them, in drkit.yaml: databases: [{cnpg: NAMESPACE/NAME}]"
-    return found
+    """Return a hint for each scheduled job that no CronJob runs, by job name."""
+    hints: dict[str, str] = {}
+    for job in scheduled.jobs(config, Path()):
+        if job.kind not in {scheduled.BACKUP, *_WHOLE}:
+            hints[job.name] = f"run it on a host with drkit schedule once {job.name}"
+        elif job.name == f"{scheduled.BACKUP}/databases" and not config.databases:
+            # A host discovers CloudNativePG clusters, but a pod has permissions only for configured ones.
+            hints[job.name] = "list the databases in drkit.yaml: databases: [{cnpg: NAMESPACE/NAME}]"
+    return hints
 
 
 def _see_possible(config: Config) -> None:
-    """See that pods can do what is asked for.
-
-    Raises:
-        ConfigurationError: a vault is where no pod reaches it, or databases are to be shared out that go to several.
-    """
+    """Raise ``ConfigurationError`` for settings that cannot work, or are unsafe, in a pod."""
     for name, vault in config.vaults.items():
         if not vault.is_remote:
             raise ConfigurationError(
-                f"vaults.{name}.url: a pod's files go with it; expected ssh://USER@HOST:PORT/./PATH",
-                "render from a configuration whose vaults are elsewhere",
+                f"vaults.{name}.url: a local repository would be lost with the pod; expected ssh://USER@HOST:PORT/./PATH",
+                "render from a configuration with remote vaults",
             )
         if vault.ssh.jump is not None:
-            # OpenSSH does not take the key and the host keys of a command line for the host on the way.
+            # OpenSSH does not apply command-line key options to the jump host.
             raise ConfigurationError(
-                f"vaults.{name}.ssh.jump: that host is reached by its user's own ~/.ssh, and a pod has none",
-                "render from a configuration whose vaults are reached without another host",
+                f"vaults.{name}.ssh.jump: a jump host needs the user's ~/.ssh, which a pod does not have",
+                "render from a configuration whose vaults need no jump host",
             )
     for database in config.databases:
         if isinstance(database, CnpgDatabase) and database.cnpg.startswith(f"{config.cronjobs.namespace}/"):
@@ -168,38 +161,38 @@ def _see_possible(config: Config) -> None:
             )
     if config.schedule.drills is not None and config.drills.watchdog == LOCAL:
         raise ConfigurationError(
-            "drills.watchdog: local: what waits in a pod ends with it, and a machine without power stays so",
-            "name a host that drkit logs in to; of those that are nodes another one watches over the named one",
+            "drills.watchdog: local: the watchdog would die with the pod and leave the server powered off",
+            "set it to a host with SSH access; if a drill targets that host, another node takes over",
         )
-    if config.cronjobs.shares > 1 and any(each.vaults != [DATABASES_VAULT] for each in config.databases):
+    if config.cronjobs.shares > 1 and any(entry.vaults != [DATABASES_VAULT] for entry in config.databases):
         raise ConfigurationError(
-            f"cronjobs.shares: databases that pods share out go to the vault {DATABASES_VAULT} alone",
-            "leave out databases[].vaults, or shares",
+            f"cronjobs.shares: databases that are split across pods can only use the vault {DATABASES_VAULT}",
+            "remove databases[].vaults or cronjobs.shares",
         )
 
 
 def used_vaults(config: Config, job: Job, databases: Iterable[Database]) -> tuple[str, ...]:
-    """The vaults that a pod of a job reaches, by the databases that are its."""
+    """Return the vaults that a pod with these databases needs."""
     if job.component in OF_VAULTS:
         return tuple(config.vaults)
     if job.component not in BACK_UP_DATABASES:
         return tuple(name for name in config.vaults if name not in config.shares)
-    named = {name for each in databases for name in each.vaults}
-    return tuple(name for name in config.vaults if name in named)
+    referenced = {name for database in databases for name in database.vaults}
+    return tuple(name for name in config.vaults if name in referenced)
 
 
 def repositories(config: Config) -> dict[str, str]:
-    """The repositories that pods have for themselves, by the names that they have as vaults, with the vault of each.
+    """Map the vault name of each per-pod repository to its parent vault.
 
-    One for each share, and for each namespace where there are several; mostly none.
+    There is one for each share, and for each namespace if several have databases. Usually there are none.
     """
-    every = scheduled.one(config, Path(), f"{scheduled.BACKUP}/databases")
-    found = [] if every is None else _database_jobs(config, every, {}, {})
+    backup_job = scheduled.one(config, Path(), f"{scheduled.BACKUP}/databases")
+    planned = [] if backup_job is None else _database_jobs(config, backup_job, {}, {})
     return {
-        f"{name}{behind}": name
-        for job in found
-        for databases, behind in zip(job.databases, job.repositories, strict=True)
-        if behind
+        f"{name}{suffix}": name
+        for job in planned
+        for databases, suffix in zip(job.databases, job.repositories, strict=True)
+        if suffix
         for name in used_vaults(config, job, databases)
     }
 
@@ -207,21 +200,21 @@ def repositories(config: Config) -> dict[str, str]:
 def _database_jobs(config: Config, of: scheduled.Job, sizes: Mapping[str, int], before: Mapping[str, int]) -> list[Job]:
     grouped: dict[tuple[str, str], list[Database]] = {}
     for database in config.databases:
-        own = (EXTERNAL, config.cronjobs.namespace)
-        key = (DATABASES, database.cnpg.partition("/")[0]) if isinstance(database, CnpgDatabase) else own
+        external_key = (EXTERNAL, config.cronjobs.namespace)
+        key = (DATABASES, database.cnpg.partition("/")[0]) if isinstance(database, CnpgDatabase) else external_key
         grouped.setdefault(key, []).append(database)
-    made = []
+    planned = []
     several = sum(component == DATABASES for component, _ in grouped) > 1
     for (component, namespace), databases in sorted(grouped.items()):
-        dealt = _dealt(databases, config.cronjobs.shares, sizes, before)
-        behind = f"-{namespace if component == DATABASES else component}" if len(grouped) > 1 else ""
-        repositories = tuple(f"{behind}-{index}" if len(dealt) > 1 else behind for index in range(len(dealt)))
+        shares = _dealt(databases, config.cronjobs.shares, sizes, before)
+        repository_suffix = f"-{namespace if component == DATABASES else component}" if len(grouped) > 1 else ""
+        repositories = tuple(f"{repository_suffix}-{index}" if len(shares) > 1 else repository_suffix for index in range(len(shares)))
         suffix = _suffix(namespace) if several and component == DATABASES else ""
         # Never in the databases' namespace: its administrators could read the job's Secret.
-        made.append(
-            Job(component, config.cronjobs.namespace, of.name, of.kind, of.times, of.limit, dealt, repositories, suffix)
+        planned.append(
+            Job(component, config.cronjobs.namespace, of.name, of.kind, of.times, of.limit, shares, repositories, suffix)
         )
-    return made
+    return planned
 
 
 def _suffix(namespace: str) -> str:
@@ -233,35 +226,34 @@ def _suffix(namespace: str) -> str:
 def _dealt(
     databases: list[Database], shares: int, sizes: Mapping[str, int], before: Mapping[str, int]
 ) -> tuple[tuple[Database, ...], ...]:
-    """One tuple for each pod. A cluster whose databases are named is taken apart, else it stays whole."""
+    """Return the databases of each pod. A cluster is split only if its databases are listed by name."""
     if shares == 1:
         return (tuple(databases),)
-    single: dict[str, Database] = {}
+    by_source: dict[str, Database] = {}
     for database in databases:
         if isinstance(database, CnpgDatabase) and database.databases is not None:
             for name in database.databases:
-                one = database.model_copy(update={"databases": [name]})
-                single[source_names(one)[0]] = one
+                entry = database.model_copy(update={"databases": [name]})
+                by_source[source_names(entry)[0]] = entry
         else:
-            single[source_names(database)[0]] = database
-    known = {name: _size(name, sizes) for name in single}
-    dealt = share_out(known, min(shares, len(known)), before)  # a pod without databases would have nothing to do
-    return tuple(_together([single[name] for name in share]) for share in dealt)
+            by_source[source_names(database)[0]] = database
+    source_sizes = {name: _size(name, sizes) for name in by_source}
+    assigned = share_out(source_sizes, min(shares, len(source_sizes)), before)  # no idle pods
+    return tuple(_together([by_source[name] for name in share]) for share in assigned)
 
 
 def _size(name: str, sizes: Mapping[str, int]) -> int:
-    return sum(size for each, size in sizes.items() if is_of(each, name))
+    return sum(size for source, size in sizes.items() if is_of(source, name))
 
 
 def _together(databases: list[Database]) -> tuple[Database, ...]:
-    """The databases of one share, those of the same cluster as one entry again."""
-    found: dict[str, Database] = {}
-    for each in databases:
-        key = each.cnpg if isinstance(each, CnpgDatabase) else each.name
-        there = found.get(key)
-        if isinstance(there, CnpgDatabase) and isinstance(each, CnpgDatabase):
-            names = [*(there.databases or ()), *(each.databases or ())]
-            found[key] = there.model_copy(update={"databases": sorted(names)})
+    merged: dict[str, Database] = {}
+    for database in databases:
+        key = database.cnpg if isinstance(database, CnpgDatabase) else database.name
+        existing = merged.get(key)
+        if isinstance(existing, CnpgDatabase) and isinstance(database, CnpgDatabase):
+            names = [*(existing.databases or ()), *(database.databases or ())]
+            merged[key] = existing.model_copy(update={"databases": sorted(names)})
         else:
-            found[key] = each
-    return tuple(found.values())
+            merged[key] = database
+    return tuple(merged.values())

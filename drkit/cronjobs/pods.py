@@ -1,7 +1,7 @@
-"""The CronJob of each component and its storage, as they are before a configuration is known. Pure.
+"""The CronJob and PersistentVolumeClaim of each component in the kustomize base.
 
-The fields are Kubernetes' own: https://kubernetes.io/docs/reference/kubernetes-api/workload-resources/cron-job-v1/ and
-the restricted Pod Security Standard.
+Pods meet the restricted Pod Security Standard. Field reference:
+https://kubernetes.io/docs/reference/kubernetes-api/workload-resources/cron-job-v1/
 """
 
 from __future__ import annotations
@@ -12,41 +12,41 @@ from drkit.cronjobs.jobs import COMPONENTS, DRILLS, EVERYTHING, OF_VAULTS
 from drkit.cronjobs.settings import SECRETS, SETTINGS
 
 IMAGE: Final = "drkit"
-"""As the base calls it; an overlay says which one that is."""
+"""A placeholder that overlays replace."""
 USER: Final = 10001
-"""The image's user: OpenSSH runs for nobody who is not in its list of users."""
-STATE, CACHE, TEMPORARY, CONTAINER = "/var/lib/drkit", "/var/cache/drkit", "/tmp", "drkit"  # noqa: S108 - a pod's own
+"""The image's user. OpenSSH refuses to run under a UID that is not in /etc/passwd."""
+STATE, CACHE, TEMPORARY, CONTAINER = "/var/lib/drkit", "/var/cache/drkit", "/tmp", "drkit"  # noqa: S108 - private to the pod
 STATE_VOLUME: Final = "state"
 LATE_SECONDS: Final = 3 * 3600
-"""A run that could not begin in time, or not reach its vault, begins within this, and after that with the next one."""
+"""How late a run may start or retry an unreachable vault. After that, it waits for the next due time."""
 _DRILL_LEAVES_SECONDS: Final = 60
 _NODE_GONE_SECONDS: Final = 30
-"""A node that was not heard of for its grace period (50 s by default) may come back within this."""
+"""How long a pod stays on an unresponsive node after the node's grace period (50 s by default)."""
 _FINAL: Final = (2, 3, 4, 12, 13, 16)
-"""Exit codes that another attempt would not change: settings, keys, what a verification found."""
+"""Failures that a retry cannot fix, such as wrong settings, wrong keys or a failed verification."""
 _CONTROL_PLANE: Final = "node-role.kubernetes.io/control-plane"
 _AT_ONCE: Final = 5
-"""A Storage Box takes about ten connections."""
+"""A Storage Box allows about ten connections."""
 INDEX: Final = "JOB_COMPLETION_INDEX"
 
 
 APPLICATION: Final = {"app.kubernetes.io/name": "drkit"}
-"""On everything of drkit's own."""
+"""The label on all of drkit's objects."""
 
 
 def labels(component: str) -> dict[str, str]:
-    """What all objects of a component carry."""
+    """Return the labels of a component's objects."""
     return {**APPLICATION, "app.kubernetes.io/component": component}
 
 
 def metadata(component: str, **more: Any) -> dict[str, Any]:
-    """Of an object with the component's own name."""
+    """Return the metadata of an object named after its component."""
     return {"name": f"drkit-{component}", "labels": labels(component)} | more
 
 
 def cron_job(component: str) -> dict[str, Any]:
-    """The CronJob, suspended until an overlay says when."""
-    assert component in COMPONENTS  # noqa: S101 - callers go through that list
+    """Return the CronJob, suspended until an overlay sets its schedule."""
+    assert component in COMPONENTS  # noqa: S101 - callers iterate over COMPONENTS
     return {
         "apiVersion": "batch/v1",
         "kind": "CronJob",
@@ -65,7 +65,7 @@ def cron_job(component: str) -> dict[str, Any]:
 
 
 def storage(component: str) -> dict[str, Any]:
-    """The claim for Borg's cache and security directory, drkit's records and locks."""
+    """Return the claim for Borg's cache and security directory and for drkit's state."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -75,34 +75,32 @@ def storage(component: str) -> dict[str, Any]:
 
 
 def _job(component: str) -> dict[str, Any]:
-    """The Job of a component, such that a node that is gone holds up no later one: ``Forbid`` waits for each pod's end.
+    """Return a Job spec in which a dead node cannot block later backups.
 
-    A policy for failures has Kubernetes wait for the end of a pod that is being deleted before it starts another one
-    (Job, ``podReplacementPolicy``), and a dead node never tells that: until the Job's deadline. Backups have none.
+    With a ``podFailurePolicy``, Kubernetes replaces a pod only after it has terminated (``podReplacementPolicy``). A
+    dead node never confirms that, and ``Forbid`` blocks new runs until the deadline. Backups therefore have no such
+    policy.
     """
     return {
-        # A drill that was cut off is looked at by a person before the next one.
+        # The operator should inspect an interrupted drill before it runs again.
         "backoffLimit": 0 if component == DRILLS else 2,
         "activeDeadlineSeconds": 5 * 3600,
         "ttlSecondsAfterFinished": 7 * 86400,
-        # Another attempt at a verification costs hours.
+        # Retrying a verification takes hours.
         **({"podFailurePolicy": _failures()} if component in OF_VAULTS else {}),
         "template": {"metadata": {"labels": labels(component)}, "spec": _pod(component)},
     }
 
 
 def indexed(shares: int) -> dict[str, Any]:
-    """What makes a Job one of several pods, each with its number; what is null goes from the plain one's.
-
-    The last number is that of the pod which seals what the others stored.
-    """
+    """Return the patch that turns a Job into an Indexed Job. The last index seals the recovery point."""
     return {
         "completionMode": "Indexed",
         "completions": shares + 1,
         "parallelism": min(shares, _AT_ONCE) + 1,
         "backoffLimit": None,
         "backoffLimitPerIndex": 2,
-        # One share that fails does not end the others.
+        # A failed share must not stop the others.
         "maxFailedIndexes": shares + 1,
     }
 
@@ -111,33 +109,32 @@ def _failures() -> dict[str, Any]:
     exits = {"containerName": CONTAINER, "operator": "In", "values": [*_FINAL]}
     rules: list[dict[str, Any]] = [
         {"action": "FailJob", "onExitCodes": exits},
-        # Evicted, preempted, or its node went: that is not the job's fault.
+        # Eviction, preemption and node loss do not count as failures.
         {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
     ]
     return {"rules": rules}
 
 
 def _leaving(component: str) -> dict[str, Any]:
-    """How a pod ends that is told to, and how soon it is taken for lost with its node.
+    """Return the grace period and the tolerations for a lost node.
 
-    With no time to leave, a pod that is deleted is gone for the API at once; else it stays until its kubelet says that
-    it ended, for ever on a dead node. What a killed run leaves, the next one clears, as after a power cut; a drill
-    undoes its fault itself.
+    With a grace period, a deleted pod remains until its kubelet confirms, which never happens on a dead node. Most jobs
+    need none, because the next run cleans up after a killed one. A drill needs time to revert its faults.
     """
     if component == DRILLS:
         return {"terminationGracePeriodSeconds": _DRILL_LEAVES_SECONDS}
-    gone = [
-        {"key": f"node.kubernetes.io/{each}", "operator": "Exists", "effect": "NoExecute"}
+    tolerations = [
+        {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute"}
         | {"tolerationSeconds": _NODE_GONE_SECONDS}
-        for each in ("not-ready", "unreachable")
+        for taint in ("not-ready", "unreachable")
     ]
-    return {"terminationGracePeriodSeconds": 0, "tolerations": gone}
+    return {"terminationGracePeriodSeconds": 0, "tolerations": tolerations}
 
 
 def _pod(component: str) -> dict[str, Any]:
-    """A pod with nothing of the node's, and no right in it that it does not need."""
+    """Return an unprivileged pod spec without host access."""
     name = f"drkit-{component}"
-    found: dict[str, Any] = {
+    spec: dict[str, Any] = {
         "restartPolicy": "Never",
         "serviceAccountName": name,
         "enableServiceLinks": False,
@@ -153,7 +150,7 @@ def _pod(component: str) -> dict[str, Any]:
         "containers": [_container()],
         "volumes": [
             {"name": "config", "configMap": {"name": name, "defaultMode": 0o444}},
-            # Root's, and for the pod's group: OpenSSH takes a key that others could read for none, if it is its user's.
+            # Owned by root, readable by the group. OpenSSH rejects a group-readable key only if its user owns it.
             {"name": "secrets", "secret": {"secretName": name, "defaultMode": 0o440}},
             {"name": STATE_VOLUME, "persistentVolumeClaim": {"claimName": name}},
             {"name": "cache", "emptyDir": {"sizeLimit": "1Gi"}},
@@ -161,14 +158,14 @@ def _pod(component: str) -> dict[str, Any]:
         ],
     }
     if component == EVERYTHING:
-        # It has root's key to the servers: a kubelet can read the Secrets of its own pods, and this keeps that one on
-        # machines which that key opens anyway.
-        found["nodeSelector"] = {_CONTROL_PLANE: "true"}
-        found["tolerations"] += [
+        # This pod has root's SSH key for the servers, and a kubelet can read its pods' Secrets.
+        # Keep the key on the machines that it gives access to anyway.
+        spec["nodeSelector"] = {_CONTROL_PLANE: "true"}
+        spec["tolerations"] += [
             {"key": key, "operator": "Exists", "effect": effect}
             for key, effect in ((_CONTROL_PLANE, "NoSchedule"), ("CriticalAddonsOnly", "NoExecute"))
         ]
-    return found
+    return spec
 
 
 def _container() -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""The ``drkit.yaml`` of a job's pod, and which secrets it needs beside it. Pure.
+"""The ``drkit.yaml`` of a job's pods, and the secrets that it refers to.
 
-A pod has of the configuration only what its job needs. Secrets are files of a Secret that somebody makes; nothing of
-them is rendered, and neither is where they are on the machine that renders.
+A pod gets only the settings that its job needs. Secrets are mounted from a Secret that the user creates. Neither their
+values nor their local paths are rendered.
 """
 
 from __future__ import annotations
@@ -21,196 +21,195 @@ if TYPE_CHECKING:
 
 SECRETS: Final = "/etc/drkit/secrets"
 SETTINGS: Final = "/etc/drkit/config"
-_HOST_KEYS: Final = "their host keys, as ssh-keyscan writes them; compare them first"
+_HOST_KEYS: Final = "host keys in ssh-keyscan format; verify them first"
 _LOCK_WAIT: Final = 3600.0
-"""Jobs wait for each other's vaults: they are not in a hurry, and their limit ends them."""
+"""Jobs can wait long for a locked vault, since their time limit still applies."""
 
 
 @dataclass
 class Needed:
-    """The keys of a job's Secret, and what each of them is."""
+    """Collects the keys of a job's Secret with their descriptions."""
 
     keys: dict[str, str] = field(default_factory=dict)
 
     def file(self, key: str, what: str) -> str:
-        """Where a pod has it."""
+        """Register a key and return its path in the pod."""
         self.keys[key] = what
         return f"{SECRETS}/{key}"
 
 
 def settings(config: Config, job: Job) -> tuple[tuple[dict[str, Any], ...], Mapping[str, str]]:
-    """The documents, one for each of the job's pods, and the keys of its Secret with what they are."""
-    needed = Needed()
+    """Return one configuration per pod, and the descriptions of the Secret's keys."""
+    secret = Needed()
     documents = tuple(
-        _document(config, job, databases, behind, needed)
-        for databases, behind in zip(job.databases, job.repositories, strict=True)
+        _document(config, job, databases, suffix, secret)
+        for databases, suffix in zip(job.databases, job.repositories, strict=True)
     )
-    return (*documents, _sealing(config, job, needed)) if job.is_shared else documents, needed.keys
+    return (*documents, _sealing(config, job, secret)) if job.is_shared else documents, secret.keys
 
 
 def _document(config: Config, job: Job, databases: tuple[Database, ...], behind: str, needed: Needed) -> dict[str, Any]:
-    # A repository of its own has the name that everybody knows it by, for descriptors say in which vault a source is.
+    # Descriptors name the vault of each source, so a per-pod repository must have the same name everywhere.
     vaults = {
         f"{name}{behind}": _vault(config, job, name, behind, needed) for name in used_vaults(config, job, databases)
     }
-    found: dict[str, Any] = {
+    document: dict[str, Any] = {
         "cluster": _cluster(config, job, needed),
         "vaults": vaults,
         "signing_key": {"file": _signing_key(job, needed)},
         "schedule": _schedule(config, job),
     }
     if job.kind == scheduled.BACKUP:
-        timed = DATABASES if job.component in BACK_UP_DATABASES else CLUSTER
-        vaults.setdefault(timed, _vault(config, job, timed, "", needed))["schedule"] = job.times.cron
+        scheduled_vault = DATABASES if job.component in BACK_UP_DATABASES else CLUSTER
+        vaults.setdefault(scheduled_vault, _vault(config, job, scheduled_vault, "", needed))["schedule"] = job.times.cron
     if job.is_shared:
-        found["sealing"] = "later"
+        document["sealing"] = "later"
     else:
-        found |= _told(config, job, needed)
+        document |= _told(config, job, needed)
     if config.trusted_keys:
-        found["trusted_keys"] = list(config.trusted_keys)
+        document["trusted_keys"] = list(config.trusted_keys)
     if databases:
-        found["databases"] = [_database(_in_vaults(each, behind), needed) for each in databases]
+        document["databases"] = [_database(_in_vaults(database, behind), needed) for database in databases]
     if config.proofs != "rows":
-        found["proofs"] = config.proofs
+        document["proofs"] = config.proofs
     if job.component not in BACK_UP_DATABASES | OF_VAULTS and config.volumes:
-        found["volumes"] = [each.model_dump(exclude_defaults=True) for each in config.volumes]
+        document["volumes"] = [volume.model_dump(exclude_defaults=True) for volume in config.volumes]
     if job.component not in BACK_UP_DATABASES | OF_VAULTS and config.server_files.extra:
-        found["server_files"] = {"extra": list(config.server_files.extra)}
+        document["server_files"] = {"extra": list(config.server_files.extra)}
     if job.component == DRILLS:
-        found |= _of_drills(config, needed)
-    return found
+        document |= _of_drills(config, needed)
+    return document
 
 
 def _sealing(config: Config, job: Job, needed: Needed) -> dict[str, Any]:
-    """Of the pod that seals what the others stored: it knows their vaults, and tells how all of it went."""
-    found: dict[str, Any] = {
+    """Return the configuration of the pod that seals the recovery point and reports the result."""
+    document: dict[str, Any] = {
         "cluster": {"name": config.cluster.name},
         "vaults": {
-            # The whole's is not used, and has the time of the job.
+            # The parent vault only carries the schedule.
             DATABASES: _vault(config, job, DATABASES, "", needed) | {"schedule": job.times.cron},
-            **{f"{DATABASES}{behind}": _vault(config, job, DATABASES, behind, needed) for behind in job.repositories},
+            **{f"{DATABASES}{suffix}": _vault(config, job, DATABASES, suffix, needed) for suffix in job.repositories},
         },
         "signing_key": {"file": _signing_key(job, needed)},
         "schedule": _schedule(config, job),
-        "databases": [_database(each, needed) for share in job.databases for each in share],
+        "databases": [_database(database, needed) for share in job.databases for database in share],
         "sealing": "together",
     }
     if config.trusted_keys:
-        found["trusted_keys"] = list(config.trusted_keys)
-    return found | _told(config, job, needed)
+        document["trusted_keys"] = list(config.trusted_keys)
+    return document | _told(config, job, needed)
 
 
 def _signing_key(job: Job, needed: Needed) -> str:
-    """Where it is; who seals nothing has its public half alone, beside that place."""
+    """Return the path of the signing key. The prune job gets only the public key next to that path."""
     if job.component == PRUNE:
-        return needed.file("signing.key.pub", "the public half, which is beside it").removesuffix(".pub")
+        return needed.file("signing.key.pub", "the public key of signing_key").removesuffix(".pub")
     if job.component in BACK_UP_DATABASES:
         return needed.file("databases-signing.key", "signs databases only: drkit keys delegate --to FILE")
-    return needed.file("signing.key", "signing_key: Ed25519 in PEM; `drkit backup` made it")
+    return needed.file("signing.key", "signing_key: Ed25519 in PEM; created by `drkit backup`")
 
 
 def _schedule(config: Config, job: Job) -> dict[str, Any]:
-    """The pod's one job, as its records and messages know it; a backup's time stands at its vault."""
-    found: dict[str, Any] = {"time_zone": job.times.zone, "limit": job.limit}
+    """Return a schedule with only this job. Backups are scheduled in their vault instead."""
+    section: dict[str, Any] = {"time_zone": job.times.zone, "limit": job.limit}
     for key in ("prune", "verify", "verify_deep", "drills"):
-        wanted = getattr(config.schedule, key)
+        entry = getattr(config.schedule, key)
         if job.scheduled == key.replace("_", "-"):
-            found[key] = wanted.model_dump(exclude_none=True)
+            section[key] = entry.model_dump(exclude_none=True)
         elif key != "drills":
-            found[key] = None  # it has a time where none is given
-    return found
+            section[key] = None  # disable the default schedule
+    return section
 
 
 def _told(config: Config, job: Job, needed: Needed) -> dict[str, Any]:
-    """Who hears of the job: people and dead man's switches, and a Pushgateway."""
-    found: dict[str, Any] = {}
+    """Return the settings for notifications, dead man's switches and the Pushgateway."""
+    sections: dict[str, Any] = {}
     if config.notify.urls or config.notify.ping:
-        found["notify"] = _notify(config, job, needed)
+        sections["notify"] = _notify(config, job, needed)
     if job.kind == scheduled.BACKUP and config.shrinkage.ignore:
-        found["shrinkage"] = config.shrinkage.model_dump()
+        sections["shrinkage"] = config.shrinkage.model_dump()
     if config.metrics.push is not None:
         part = {"name": job.place, "vaults": list(_known_vaults(config, job))}
-        found["metrics"] = {"push": config.metrics.push, "part": part}
-    return found
+        sections["metrics"] = {"push": config.metrics.push, "part": part}
+    return sections
 
 
 def _known_vaults(config: Config, job: Job) -> Iterator[str]:
-    """Those that the job backs up into at their own time: it knows first what is new there, and how old it may be."""
+    """Yield the vaults whose metrics this job publishes: those that it backs up on their schedule."""
     if job.kind != scheduled.BACKUP:
         return
-    for databases, behind in zip(job.databases, job.repositories, strict=True):
+    for databases, suffix in zip(job.databases, job.repositories, strict=True):
         for name in used_vaults(config, job, databases):
             if job.component in BACK_UP_DATABASES or name != DATABASES or config.vaults[name].schedule is None:
-                yield f"{name}{behind}"
+                yield f"{name}{suffix}"
 
 
 def _notify(config: Config, job: Job, needed: Needed) -> dict[str, Any]:
-    """Who is told, as everywhere: each job knows by its own records what is news."""
     notify = config.notify
-    found: dict[str, Any] = notify.model_dump(mode="json", exclude_defaults=True, exclude={"urls", "ping"})
+    section: dict[str, Any] = notify.model_dump(mode="json", exclude_defaults=True, exclude={"urls", "ping"})
     if notify.urls:
         numbers = range(len(notify.urls))
-        found["urls"] = [
-            {"file": needed.file(f"notify-url-{number}", f"notify.urls.{number}: a service")} for number in numbers
+        section["urls"] = [
+            {"file": needed.file(f"notify-url-{number}", f"notify.urls.{number}: a service URL")} for number in numbers
         ]
-    # A host has the cluster's own sources apart, and a pod has everything as one job.
+    # In a pod, the job "everything" takes the place of backup/cluster.
     names = (f"{scheduled.BACKUP}/{CLUSTER}",) if job.component == EVERYTHING else ()
-    mine = next((name for name in (*names, job.scheduled, job.kind) if name in notify.ping), None)
-    if mine is not None:
-        what = f"notify.ping.{mine}: a dead man's switch of this job alone, else another one's success would feed it"
-        found["ping"] = {job.scheduled: {"file": needed.file(f"notify-ping-{_key(mine)}", what)}}
-    return found
+    ping_name = next((name for name in (*names, job.scheduled, job.kind) if name in notify.ping), None)
+    if ping_name is not None:
+        description = f"notify.ping.{ping_name}: a dead man's switch for this job only; sharing it would hide failures"
+        section["ping"] = {job.scheduled: {"file": needed.file(f"notify-ping-{_key(ping_name)}", description)}}
+    return section
 
 
 def _cluster(config: Config, job: Job, needed: Needed) -> dict[str, Any]:
     cluster = config.cluster
-    found: dict[str, Any] = {"name": cluster.name}
+    section: dict[str, Any] = {"name": cluster.name}
     if job.uses_api:
-        found["kubeconfig"] = "in-cluster"
+        section["kubeconfig"] = "in-cluster"
     if job.component not in BACK_UP_DATABASES | OF_VAULTS and cluster.vaults != [CLUSTER]:
-        found["vaults"] = list(cluster.vaults)
+        section["vaults"] = list(cluster.vaults)
     if job.component in OF_VAULTS and not {CLUSTER, DATABASES}.issuperset(config.vaults):
-        found["vaults"] = list(config.vaults)  # a vault that nothing goes to is refused, and sources do not matter here
+        section["vaults"] = list(config.vaults)  # validation rejects unused vaults
     if job.component in BACK_UP_DATABASES | OF_VAULTS:
-        return found
-    found["ssh"] = _ssh("servers", cluster.ssh, needed, "the servers") | _given(cluster.ssh, "user", "port")
+        return section
+    section["ssh"] = _ssh("servers", cluster.ssh, needed, "the servers") | _given(cluster.ssh, "user", "port")
     if cluster.servers:
-        found["servers"] = [_given(each, "name", "address") for each in cluster.servers]
+        section["servers"] = [_given(server, "name", "address") for server in cluster.servers]
     if cluster.token is not None:
-        found["token"] = {"file": needed.file("hcloud-token", "cluster.token")}
-    return found
+        section["token"] = {"file": needed.file("hcloud-token", "cluster.token")}
+    return section
 
 
 def _vault(config: Config, job: Job, name: str, behind: str, needed: Needed) -> dict[str, Any]:
-    vault, of = config.vaults[name], config.shares.get(name, name)  # opened by the same
-    passphrase = needed.file(f"{of}-passphrase", f"vaults.{of}.passphrase")
-    found: dict[str, Any] = {
+    vault, parent = config.vaults[name], config.shares.get(name, name)  # a share uses its parent's credentials
+    passphrase = needed.file(f"{parent}-passphrase", f"vaults.{parent}.passphrase")
+    section: dict[str, Any] = {
         "url": vault.url + behind,
         "passphrase": {"file": passphrase},
-        "ssh": _of_box(of, vault.ssh, needed, prunes=job.component == PRUNE),
+        "ssh": _of_box(parent, vault.ssh, needed, prunes=job.component == PRUNE),
         "keep": vault.keep.model_dump(exclude_defaults=True) or vault.keep.model_dump(include={"daily", "weekly"}),
         "compression": vault.compression,
         "lock_wait": max(vault.lock_wait, _LOCK_WAIT),
     }
-    if vault.key_file is not None and f"{name}{behind}" == of:  # repositories of pods' own hold their keys
-        found["key_file"] = needed.file(f"{of}-borg-key", f"vaults.{of}.key_file: Borg's key")
+    if vault.key_file is not None and f"{name}{behind}" == parent:  # per-pod repositories store their own keys
+        section["key_file"] = needed.file(f"{parent}-borg-key", f"vaults.{parent}.key_file: Borg's key")
     if job.component == PRUNE and vault.storage_box.prune_token is not None:
-        token = needed.file(f"{of}-prune-token", f"vaults.{of}.storage_box.prune_token: it can delete the Storage Box")
-        found["storage_box"] = {"prune_token": {"file": token}}
-    return found | vault.model_dump(include={"read_every"}, exclude_defaults=True) | _given(vault, "remote_path")
+        token = needed.file(f"{parent}-prune-token", f"vaults.{parent}.storage_box.prune_token: it can delete the Storage Box")
+        section["storage_box"] = {"prune_token": {"file": token}}
+    return section | vault.model_dump(include={"read_every"}, exclude_defaults=True) | _given(vault, "remote_path")
 
 
 def _of_box(of: str, ssh: VaultSsh, needed: Needed, *, prunes: bool) -> dict[str, Any]:
-    """The key that may remove is the pod's alone that does."""
+    """Return a vault's SSH settings. Only the prune job gets the key that can delete."""
     if not prunes or ssh.prune_key is None:
-        return _ssh(of, ssh, needed, "the box")
-    key = needed.file(f"{of}-prune-key", "the private key that opens the box, and may remove what is there")
+        return _ssh(of, ssh, needed, "the Storage Box")
+    key = needed.file(f"{of}-prune-key", "the private key with delete access to the Storage Box")
     return {"key": key, "prune_key": key, "known_hosts": needed.file(f"{of}-known-hosts", _HOST_KEYS)}
 
 
 def _ssh(of: str, ssh: Ssh | VaultSsh, needed: Needed, opens: str) -> dict[str, Any]:
-    """OpenSSH's own defaults are in a home that a pod does not have: key and host keys are files in any case."""
-    key = needed.file(f"{of}-ssh-key", f"the private key that opens {opens}")
+    """Return explicit key and known_hosts files, since a pod has no ``~/.ssh``."""
+    key = needed.file(f"{of}-ssh-key", f"the private key for {opens}")
     hosts = needed.file(f"{of}-known-hosts", _HOST_KEYS)
     return {"key": key, "known_hosts": hosts} | _given(ssh, "jump")
 
@@ -222,16 +221,16 @@ def _in_vaults(database: Database, behind: str) -> Database:
 def _database(database: Database, needed: Needed) -> dict[str, Any]:
     if isinstance(database, CnpgDatabase):
         return database.model_dump(exclude_defaults=True)
-    found: dict[str, Any] = {
+    entry: dict[str, Any] = {
         "name": database.name,
         "dsn": {"file": needed.file(f"dsn-{_key(database.name)}", f"databases: the dsn of {database.name}")},
     }
-    return found if database.vaults == [DATABASES] else {**found, "vaults": list(database.vaults)}
+    return entry if database.vaults == [DATABASES] else {**entry, "vaults": list(database.vaults)}
 
 
 def _key(name: str) -> str:
-    """A name as a part of a Secret's key: letters, digits, ``-`` and ``.``; what else there is by its number."""
-    return "".join(each if (each.isascii() and each.isalnum()) or each in "-." else f"_{ord(each):x}_" for each in name)
+    """Escape a name for use in a Secret's key."""
+    return "".join(char if (char.isascii() and char.isalnum()) or char in "-." else f"_{ord(char):x}_" for char in name)
 
 
 def _of_drills(config: Config, needed: Needed) -> dict[str, Any]:
@@ -239,8 +238,8 @@ def _of_drills(config: Config, needed: Needed) -> dict[str, Any]:
     if config.drills.hours is not None:
         drills["hours"] = str(config.drills.hours)
     if config.drills.token is not None:
-        drills["token"] = {"file": needed.file("drills-token", "drills.token: it may write")}
-    return {"drills": drills, "health": [{"url": each.url} for each in config.health]}
+        drills["token"] = {"file": needed.file("drills-token", "drills.token: a read-write token")}
+    return {"drills": drills, "health": [{"url": check.url} for check in config.health]}
 
 
 def _given(model: Any, *names: str) -> dict[str, Any]:

@@ -9,33 +9,33 @@ if TYPE_CHECKING:
 
 
 def share_out(sizes: Mapping[str, int], shares: int, before: Mapping[str, int]) -> tuple[tuple[str, ...], ...]:
-    """Which share has which databases, by name.
+    """Distribute databases across shares and return the names in each.
 
-    A database stays where it was, since its repository knows its data already, unless its share has become too large:
-    then the smallest move, as few bytes as have to be sent again. What is new, or moves, goes to the smallest share,
-    the largest first. No share is larger than its part of the whole and the largest database together.
+    A database stays in its share, whose repository already has its data. If a share grows too large, its smallest
+    databases move, which minimizes uploads. New and moved databases go to the smallest share, largest first. No share
+    exceeds the average size plus the largest database.
 
     Args:
-        sizes: bytes by name; 0 where it is not known.
-        shares: how many there are, at least one.
-        before: the share of each database the last time; those that are gone, and shares that are, do not matter.
+        sizes: bytes by name; 0 if unknown.
+        shares: at least 1.
+        previous_shares: the earlier assignment. Obsolete entries are ignored.
     """
-    # In integers: a part of the whole has no rounding of its own that could differ between machines.
-    most = sum(sizes.values()) + shares * max(sizes.values(), default=0)
+    # Multiplied by the number of shares to avoid floating-point rounding.
+    scaled_limit = sum(sizes.values()) + shares * max(sizes.values(), default=0)
     by_size = sorted(sizes, key=lambda name: (-sizes[name], name))
-    dealt: list[list[str]] = [[] for _ in range(shares)]
+    assigned: list[list[str]] = [[] for _ in range(shares)]
     loads = [0] * shares
-    left = []
+    unassigned = []
     for name in by_size:
         share = before.get(name, shares)
-        if 0 <= share < shares and (loads[share] + sizes[name]) * shares <= most:
-            dealt[share].append(name)
+        if 0 <= share < shares and (loads[share] + sizes[name]) * shares <= scaled_limit:
+            assigned[share].append(name)
             loads[share] += sizes[name]
         else:
-            left.append(name)
-    for name in left:
-        # Those of unknown size are spread by their number.
-        share = min(range(shares), key=lambda each: (loads[each], len(dealt[each]), each))
-        dealt[share].append(name)
+            unassigned.append(name)
+    for name in unassigned:
+        # Databases of unknown size are balanced by count.
+        share = min(range(shares), key=lambda index: (loads[index], len(assigned[index]), index))
+        assigned[share].append(name)
         loads[share] += sizes[name]
-    return tuple(tuple(sorted(each)) for each in dealt)
+    return tuple(tuple(sorted(names)) for names in assigned)

@@ -10,34 +10,37 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 
 _GENERATOR = 0x82F63B78
-"""Castagnoli's, the bits reversed (RFC 3720, section 12.1)."""
+"""The Castagnoli polynomial, bit-reversed (RFC 3720, section 12.1)."""
 _ONE = 0x80000000
 """The polynomial 1: the highest bit is the lowest power."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """Some bytes: their checksum and how many they are."""
+    """The CRC-32C and length of a byte string."""
 
     checksum: int = 0
     size: int = 0
 
     def then(self, other: Piece) -> Piece:
-        """These bytes with the other's behind them."""
+        """Return the checksum of these bytes followed by those of ``other``.
+
+        A checksum is a polynomial over GF(2) modulo the generator, and appending bytes multiplies it by a power of x
+        (as in zlib's ``crc32_combine``).
+        """
         if not other.size:
             return self
         return Piece(_times(_power(other.size), self.checksum) ^ other.checksum, self.size + other.size)
 
 
 def of(content: bytes) -> Piece:
-    """The piece that ``content`` is."""
+    """Return the CRC-32C (Castagnoli) of ``content``."""
     import google_crc32c  # noqa: PLC0415 - loads a library that few commands need
 
     return Piece(google_crc32c.value(content), len(content))
 
 
 def _times(one: int, other: int) -> int:
-    """The product of two polynomials."""
     product = 0
     bit = _ONE
     while one:
@@ -49,9 +52,9 @@ def _times(one: int, other: int) -> int:
     return product
 
 
-@lru_cache(maxsize=16384)  # a page's length: most have some of few
+@lru_cache(maxsize=16384)  # page lengths repeat often
 def _power(size: int) -> int:
-    """The power of x that ``size`` bytes more multiply a checksum by."""
+    """Return the power of x by which appending ``size`` bytes multiplies a checksum."""
     power = _ONE
     position = 3
     while size:
@@ -64,7 +67,7 @@ def _power(size: int) -> int:
 
 @cache
 def _squared(position: int) -> int:
-    """The polynomial x, squared ``position`` times."""
+    """Return the polynomial x, squared ``position`` times."""
     if position == 0:
         return _ONE >> 1
     half = _squared(position - 1)

@@ -1,4 +1,7 @@
-"""Embedded etcd: a snapshot that k3s itself takes, streamed out of the node, of which nothing stays there."""
+"""Backup of the datastores that live on a k3s server: embedded etcd and SQLite.
+
+A shell script on the node makes a consistent copy, prints a few header lines, streams the copy and removes it.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ if TYPE_CHECKING:
     from drkit.sources.passing import Passing, Prepared, Write
 
 _SNAPSHOT_SECONDS = 600.0
-"""Until k3s has written the snapshot: a few gigabytes, with low priority."""
+"""Long enough for k3s to write a few gigabytes at low priority."""
 BUSY = "snapshot save already in progress"
-"""k3s's own words (pkg/etcd/snapshot.go): it takes one at a time, by default at noon and midnight, uploads included."""
+"""From k3s (pkg/etcd/snapshot.go), which takes one snapshot at a time, by default at noon and midnight."""
 NOT_HEALTHY = "etcd is not healthy on this server"
-"""In the error where that is what is wrong: after the loss of a member the others elect a leader, which passes."""
+"""Marks an error that may be transient: after losing a member, etcd elects a new leader."""
 
-# A snapshot's name begins with the number of the process that made it: by it the next run knows what a dead one left.
-# The snapshot is taken in a command substitution, which is not interrupted, by a k3s that no signal reaches: it may go
-# on writing in its server, and only what was written to its end can be removed for good.
+# The snapshot name contains the PID of its creator, so that the next run can recognize leftovers.
+# The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
+# only a finished snapshot can be removed reliably.
 _SCRIPT = """
 directory=$1 metadata=$2 point=$3 unhealthy=$4 database=$5
 shift 5
@@ -44,41 +47,41 @@ remove() {
 }
 remove_all() {
     trap "" TERM HUP INT PIPE
-    for each in "$directory/$name"-*; do
-        if [ -e "$each" ]; then remove "${each##*/}" "$@"; fi
+    for path in "$directory/$name"-*; do
+        if [ -e "$path" ]; then remove "${path##*/}" "$@"; fi
     done
 }
-for each in "$directory"/drkit-[0-9]*-*; do
-    base=${each##*/}
+for path in "$directory"/drkit-[0-9]*-*; do
+    base=${path##*/}
     number=${base#drkit-}
     number=${number%%-*}
-    if [ -e "$each" ] && ! grep -q etcd-snapshot "/proc/$number/cmdline" 2>/dev/null; then remove "$base" "$@"; fi
+    if [ -e "$path" ] && ! grep -q etcd-snapshot "/proc/$number/cmdline" 2>/dev/null; then remove "$base" "$@"; fi
 done
-if ! said=$(k3s kubectl --request-timeout=10s get --raw=/readyz/etcd 2>&1 </dev/null); then
+if ! log=$(k3s kubectl --request-timeout=10s get --raw=/readyz/etcd 2>&1 </dev/null); then
     health=$(curl -fsS -m 10 http://127.0.0.1:2381/health 2>&1 || wget -q -T 10 -O - http://127.0.0.1:2381/health 2>&1)
     case $health in
     *'"health":"true"'*) ;;
-    *) printf '%s: %s\\n' "$unhealthy" "$said" >&2; exit 1 ;;
+    *) printf '%s: %s\\n' "$unhealthy" "$log" >&2; exit 1 ;;
     esac
 fi
-see_room "$database" "$directory"
+require_space "$database" "$directory"
 trap 'remove_all "$@"' EXIT
-# A signal may come when EXIT has begun to remove: "exit" alone would end the shell before it has.
+# A signal may arrive during the EXIT trap, and a plain "exit" would abort the cleanup.
 trap 'remove_all "$@"; exit 143' TERM HUP INT PIPE
-said=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
-taken=$?
-case $said in *"deadline exceeded"* | *Client.Timeout*)
+log=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
+status=$?
+case $log in *"deadline exceeded"* | *Client.Timeout*)
     # The command gives up after 2 minutes. The server may still be writing, or uploading a complete file to S3.
     while find "$directory" -name "$name-*.part" -mmin -1 | grep -q .; do sleep 1; done
-    taken=0 said="$said (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
+    status=0 log="$log (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
 esac
 file=
-for each in "$directory/$name"-*; do
-    case $each in *.part) ;; *) if [ -f "$each" ]; then file=$each; fi ;; esac
+for path in "$directory/$name"-*; do
+    case $path in *.part) ;; *) if [ -f "$path" ]; then file=$path; fi ;; esac
 done
-if [ "$taken" -ne 0 ] || [ -z "$file" ]; then
-    printf 'k3s took no snapshot: %s\\n' "$said" >&2
-    if id=$(printf '%s' "$said" | grep -o 'etcd-snapshot error ID [0-9]*'); then
+if [ "$status" -ne 0 ] || [ -z "$file" ]; then
+    printf 'k3s failed to take a snapshot: %s\\n' "$log" >&2
+    if id=$(printf '%s' "$log" | grep -o 'etcd-snapshot error ID [0-9]*'); then
         journalctl --unit 'k3s*' --since=-5min --output=cat --no-pager 2>/dev/null | grep -F "$id: " | tail -n 1 >&2
     fi
     exit 1
@@ -110,25 +113,20 @@ def _server_option(settings: Settings) -> list[str]:
 
 @contextmanager
 def snapshot(node: Node, seen: Seen, label: str) -> Iterator[Passing]:
-    """A snapshot of this server's etcd, on its way.
-
-    Args:
-        node: the server.
-        seen: what was seen there.
-        label: goes into the snapshot's name there.
+    """Stream a snapshot of the server's etcd. ``label`` becomes part of the temporary file name.
 
     Raises:
-        SourceFailed: its etcd is not healthy, or k3s takes none.
+        SourceFailed: etcd is not healthy, or k3s failed to take the snapshot.
     """
     settings = seen.settings
     directory = settings.snapshot_directory or f"{settings.database_directory}/snapshots"
-    where = [f"--data-dir={settings.data_directory}"] if settings.moved else []
-    where += [f"--etcd-snapshot-dir={directory}"] if settings.snapshot_directory else []
-    where += _server_option(settings)
+    options = [f"--data-dir={settings.data_directory}"] if settings.moved else []
+    options += [f"--etcd-snapshot-dir={directory}"] if settings.snapshot_directory else []
+    options += _server_option(settings)
     metadata = f"{directory}/../.metadata"
     database = f"{settings.database_directory}/etcd/member/snap/db"
     script = header.SEE_ROOM + _SCRIPT
-    argv = ["sh", "-c", script, "sh", directory, metadata, header.plain(label), NOT_HEALTHY, database, *where]
+    argv = ["sh", "-c", script, "sh", directory, metadata, header.plain(label), NOT_HEALTHY, database, *options]
 
     def prepare(output: Output) -> Prepared:
         (size,) = header.lines(output, 1, _SNAPSHOT_SECONDS, node.name)
@@ -139,31 +137,27 @@ def snapshot(node: Node, seen: Seen, label: str) -> Iterator[Passing]:
 
 
 def examined(incoming: Source, write: Write, size: int, seen: Seen) -> dict[str, Any]:
-    """Pass a snapshot of ``size`` bytes (below 0: unknown) on, and say what it is.
+    """Copy a snapshot of ``size`` bytes (negative if unknown) to ``write`` and return its fingerprint.
 
     Raises:
-        SourceFailed: it is not whole, or cannot be restored with the cluster's token.
+        SourceFailed: the snapshot is damaged, or cannot be restored with the cluster's token.
     """
-    counting = _Counting(Copied(incoming, write))
+    reader = _Counting(Copied(incoming, write))
     try:
-        found = asdict(status.facts(counting))
+        fingerprint = asdict(status.facts(reader))
     except VerificationFailed as error:
-        raise SourceFailed(error.message) from None
-    if size >= 0 and counting.size != size:
-        raise SourceFailed(f"the snapshot has {size} bytes on the node, and {counting.size} came")
-    see_identity(found["bootstrap"], seen)
-    return {**found, "bootstrap": list(found["bootstrap"])}
+        raise SourceFailed(error.message) from error
+    if size >= 0 and reader.size != size:
+        raise SourceFailed(f"the snapshot has {size} bytes on the node, but {reader.size} were received")
+    see_identity(fingerprint["bootstrap"], seen)
+    return {**fingerprint, "bootstrap": list(fingerprint["bootstrap"])}
 
 
 def see_identity(found: tuple[str, ...], seen: Seen) -> None:
-    """See that a copy of the datastore holds the identity that the cluster's token opens.
-
-    Raises:
-        SourceFailed: it does not: nobody could restore it.
-    """
+    """Raise ``SourceFailed`` unless a datastore copy has the bootstrap data for the server's token."""
     if seen.bootstrap_key not in found:
         raise SourceFailed(
-            "the datastore does not hold the identity that the server's token opens: it could not be restored with it",
+            "the datastore has no bootstrap data for the server's token, so the backup could not be restored",
             f"compare {seen.settings.server_directory}/token with the token that k3s runs with",
         )
 

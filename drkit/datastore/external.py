@@ -1,7 +1,7 @@
-"""External etcd: a snapshot over its own HTTP gateway, with k3s's client certificate and through the server's network.
+"""Backup of external datastores, etcd and PostgreSQL, through a tunnel to a k3s server.
 
-That needs nothing on the server but the files that k3s reads (etcd: Documentation/dev-guide/api_grpc_gateway.md; the
-request is ``etcdserverpb.Maintenance/Snapshot``). The key stays in memory.
+Both use the client certificate of k3s, whose key stays in memory. The etcd snapshot comes from the HTTP gateway
+(``etcdserverpb.Maintenance/Snapshot``; Documentation/dev-guide/api_grpc_gateway.md), so the server needs no tools.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ if TYPE_CHECKING:
 
 _ANSWER_SECONDS = 30.0
 _LONGEST_LINE = 16 * 1024 * 1024
-"""etcd sends pieces of some ten kilobytes."""
+"""etcd sends chunks of a few tens of kilobytes."""
 _OK = 200
 
 
 @contextmanager
 def snapshot(node: Node, seen: Seen) -> Iterator[Passing]:
-    """A snapshot from the first of the cluster's endpoints that is healthy, on its way.
+    """Stream a snapshot from the first healthy etcd endpoint.
 
     Raises:
-        SourceFailed: none is.
+        SourceFailed: no endpoint is healthy.
     """
-    said = []
+    failures = []
     with ExitStack() as stack:
         context = _context(node, seen)
         for endpoint in seen.settings.endpoint.split(","):
@@ -52,9 +52,9 @@ def snapshot(node: Node, seen: Seen) -> Iterator[Passing]:
                     stack.enter_context(attempt.pop_all())
                 break
             except (OSError, http.client.HTTPException, ValueError, SourceFailed) as error:
-                said.append(f"{_host(endpoint)}: {error}")
+                failures.append(f"{_host(endpoint)}: {error}")
         else:
-            raise SourceFailed("no etcd endpoint is healthy: " + "; ".join(said), "see etcd's own logs")
+            raise SourceFailed("no etcd endpoint is healthy: " + "; ".join(failures), "check the etcd logs")
 
         def work(write: Callable[[bytes], None]) -> dict[str, Any]:
             return examined(_Blobs(response), write, -1, seen)
@@ -69,35 +69,35 @@ def _host(endpoint: str) -> str:
 
 
 def _context(node: Node, seen: Seen) -> ssl.SSLContext | None:
-    """What k3s trusts and shows; nothing where etcd is reached without TLS."""
+    """Return a context with the CA and client certificate of k3s, or None for plain HTTP."""
     settings = seen.settings
     if not settings.endpoint.startswith("https:"):
         return None
     context = ssl.create_default_context(cadata=_text(node, settings.cafile) if settings.cafile else None)
-    # A private authority's certificates need not have all that Python 3.13 began to ask for.
+    # Certificates of a private CA often omit extensions that Python 3.13 requires by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if settings.certfile and settings.keyfile:
         pem = _text(node, settings.certfile) + "\n" + _text(node, settings.keyfile)
-        memory = os.memfd_create("client")
+        memfd = os.memfd_create("client")
         try:
-            os.write(memory, pem.encode())
-            context.load_cert_chain(f"/proc/self/fd/{memory}")
+            os.write(memfd, pem.encode())
+            context.load_cert_chain(f"/proc/self/fd/{memfd}")
         except ssl.SSLError as error:
-            raise SourceFailed(f"{node.name}: {settings.certfile} and {settings.keyfile}: {error.reason}") from None
+            raise SourceFailed(f"{node.name}: {settings.certfile} and {settings.keyfile}: {error.reason}") from error
         finally:
-            os.close(memory)
+            os.close(memfd)
     return context
 
 
 def _text(node: Node, path: str) -> str:
     content = node.read(path)
     if content is None:
-        raise SourceFailed(f"{node.name}: {path} is not there, and k3s's datastore settings name it")
+        raise SourceFailed(f"{node.name}: {path} not found, but the k3s datastore settings refer to it")
     return content.decode(errors="replace")
 
 
 class _Connection(http.client.HTTPConnection):
-    """HTTP to ``host``, which a port here leads to."""
+    """An HTTP connection to ``host`` through a forwarded local port."""
 
     def __init__(self, host: str, way: tuple[str, int], context: ssl.SSLContext | None) -> None:
         super().__init__(host, timeout=_ANSWER_SECONDS)
@@ -114,8 +114,8 @@ def _connected(node: Node, endpoint: str, context: ssl.SSLContext | None) -> Ite
     if parts.hostname is None:
         raise SourceFailed("not an address")
     port = parts.port or (443 if parts.scheme == "https" else 80)
-    with node.forward(parts.hostname, port, private=True) as way:
-        connection = _Connection(parts.hostname, way, context)
+    with node.forward(parts.hostname, port, private=True) as tunnel:
+        connection = _Connection(parts.hostname, tunnel, context)
         try:
             yield connection
         finally:
@@ -123,30 +123,29 @@ def _connected(node: Node, endpoint: str, context: ssl.SSLContext | None) -> Ite
 
 
 def _asked(connection: _Connection) -> http.client.HTTPResponse:
-    """The answer to the request for a snapshot, from a member that is healthy."""
     connection.request("GET", "/health")
-    answer = connection.getresponse()
-    said = answer.read(_LONGEST_LINE).decode(errors="replace")
-    if answer.status != _OK or json.loads(said).get("health") not in {"true", True}:
-        raise SourceFailed(f"it is not healthy: {said.strip()[:200]}")
+    health = connection.getresponse()
+    body = health.read(_LONGEST_LINE).decode(errors="replace")
+    if health.status != _OK or json.loads(body).get("health") not in {"true", True}:
+        raise SourceFailed(f"etcd is not healthy: {body.strip()[:200]}")
     connection.request("POST", "/v3/maintenance/snapshot", body=b"{}", headers={"Content-Type": "application/json"})
     response = connection.getresponse()
     if response.status != _OK:
-        raise SourceFailed(f"it refuses a snapshot: {response.status} {response.read(1000).decode(errors='replace')}")
+        raise SourceFailed(f"etcd refused a snapshot: {response.status} {response.read(1000).decode(errors='replace')}")
     return response
 
 
 def _cut(connection: _Connection) -> None:
-    """Wake whoever waits for more of the answer."""
+    """Unblock the thread that reads the response."""
     if connection.sock is not None:
         try:
             connection.sock.shutdown(socket.SHUT_RDWR)
-        except OSError:  # it was closed already, by the other side or because the answer was at its end
+        except OSError:  # already closed
             return
 
 
 class _Blobs:
-    """The database in the answer's lines: ``{"result": {"remaining_bytes": "…", "blob": "<base64>"}}``."""
+    """A decoder for response lines: ``{"result": {"remaining_bytes": "…", "blob": "<base64>"}}``."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self._response = response
@@ -154,16 +153,11 @@ class _Blobs:
         self._remaining = -1
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the end.
-
-        Raises:
-            SourceFailed: etcd says that it failed, or stopped before the end.
-        """
         while not self._rest:
             try:
                 line = self._response.readline(_LONGEST_LINE)
             except (OSError, http.client.HTTPException) as error:
-                raise SourceFailed(f"etcd stopped in the middle of the snapshot: {error!r}") from None
+                raise SourceFailed(f"etcd stopped in the middle of the snapshot: {error!r}") from error
             if not line:
                 if self._remaining:
                     raise SourceFailed("etcd stopped in the middle of the snapshot")
@@ -178,5 +172,5 @@ class _Blobs:
             result = document["result"]
             self._remaining = int(result.get("remaining_bytes", 0))
             return base64.b64decode(result.get("blob", ""), validate=True)
-        except (ValueError, KeyError, TypeError, AttributeError, binascii.Error):
-            raise SourceFailed(f"etcd did not send a snapshot: {line[:200].decode(errors='replace')}") from None
+        except (ValueError, KeyError, TypeError, AttributeError, binascii.Error) as error:
+            raise SourceFailed(f"etcd did not send a snapshot: {line[:200].decode(errors='replace')}") from error

@@ -15,55 +15,48 @@ if TYPE_CHECKING:
 
 _LONGEST_LINE = 64 * 1024
 SEE_ROOM = """
-see_room() {
+require_space() {
     if ! [ -f "$1" ]; then return; fi
     size=$(wc -c <"$1")
     set -- "$1" $(df -Pk -- "$2" 2>/dev/null | tail -n 1)
     if [ "${5:-$size}" -lt $((size / 512)) ]; then
-        printf 'a copy of %s, of %s MiB, would fill the disk: %s MiB are free\\n' \
+        printf 'a copy of %s (%s MiB) would fill the disk: %s MiB are free\\n' \
             "$1" $((size / 1048576)) $(($5 / 1024)) >&2
         exit 1
     fi
 }
 """
-"""A shell function: ``see_room FILE DIRECTORY`` ends the program where a copy there would take more than half of what
-is free. A server whose disk is full is no server any more."""
+"""Shell function ``require_space FILE DIRECTORY``: exits if a copy would use over half of the free space."""
 
 
 def plain(label: str) -> str:
-    """A label as it can stand in a file's name anywhere."""
+    """Return the label in a form that is safe in file names."""
     return re.sub(r"[^a-z0-9]+", "-", label.lower()).strip("-") or "backup"
 
 
 def lines(output: Output, count: int, seconds: float, name: str) -> list[str]:
-    """The first ``count`` lines.
-
-    Args:
-        output: the program's; what follows the lines is left there.
-        count: how many.
-        seconds: how long to wait for all of them.
-        name: the node's, for messages.
+    """Read the first ``count`` lines within ``timeout`` seconds, leaving the rest unread.
 
     Raises:
-        SourceFailed: the program ended before, or takes too long.
+        SourceFailed: the program exited early or timed out.
     """
-    until = time.monotonic() + seconds
-    found: list[str] = []
+    deadline = time.monotonic() + seconds
+    header: list[str] = []
     line = b""
-    while len(found) < count:
-        if not select.select([output.fileno()], [], [], max(0.0, until - time.monotonic()))[0]:
+    while len(header) < count:
+        if not select.select([output.fileno()], [], [], max(0.0, deadline - time.monotonic()))[0]:
             raise SourceFailed(
-                f"{name}: nothing came within {seconds:.0f} s", "see whether its datastore is overloaded"
+                f"{name}: no output within {seconds:.0f} s", "check whether the datastore is overloaded"
             )
         byte = os.read(output.fileno(), 1)
         if not byte:
             output.finish()
-            raise SourceFailed(f"{name}: the copy has no beginning")
+            raise SourceFailed(f"{name}: the datastore copy has no header")
         if byte == b"\n":
-            found.append(line.decode(errors="replace"))
+            header.append(line.decode(errors="replace"))
             line = b""
         elif len(line) < _LONGEST_LINE:
             line += byte
         else:
-            raise SourceFailed(f"{name}: the copy begins with an endless line")
-    return found
+            raise SourceFailed(f"{name}: the header of the datastore copy is too long")
+    return header

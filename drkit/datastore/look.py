@@ -1,4 +1,4 @@
-"""Which datastore a server has: found out by looking at it, never assumed. What decides is pure."""
+"""Inspection of a k3s server to find out which datastore it uses."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _BOOTSTRAP_DIGITS = 12
 
 
 class Kind(StrEnum):
-    """What holds the cluster's state."""
+    """The supported datastores."""
 
     EMBEDDED_ETCD = "embedded-etcd"
     SQLITE = "sqlite"
@@ -46,25 +46,22 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True)
 class Seen:
-    """What was seen on a server."""
+    """The k3s settings, version, cluster token and database files found on a server."""
 
     settings: Settings
     etcd: bool
-    """Whether there is an etcd database on its disk."""
     sqlite: bool
-    """Whether there is a SQLite database on its disk."""
     version: str
     token: str = field(default="", repr=False)
-    """The cluster's, as the server keeps it."""
 
     @property
     def bootstrap_key(self) -> str:
-        """Under which key the datastore holds the identity that this token opens; empty where there is no token."""
+        """The datastore key of the cluster's bootstrap data; empty if there is no token."""
         return identity_key(self.token or self.settings.token)
 
 
 def identity_key(token: str) -> str:
-    """Under which key a datastore holds the identity that a token, in either form, opens; empty where it is empty.
+    """Return the datastore key of the bootstrap data for a short or secure token; empty for no token.
 
     k3s: pkg/cluster/encrypt.go, keyHash; pkg/cluster/storage.go, storageKey.
     """
@@ -73,59 +70,59 @@ def identity_key(token: str) -> str:
 
 
 def collect(node: Node, patterns: Sequence[str]) -> dict[str, bytes]:
-    """The files of these patterns that are there, by path.
+    """Return the contents of the files that match the glob patterns, by path.
 
     Raises:
-        SourceFailed: one of them cannot be read.
+        SourceFailed: a file cannot be read.
     """
-    done = _run(node, ["sh", "-c", _COLLECT, "sh", *patterns])
-    found = {}
-    rest = done
+    output = _run(node, ["sh", "-c", _COLLECT, "sh", *patterns])
+    files = {}
+    rest = output
     while rest:
         path, _, rest = rest.partition(b"\0")
         digits, _, rest = rest.partition(b"\0")
         size = int(digits) if digits.isdigit() else -1
         if not 0 <= size <= len(rest):
             raise SourceFailed(f"{node.name}: {path.decode(errors='replace')} changed while it was read", "try again")
-        found[path.decode(errors="surrogateescape")] = rest[:size]
+        files[path.decode(errors="surrogateescape")] = rest[:size]
         rest = rest[size:]
-    return found
+    return files
 
 
 def _run(node: Node, argv: Sequence[str]) -> bytes:
     try:
-        done = node.run(argv, deadline=_SECONDS)
+        result = node.run(argv, deadline=_SECONDS)
     except process.DeadlineExceeded as error:
-        raise SourceFailed(f"{node.name}: {error}") from None
-    if done.status != 0:
-        raise SourceFailed(f"{node.name}: {process.tail(done.stderr)}", "see that its user is root there")
-    return done.stdout
+        raise SourceFailed(f"{node.name}: {error}") from error
+    if result.status != 0:
+        raise SourceFailed(f"{node.name}: {process.tail(result.stderr)}", "check that the SSH user is root")
+    return result.stdout
 
 
 def told(node: Node, unit: str = k3s.SERVER_UNIT) -> Settings:
-    """What k3s on a node was told.
+    """Return the effective k3s settings of a node.
 
     Raises:
-        SourceFailed: its files cannot be read or understood.
+        SourceFailed: a configuration file cannot be read or parsed.
     """
     files = collect(node, (*k3s.units(unit), *k3s.environments(unit), k3s.CONFIG, k3s.parts_of(k3s.CONFIG)))
     try:
-        if own := sorted(set(k3s.service(files, unit).environment_files) - set(k3s.environments(unit))):
-            files |= collect(node, own)
+        if env_files := sorted(set(k3s.service(files, unit).environment_files) - set(k3s.environments(unit))):
+            files |= collect(node, env_files)
         settings = k3s.settings(files, unit)
         if settings.config not in files:
-            more = collect(node, (settings.config, k3s.parts_of(settings.config)))
-            settings = k3s.settings({**files, **more}, unit)
+            config_files = collect(node, (settings.config, k3s.parts_of(settings.config)))
+            settings = k3s.settings({**files, **config_files}, unit)
     except SourceFailed as error:
-        raise SourceFailed(f"{node.name}: {error.message}") from None
+        raise SourceFailed(f"{node.name}: {error.message}") from error
     return settings
 
 
 def look(node: Node) -> Seen:
-    """Look at a server.
+    """Read a server's k3s settings and token, and check which database files exist.
 
     Raises:
-        SourceFailed: its files cannot be read or understood, or it has no k3s.
+        SourceFailed: k3s is not installed, or its files cannot be read or parsed.
     """
     settings = told(node)
     database = settings.database_directory
@@ -135,16 +132,16 @@ def look(node: Node) -> Seen:
     if token:
         register(token)
         register(k3s.token_password(token))
-    # It begins with "k3s version", then comes the number.
+    # The line reads "k3s version v1.…".
     number = next((word for word in version.split() if word.startswith("v") and word[1:2].isdigit()), version)
     return Seen(settings, etcd == "yes", sqlite == "yes", number, token)
 
 
 def decide(seen: Seen) -> Kind:
-    """Which datastore it is. An etcd database on disk counts before all that k3s was told (pkg/cluster/managed.go).
+    """Return the datastore type. As in k3s (pkg/cluster/managed.go), etcd on disk overrides all settings.
 
     Raises:
-        SourceFailed: it is of a kind that is not supported, or none is there.
+        SourceFailed: the datastore is missing or not supported.
     """
     settings = seen.settings
     if seen.etcd:
@@ -156,13 +153,13 @@ def decide(seen: Seen) -> Kind:
         return Kind.EXTERNAL_ETCD
     if settings.endpoint:
         raise SourceFailed(
-            f"the datastore {scheme or 'that datastore-endpoint names'} is not supported",
-            "supported are embedded etcd, SQLite, PostgreSQL and external etcd; dump this one by its own means",
+            f"the datastore {scheme or 'in datastore-endpoint'} is not supported",
+            "drkit supports embedded etcd, SQLite, PostgreSQL and external etcd; back this one up with its own tools",
         )
     if settings.cluster_init or settings.server:
-        raise SourceFailed(f"k3s is told to have etcd, and none is in {settings.database_directory}")
+        raise SourceFailed(f"k3s is configured for etcd, but none was found in {settings.database_directory}")
     if not seen.sqlite:
         raise SourceFailed(
-            f"no datastore is in {settings.database_directory}", "cluster.servers names the nodes that run k3s server"
+            f"no datastore found in {settings.database_directory}", "list only k3s servers in cluster.servers"
         )
     return Kind.SQLITE

@@ -36,59 +36,49 @@ select coalesce((select max(id) from {kine}), 0), coalesce((select string_agg(na
 
 @contextmanager
 def dumped(node: Node, seen: Seen, bin_dirs: tuple[Path, ...]) -> Iterator[SourceStream]:
-    """A dump of the database that the cluster keeps its objects in, on its way.
-
-    Args:
-        node: a server; the database is reached from it, as k3s reaches it.
-        seen: what was seen there.
-        bin_dirs: where else PostgreSQL's programs may be.
+    """Stream a dump of kine's PostgreSQL database, connecting through ``node``.
 
     Raises:
-        SourceFailed: it cannot be reached or dumped, or holds another cluster.
+        SourceFailed: the database cannot be reached or dumped, or belongs to another cluster.
     """
     with ExitStack() as stack:
         dsn = reached(stack, node, seen.settings)
-        revision, names = _ask(dsn)
-        see_identity(names, seen)
+        revision, bootstrap_keys = _ask(dsn)
+        see_identity(bootstrap_keys, seen)
         source = DatabaseSource("datastore", dsn, content_proofs=False, staging=None, bin_dirs=bin_dirs)
         stream = stack.enter_context(source.open())
-        yield _Dump(stream, {"revision": revision, "bootstrap": list(names)})
+        yield _Dump(stream, {"revision": revision, "bootstrap": list(bootstrap_keys)})
 
 
 def reached(stack: ExitStack, node: Node, settings: Settings) -> Dsn:
-    """The database that a server was told of, reached from here through that server, with its certificates.
-
-    Args:
-        stack: keeps what that needs.
-        node: the server.
-        settings: what it was told.
+    """Return a DSN that reaches the datastore through ``node``, valid until ``stack`` is closed.
 
     Raises:
-        SourceFailed: it was told of what is no such database, or the server cannot be asked.
+        SourceFailed: the endpoint is not a PostgreSQL connection string, or the node is unreachable.
     """
     *others, last = _hosts(_certified(stack, node, settings, _dsn(settings)))
-    for each in others:
-        way = _through(stack, node, each)
-        if _lets_in(way):
-            return way
+    for host in others:
+        dsn = _through(stack, node, host)
+        if _lets_in(dsn):
+            return dsn
     return _through(stack, node, last)
 
 
 def _hosts(dsn: Dsn) -> list[Dsn]:
-    """One for each host of a connection string that names several, in the order in which libpq tries them.
+    """Return one DSN per host, in libpq's order.
 
-    It would try the ports here in vain: they answer for a host that is down, too.
+    libpq cannot fail over by itself here: a forwarded port accepts connections even if its host is down.
     """
     lists = {key: dsn.parameters[key].split(",") for key in ("host", "hostaddr", "port") if key in dsn.parameters}
     rest = {key: value for key, value in dsn.parameters.items() if key not in lists}
     return [
-        replace(dsn, parameters={**rest, **{key: of[at % len(of)] for key, of in lists.items() if of[at % len(of)]}})
-        for at in range(max(map(len, lists.values()), default=1))
+        replace(dsn, parameters={**rest, **{key: values[i % len(values)] for key, values in lists.items() if values[i % len(values)]}})
+        for i in range(max(map(len, lists.values()), default=1))
     ]
 
 
 def _lets_in(dsn: Dsn) -> bool:
-    """Whether a host is up and what ``target_session_attrs`` asks for."""
+    """Return whether a host is up and satisfies ``target_session_attrs``."""
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
     try:
@@ -107,37 +97,37 @@ def _dsn(settings: Settings) -> Dsn:
 
 
 def _certified(stack: ExitStack, node: Node, settings: Settings, dsn: Dsn) -> Dsn:
-    """With the certificates that k3s uses, which lie on the server: read into memory, where libpq opens them."""
-    named = {"sslrootcert": settings.cafile, "sslcert": settings.certfile, "sslkey": settings.keyfile}
+    """Copy the certificates of k3s from the node into memory and point the DSN at them."""
+    paths = {"sslrootcert": settings.cafile, "sslcert": settings.certfile, "sslkey": settings.keyfile}
     parameters = dict(dsn.parameters)
-    for parameter, path in named.items():
-        path = path or parameters.get(parameter, "")  # noqa: PLW2901 - one or the other names the file
+    for parameter, path in paths.items():
+        path = path or parameters.get(parameter, "")  # noqa: PLW2901 - falls back to the DSN
         if not path:
             continue
         content = node.read(path)
         if content is None:
-            raise SourceFailed(f"{node.name}: {path} is not there, and k3s's datastore settings name it")
-        memory = os.memfd_create("datastore")
-        stack.callback(os.close, memory)
-        os.fchmod(memory, 0o600)
-        os.write(memory, content)
-        # pg_dump opens it too, which is another process.
-        parameters[parameter] = f"/proc/{os.getpid()}/fd/{memory}"
+            raise SourceFailed(f"{node.name}: {path} not found, but the k3s datastore settings refer to it")
+        memfd = os.memfd_create("datastore")
+        stack.callback(os.close, memfd)
+        os.fchmod(memfd, 0o600)
+        os.write(memfd, content)
+        # Not /proc/self: pg_dump opens the file too.
+        parameters[parameter] = f"/proc/{os.getpid()}/fd/{memfd}"
     return replace(dsn, parameters=parameters)
 
 
 def _through(stack: ExitStack, node: Node, dsn: Dsn) -> Dsn:
-    """Reached through the server's network. ``host`` stays what certificates and password files know it as."""
+    """Route the DSN through the node. ``host`` is unchanged, for certificates and password files."""
     host, port = dsn.parameters.get("host", "localhost"), int(dsn.parameters.get("port", _PORT))
-    address, here = stack.enter_context(node.forward(dsn.parameters.get("hostaddr", host), port, private=True))
-    if (address, here) == (host, port):
+    address, local_port = stack.enter_context(node.forward(dsn.parameters.get("hostaddr", host), port, private=True))
+    if (address, local_port) == (host, port):
         return dsn
-    way = {"host": host, "hostaddr": "127.0.0.1", "port": str(here)} if address == "127.0.0.1" else {}
-    return replace(dsn, parameters={**dsn.parameters, **way})
+    tunnel = {"host": host, "hostaddr": "127.0.0.1", "port": str(local_port)} if address == "127.0.0.1" else {}
+    return replace(dsn, parameters={**dsn.parameters, **tunnel})
 
 
 def _ask(dsn: Dsn) -> tuple[int, tuple[str, ...]]:
-    """The newest revision, which the dump holds at least, and under which keys identities are kept."""
+    """Return the newest revision, a lower bound for that of the dump, and the bootstrap keys."""
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
     try:
@@ -145,7 +135,7 @@ def _ask(dsn: Dsn) -> tuple[int, tuple[str, ...]]:
             table = catalog.find_table(connection, "kine") or "kine"
             row = connection.execute(_QUERY.format(kine=table)).fetchone()
     except psycopg.Error as error:
-        raise SourceFailed(f"{dsn.shown}: {tail(str(error))}", "see that it holds k3s's table kine") from None
+        raise SourceFailed(f"{dsn.shown}: {tail(str(error))}", "check that the database has the table kine") from error
     assert row is not None  # noqa: S101 - a query without a table has one row
     return int(row[0]), tuple(str(row[1]).split())
 

@@ -34,7 +34,7 @@ QUERIES = (
         " (select name, max(id), deleted from kine where name glob '/bootstrap/*' group by name) where deleted = 0"
     ),
 )
-"""What proves a copy; each gives one line. A row of kine's is a revision (github.com/k3s-io/kine, pkg/drivers)."""
+"""The fingerprint queries, one output line each. Each row is a revision (github.com/k3s-io/kine, pkg/drivers)."""
 
 _BACKUP = """
 import sqlite3, sys
@@ -47,25 +47,25 @@ for query in sys.argv[2:]:
 copy.close()
 """
 
-# A copy's name holds the number of the process that made it: by it the next run knows what a dead one left.
+# The file name contains the PID of its creator, so that the next run can recognize leftovers.
 _SCRIPT = """
 backup=$1 point=$2
 cd "$3" || exit 1
 shift 3
 umask 077
-for each in state.db.drkit-[0-9]*-*; do
-    number=${each#state.db.drkit-}
+for path in state.db.drkit-[0-9]*-*; do
+    number=${path#state.db.drkit-}
     number=${number%%-*}
-    if [ -e "$each" ] && ! grep -q state.db.drkit "/proc/$number/cmdline" 2>/dev/null; then rm -f -- "$each"; fi
+    if [ -e "$path" ] && ! grep -q state.db.drkit "/proc/$number/cmdline" 2>/dev/null; then rm -f -- "$path"; fi
 done
-see_room state.db .
+require_space state.db .
 copy=state.db.drkit-$$-$point
 remove() {
     trap "" TERM HUP INT PIPE
     rm -f -- "$copy" "$copy-journal" "$copy-wal" "$copy-shm"
 }
 trap remove EXIT
-# A signal may come when EXIT has begun to remove: "exit" alone would end the shell before it has.
+# A signal may arrive during the EXIT trap, and a plain "exit" would abort the cleanup.
 trap 'remove; exit 143' TERM HUP INT PIPE
 if command -v python3 >/dev/null && python3 -c 'import sqlite3' 2>/dev/null; then
     facts=$(python3 -c "$backup" "$copy" "$@") || exit 1
@@ -74,7 +74,7 @@ elif command -v sqlite3 >/dev/null; then
     sqlite3 -bail "$copy" 'pragma journal_mode = delete' >/dev/null || exit 1
     facts=$(for query; do sqlite3 -bail "$copy" "$query" || exit 1; done) || exit 1
 else
-    echo 'neither python3 with its module sqlite3 nor the command sqlite3 is here' >&2
+    echo 'neither python3 with its module sqlite3 nor the command sqlite3 is installed' >&2
     exit 1
 fi
 printf '%s\\n%s\\n' "$facts" "$(wc -c <"$copy")"
@@ -84,7 +84,7 @@ cat -- "$copy"
 
 @dataclass(frozen=True)
 class SqliteFacts:
-    """What proves a copy: its newest revision, how many rows of history it has, and whose identity."""
+    """The newest revision, row count and bootstrap keys of a SQLite datastore."""
 
     revision: int
     rows: int
@@ -92,65 +92,60 @@ class SqliteFacts:
 
 
 def understood(lines: Sequence[str]) -> SqliteFacts:
-    """The answers to ``QUERIES``.
+    """Parse the output of ``SQLITE_QUERIES``.
 
     Raises:
         VerificationFailed: the database is damaged, or is not kine's.
     """
-    sound, rows, revision, names = lines
-    if sound != "ok" or not rows.isdecimal() or not revision.isdecimal():
-        raise VerificationFailed(f"the SQLite database is damaged: {sound}")
+    integrity, rows, revision, names = lines
+    if integrity != "ok" or not rows.isdecimal() or not revision.isdecimal():
+        raise VerificationFailed(f"the SQLite database is damaged: {integrity}")
     return SqliteFacts(int(revision), int(rows), tuple(sorted(names.split())))
 
 
 def facts(source: Source, parent: Path) -> SqliteFacts:
-    """Read a copy to its end, put down in a private directory below ``parent`` for the time, and ask it.
+    """Return the fingerprint of a database, using a private temporary directory under ``parent``.
 
     Raises:
-        VerificationFailed: it is damaged, or is not kine's.
+        VerificationFailed: the database is damaged, or is not kine's.
     """
     with workspace(parent) as directory:
-        place = directory / "state.db"
-        with place.open("wb") as file:
+        path = directory / "state.db"
+        with path.open("wb") as file:
             while block := source.read(_BLOCK):
                 file.write(block)
         try:
-            with closing(sqlite3.connect(f"file:{place}?mode=ro&immutable=1", uri=True)) as database:
+            with closing(sqlite3.connect(f"file:{path}?mode=ro&immutable=1", uri=True)) as database:
                 return understood([str(database.execute(query).fetchone()[0]) for query in QUERIES])
         except sqlite3.Error as error:
-            raise VerificationFailed(f"the SQLite database is damaged: {error}") from None
+            raise VerificationFailed(f"the SQLite database is damaged: {error}") from error
 
 
 @contextmanager
 def copied(node: Node, seen: Seen, label: str) -> Iterator[Passing]:
-    """A consistent copy of this server's database, on its way.
-
-    Args:
-        node: the server.
-        seen: what was seen there.
-        label: goes into the copy's name there.
+    """Stream an online backup of the server's database. ``label`` becomes part of the temporary file name.
 
     Raises:
-        SourceFailed: it cannot be copied, or is damaged.
+        SourceFailed: the database cannot be copied, or is damaged.
     """
     script, directory = header.SEE_ROOM + _SCRIPT, seen.settings.database_directory
     argv = ["sh", "-c", script, "sh", _BACKUP, header.plain(label), directory, *QUERIES]
 
     def prepare(output: Output) -> Prepared:
-        *answers, size = header.lines(output, len(QUERIES) + 1, _BACKUP_SECONDS, node.name)
+        *results, size = header.lines(output, len(QUERIES) + 1, _BACKUP_SECONDS, node.name)
         try:
-            found = understood(answers)
+            fingerprint = understood(results)
         except VerificationFailed as error:
-            raise SourceFailed(error.message) from None
-        see_identity(found.bootstrap, seen)
+            raise SourceFailed(error.message) from error
+        see_identity(fingerprint.bootstrap, seen)
 
         def work(incoming: Incoming, write: Write) -> dict[str, Any]:
-            copying, came = Copied(incoming, write), 0
-            while block := copying.read(_BLOCK):
-                came += len(block)
-            if str(came) != size.strip():
-                raise SourceFailed(f"the copy has {size} bytes on the node, and {came} came")
-            return {**asdict(found), "bootstrap": list(found.bootstrap)}
+            reader, received = Copied(incoming, write), 0
+            while block := reader.read(_BLOCK):
+                received += len(block)
+            if str(received) != size.strip():
+                raise SourceFailed(f"the copy has {size} bytes on the node, but {received} were received")
+            return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
 
         return work
 

@@ -1,7 +1,7 @@
-"""What an etcd snapshot says of itself, read once from its beginning to its end.
+"""The fingerprint of an etcd snapshot, computed in one pass.
 
-A snapshot is a bbolt database with its SHA-256 behind it. Revision, number of keys and hash are those of ``etcdutl
-snapshot status`` of etcd 3.6 (etcdutl/snapshot/v3_snapshot.go, Status).
+A snapshot is a bbolt database followed by its SHA-256. Revision, key count and hash equal those of ``etcdutl snapshot
+status`` in etcd 3.6 (etcdutl/snapshot/v3_snapshot.go, Status).
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ _TRAILER_BYTES = 32
 _KEYS = b"key"
 """The bucket with the keys, by revision (server/storage/schema/bucket.go)."""
 _REVISION_BYTES = 17
-"""Eight bytes, "_", eight bytes; one more, "t", where the key was deleted (server/storage/mvcc/revision.go)."""
+"""Eight bytes, "_", eight bytes; a tombstone adds "t" (server/storage/mvcc/revision.go)."""
 _KEY_FIELD = 0x0A
-"""Field 1 of mvccpb.KeyValue, with a length before it."""
+"""The protobuf tag of field 1 of mvccpb.KeyValue (length-delimited)."""
 _MORE = 0x80
 
 
 @dataclass(frozen=True)
 class SnapshotFacts:
-    """What proves a snapshot.
+    """The values by which a snapshot is verified.
 
-    ``revision``: the newest in it. ``keys``: how many there are at that revision. ``hash``: hex, over all buckets.
-    ``size``: of the database in bytes. ``sha256``: as etcd appended it, compared. ``bootstrap``: the keys under which
-    k3s keeps the cluster's identity, each named after a hash of the token that opens it.
+    Attributes:
+        keys: the number of keys at the newest revision.
+        hash: the CRC-32C of all buckets, in hex.
+        size: the database size in bytes.
+        bootstrap: the keys of k3s's bootstrap data, each named after a hash of the token that decrypts it.
     """
 
     revision: int
@@ -48,29 +50,29 @@ class SnapshotFacts:
 
 
 def facts(source: Source) -> SnapshotFacts:
-    """Read a snapshot to its end.
+    """Read a snapshot to its end and return its fingerprint.
 
     Raises:
-        VerificationFailed: it is none, is cut short, or its checksum does not fit.
+        VerificationFailed: the snapshot is invalid, truncated or has a wrong checksum.
     """
     hashing = _Hashing(source)
-    notes = _Revisions()
-    reading = bolt.Reading(hashing, notes)
+    revisions = _Revisions()
+    reader = bolt.Reading(hashing, revisions)
     try:
-        reading.run()
+        reader.run()
         digest = hashing.digest.hexdigest()
         trailer = _rest(source)
         if trailer.hex() != digest:
-            raise VerificationFailed(f"the snapshot's checksum is {trailer.hex() or 'missing'}, its content's {digest}")
-        return _sum_up(reading, notes, digest)
+            raise VerificationFailed(f"the snapshot's checksum is {trailer.hex() or 'missing'}, expected {digest}")
+        return _sum_up(reader, revisions, digest)
     except bolt.Damaged as error:
-        raise VerificationFailed(f"the snapshot is damaged: {error}") from None
+        raise VerificationFailed(f"the snapshot is damaged: {error}") from error
 
 
 def differences(sealed: Mapping[str, Any], found: Mapping[str, Any]) -> list[str]:
-    """What is not as it was when it was sealed, as sentences; facts as dictionaries, of any kind of datastore."""
+    """Return a message for each value that differs between two fingerprints of any datastore type."""
     return [
-        f"{name} is {found.get(name)!r}; sealed was {sealed.get(name)!r}"
+        f"{name} is {found.get(name)!r}, expected {sealed.get(name)!r}"
         for name in sorted({*sealed, *found})
         if sealed.get(name) != found.get(name)
     ]
@@ -88,15 +90,14 @@ class _Hashing:
 
 
 def _rest(source: Source) -> bytes:
-    """What comes behind the database, which is little."""
-    rest = b""
-    while len(rest) <= _TRAILER_BYTES and (block := source.read(_TRAILER_BYTES + 1 - len(rest))):
-        rest += block
-    return rest
+    trailer = b""
+    while len(trailer) <= _TRAILER_BYTES and (block := source.read(_TRAILER_BYTES + 1 - len(trailer))):
+        trailer += block
+    return trailer
 
 
 class _Revisions:
-    """Of every leaf that can be one of the keys' bucket: which keys it sets or deletes, each as a number."""
+    """The hashes of the keys set or deleted by each leaf that may belong to the key bucket."""
 
     def __init__(self) -> None:
         self.newest: dict[int, int] = {}
@@ -111,61 +112,57 @@ class _Revisions:
             if key is None:
                 del self._events[begin:]
                 return
-            number = hash(key) & ~1  # the last bit says whether the key was deleted
-            self._events.append(number | (len(revision) > _REVISION_BYTES))
+            key_hash = hash(key) & ~1  # the lowest bit marks a deletion
+            self._events.append(key_hash | (len(revision) > _REVISION_BYTES))
             if key.startswith(BOOTSTRAP):
-                self.bootstrap[number] = key.decode(errors="replace")
+                self.bootstrap[key_hash] = key.decode(errors="replace")
         if elements:
             self._spans[page] = (begin, len(self._events))
             self.newest[page] = int.from_bytes(elements[-1][0][:8])
 
     def live(self, pages: tuple[int, ...]) -> set[int]:
-        """The keys that are there after all that these pages did, in their order.
-
-        Raises:
-            Damaged: one of them holds something else.
-        """
-        there: set[int] = set()
+        """Replay the pages in order and return the hashes of the keys that remain."""
+        keys: set[int] = set()
         for page in pages:
             if page not in self._spans:
-                raise bolt.Damaged(f"page {page} of the keys holds something else")
+                raise bolt.Damaged(f"page {page} of the key bucket has invalid entries")
             for event in self._events[slice(*self._spans[page])]:
                 if event & 1:
-                    there.discard(event & ~1)
+                    keys.discard(event & ~1)
                 else:
-                    there.add(event)
-        return there
+                    keys.add(event)
+        return keys
 
 
 def _key(value: bytes) -> bytes | None:
-    """The key in a serialised mvccpb.KeyValue; nothing where this is none."""
+    """Return the key of a serialized mvccpb.KeyValue, or None if the value is not one."""
     if not value or value[0] != _KEY_FIELD:
         return None
     size = shift = 0
-    at = 1
-    while at < min(len(value), 6):
-        size |= (value[at] & ~_MORE) << shift
+    offset = 1
+    while offset < min(len(value), 6):
+        size |= (value[offset] & ~_MORE) << shift
         shift += 7
-        at += 1
-        if not value[at - 1] & _MORE:
-            return value[at : at + size] if at + size <= len(value) else None
+        offset += 1
+        if not value[offset - 1] & _MORE:
+            return value[offset : offset + size] if offset + size <= len(value) else None
     return None
 
 
 def _sum_up(reading: bolt.Reading, notes: _Revisions, digest: str) -> SnapshotFacts:
-    whole = crc.Piece()
-    there: set[int] = set()
+    total = crc.Piece()
+    keys: set[int] = set()
     revision = 0
     for bucket in reading.buckets():
-        whole = whole.then(crc.of(bucket.name)).then(bucket.content)
+        total = total.then(crc.of(bucket.name)).then(bucket.content)
         if bucket.name == _KEYS and bucket.count:
-            there = notes.live(bucket.pages)
+            keys = notes.live(bucket.pages)
             revision = notes.newest[bucket.pages[-1]]
     return SnapshotFacts(
         revision=revision,
-        keys=len(there),
-        hash=f"{whole.checksum:08x}",
+        keys=len(keys),
+        hash=f"{total.checksum:08x}",
         size=reading.size,
         sha256=digest,
-        bootstrap=tuple(sorted(notes.bootstrap[number] for number in there & notes.bootstrap.keys())),
+        bootstrap=tuple(sorted(notes.bootstrap[key_hash] for key_hash in keys & notes.bootstrap.keys())),
     )

@@ -1,1 +1,1 @@
-"""Drills: scenarios that hurt a cluster on purpose, measure what users would have noticed, and judge it."""
+"""Failure drills: inject faults into a cluster, measure the impact on users, and judge the result."""

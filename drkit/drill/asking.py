@@ -26,15 +26,14 @@ _PORTS = {"http": 80, "https": 443}
 
 @dataclass(frozen=True)
 class Known:
-    """What is known of the cluster beside the drill.
+    """The addresses and credentials that probes need to connect.
 
     Attributes:
         run: the drill's id.
-        access: who asks its API.
-        entrance: where pages are asked, instead of where their names lead; empty where names lead there.
-        passwords: of the role that probes write as, by cluster of PostgreSQL.
-        spared: the nodes that no fault hits, through which ways may go; the best first.
-        hit: the others.
+        access: the credentials for the Kubernetes API.
+        ingress_address: overrides name resolution for HTTP probes, unless empty.
+        passwords: the probe role's password, by PostgreSQL cluster.
+        unaffected_nodes: the nodes to tunnel through, preferred ones first.
     """
 
     run: str
@@ -46,11 +45,11 @@ class Known:
 
 
 def askings(probes: Sequence[Probe], known: Known, ways: Ways) -> list[Asking]:
-    """Every probe with how it asks; the ways that they need are opened.
+    """Return the connection settings of every probe, opening tunnels as needed.
 
     Raises:
-        PreflightFailed: nothing leads there.
-        NodeUnreachable: likewise.
+        PreflightFailed: no node is available for a tunnel.
+        NodeUnreachable: a tunnel could not be opened.
     """
     return [Asking(probe, _how(probe, known, ways)) for probe in probes]
 
@@ -83,15 +82,15 @@ def _page(options: Mapping[str, str], entrance: str) -> Place | None:
 
 def _sql(probe: Probe, known: Known, ways: Ways) -> Sql:
     via = known.hit if probe.options["via"] == HIT else known.spared
-    place = _through(probe.options["address"], via, ways)
+    address = _through(probe.options["address"], via, ways)
     database, password = probe.options["database"], known.passwords[probe.options["cluster"]]
-    # Inside of the cluster's network PgBouncer and the operator's servers speak without TLS or with their own names.
-    dsn = f"host={place.host} port={place.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
-    return Sql(dsn, known.run, place)
+    # Inside the cluster, PgBouncer and PostgreSQL use no TLS or certificates for internal names.
+    dsn = f"host={address.host} port={address.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
+    return Sql(dsn, known.run, address)
 
 
 def _api(options: Mapping[str, str], known: Known, ways: Ways) -> KubeApi:
-    """At the address itself where it can be reached from here, else through a node."""
+    """Connect directly if the server is reachable, otherwise through a node."""
     server = options["server"]
     parts = urlsplit(server)
     host, port = parts.hostname or "", parts.port or _PORTS[parts.scheme]
@@ -99,7 +98,7 @@ def _api(options: Mapping[str, str], known: Known, ways: Ways) -> KubeApi:
         return KubeApi(replace(known.access, server=server), _through(f"{host}:{port}", known.hit, ways))
     if server == known.access.server:
         return KubeApi(known.access)
-    # A server's certificate names the addresses that it is known by; the kubeconfig may know it by another one.
+    # The certificate covers all of a server's addresses, not only the one in the kubeconfig.
     access = replace(known.access, server=server)
     if answers(host, port):
         return KubeApi(access)
@@ -107,17 +106,16 @@ def _api(options: Mapping[str, str], known: Known, ways: Ways) -> KubeApi:
 
 
 def _through(address: str, nodes: Sequence[Node], ways: Ways) -> Place:
-    """By way of one of these nodes: what is at the address is not reached from outside."""
-    place = _place(address)
+    target = _place(address)
     if not nodes:
         raise PreflightFailed(
-            f"every node is hit by a fault: none is left to reach {address} through",
-            "probe what the outside reaches, or hit fewer nodes",
+            f"every node is hit by a fault: none is left for a tunnel to {address}",
+            "probe a public endpoint, or target fewer nodes",
         )
-    way = f"{address} by {nodes[0].name}"
-    if way not in ways.now:
-        ways.open(way, nodes, place.host, place.port)
-    return replace(place, way=way)
+    name = f"{address} by {nodes[0].name}"
+    if name not in ways.now:
+        ways.open(name, nodes, target.host, target.port)
+    return replace(target, way=name)
 
 
 def _place(address: str) -> Place:

@@ -22,35 +22,33 @@ _SECONDS = 900.0
 
 @contextmanager
 def beside(what: str, config_file: Path, recorder: Recorder) -> Iterator[None]:
-    """Have it run from the body's begin on, and wait for its end. How it ended is in the record.
+    """Run a drkit command during the context, then wait for it and record its result.
 
     Args:
-        what: ``backup``; nothing runs where it is empty.
-        config_file: the configuration of the command.
-        recorder: of the drill.
+        command: ``backup``, or empty to run nothing.
     """
     if not what:
         yield
         return
     child = process.spawn(
         [*process.DRKIT, what, "--json", "--config", str(config_file.absolute())],
-        env=os.environ,  # drkit itself, which may have secrets in variables
+        env=os.environ,  # the child is drkit, which may read secrets from the environment
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
     )
     try:
         yield
         try:
-            said, _ = child.communicate(timeout=_SECONDS)
+            output, _ = child.communicate(timeout=_SECONDS)
         except subprocess.TimeoutExpired:
-            said = b""
+            output = b""
     finally:
         process.stop(child)
-    recorder.write(Event(recorder.at(), BACKUP_ENDED, what, _about(said, child.returncode)), durably=True)
+    recorder.write(Event(recorder.at(), BACKUP_ENDED, what, _about(output, child.returncode)), durably=True)
 
 
 def _about(said: bytes, status: int) -> dict[str, str]:
-    """Its exit status, and the point that it sealed or why it did not."""
+    """Return the exit status with the recovery point's id or the error message."""
     try:
         document = json.loads(said)
         point = str(document.get("point", {}).get("id", "")) or str(document.get("error", {}).get("message", ""))

@@ -47,15 +47,19 @@ _FOR_A_CHOICE = 2
 
 
 def probes(wanted: model.Probe, snapshot: Snapshot, hit: Collection[str]) -> list[Probe]:
-    """One probe of a scenario: one for each place where it asks.
+    """Return one probe for each endpoint that a probe specification selects.
 
-    Args:
-        wanted: as the scenario has it.
-        snapshot: the cluster.
-        hit: names of the nodes that faults hit.
+    The resolved ``options`` depend on the kind:
+
+    - ``http``: ``url``, and optionally ``address`` (host:port) to override name resolution.
+    - ``tcp``: ``address``.
+    - ``sql-read``, ``sql-write``: ``cluster`` and ``service`` (namespace/name), ``address`` (the Service's host:port),
+      ``database``, and ``via`` (``spared`` or ``hit``: the node to tunnel through).
+    - ``kube-api``: ``server``, such as ``https://10.0.0.2:6443``, and optionally ``via`` to force a tunnel.
+    - ``dns``: ``service``, ``address`` and ``host`` (the name to look up).
 
     Raises:
-        PreflightFailed: there is nothing to ask.
+        PreflightFailed: the cluster has no matching endpoint.
     """
     match wanted:
         case HttpProbe():
@@ -73,14 +77,14 @@ def probes(wanted: model.Probe, snapshot: Snapshot, hit: Collection[str]) -> lis
 
 
 def with_names(found: Iterable[Probe]) -> tuple[Probe, ...]:
-    """The same probes; those that would share a name are numbered."""
-    kept = tuple(found)
-    often = Counter(each.name for each in kept)
+    """Return the probes with a number appended to duplicate names."""
+    all_probes = tuple(found)
+    totals = Counter(probe.name for probe in all_probes)
     seen: Counter[str] = Counter()
     named = []
-    for each in kept:
-        seen[each.name] += 1
-        named.append(each if often[each.name] == 1 else replace(each, name=f"{each.name} #{seen[each.name]}"))
+    for probe in all_probes:
+        seen[probe.name] += 1
+        named.append(probe if totals[probe.name] == 1 else replace(probe, name=f"{probe.name} #{seen[probe.name]}"))
     return tuple(named)
 
 
@@ -96,40 +100,40 @@ def _http(wanted: HttpProbe, snapshot: Snapshot) -> list[Probe]:
     urls = [wanted.url] if wanted.url else list(snapshot.health)
     if not urls:
         raise PreflightFailed(
-            "probe http: there is no address to ask",
-            'name them in drkit.yaml, as `health: [{url: "https://docfast.example/health"}]`, or the probe\'s `url:`',
+            "probe http: no URL configured",
+            'add `health: [{url: "https://docfast.example/health"}]` to drkit.yaml, or set the probe\'s `url:`',
         )
     hosts = Counter(urlsplit(url).netloc for url in urls)
-    found = []
+    resolved = []
     for url in urls:
         try:
             web_address(url)
         except ValueError as error:
-            raise PreflightFailed(f"probe http: an address under health: {error}", "mend it in drkit.yaml") from None
+            raise PreflightFailed(f"probe http: invalid URL under health: {error}", "fix it in drkit.yaml") from None
         parts = urlsplit(url)
         short = parts.netloc if hosts[parts.netloc] == 1 else f"{parts.netloc}{parts.path}"
         options = {"url": url, **({"address": wanted.address} if wanted.address else {})}
         where = f"{url} at {wanted.address}" if wanted.address else url
-        found.append(_made(wanted, short, where, options, several=len(urls) > 1))
-    return found
+        resolved.append(_made(wanted, short, where, options, several=len(urls) > 1))
+    return resolved
 
 
 def _sql(wanted: SqlProbe, through: str | None, snapshot: Snapshot) -> Probe:
-    what = f"probe {wanted.kind}"
-    cluster = postgres(what, wanted.cluster, snapshot)
-    poolers = [each for each in snapshot.poolers_of(cluster) if each.kind == "rw"]
+    label = f"probe {wanted.kind}"
+    cluster = postgres(label, wanted.cluster, snapshot)
+    poolers = [pooler for pooler in snapshot.poolers_of(cluster) if pooler.kind == "rw"]
     if through == "pooler" and not poolers:
-        raise PreflightFailed(f"{what}: {cluster} has no pooler of type rw", "leave `through: pooler` out")
+        raise PreflightFailed(f"{label}: {cluster} has no pooler of type rw", "remove `through: pooler`")
     if poolers and through in {None, "pooler"}:
         name = poolers[0].name
     else:
         name = f"{cluster.name}-{'ro' if through == 'replicas' else 'rw'}"
     service = next(
-        (each for each in snapshot.services if (each.namespace, each.name) == (cluster.namespace, name)), None
+        (candidate for candidate in snapshot.services if (candidate.namespace, candidate.name) == (cluster.namespace, name)), None
     )
     if service is None or not service.ports:
         raise PreflightFailed(
-            f"{what}: there is no service {cluster.namespace}/{name}", f"kubectl get services -n {cluster.namespace}"
+            f"{label}: there is no service {cluster.namespace}/{name}", f"kubectl get services -n {cluster.namespace}"
         )
     options = {
         "cluster": str(cluster),
@@ -147,28 +151,28 @@ def _kube_api(wanted: KubeApiProbe, snapshot: Snapshot, hit: Collection[str]) ->
     if wanted.at == "kubeconfig":
         servers = list(snapshot.servers)
     else:
-        lost = {address for each in snapshot.nodes if each.name in hit for address in each.addresses}
-        kept = snapshot.api if wanted.at == "each" else [each for each in snapshot.api if _host(each) not in lost]
-        servers = [f"https://{each}" for each in kept]
+        affected_addresses = {address for node in snapshot.nodes if node.name in hit for address in node.addresses}
+        endpoints = snapshot.api if wanted.at == "each" else [endpoint for endpoint in snapshot.api if _host(endpoint) not in affected_addresses]
+        servers = [f"https://{endpoint}" for endpoint in endpoints]
     if not servers:
         raise PreflightFailed(
-            f"probe kube-api: there is no server to ask ({wanted.at})",
+            f"probe kube-api: there is no server to probe ({wanted.at})",
             "`at: spared` needs a server that no fault of the scenario hits" if wanted.at == "spared" else "",
         )
     return [
-        _made(wanted, urlsplit(each).netloc, f"{each}/readyz", {"server": each}, several=len(servers) > 1)
-        for each in servers
+        _made(wanted, urlsplit(server).netloc, f"{server}/readyz", {"server": server}, several=len(servers) > 1)
+        for server in servers
     ]
 
 
 def _by_client(wanted: KubeApiProbe, snapshot: Snapshot, hit: Collection[str]) -> Probe:
-    """By the proxy that a worker that is hit has for itself: a server has none, it asks its own API."""
-    clients = [each.name for each in snapshot.nodes if each.name in hit and not each.is_server]
+    """Return a probe through the affected worker's local API proxy. Servers have no such proxy."""
+    clients = [node.name for node in snapshot.nodes if node.name in hit and not node.is_server]
     if len(clients) != 1 or len(hit) != 1:
         raise PreflightFailed("probe kube-api: `at: client` needs a scenario that hits one node, a worker")
     if len(snapshot.api) < _FOR_A_CHOICE:
         raise PreflightFailed(
-            "probe kube-api (client): a worker's proxy has a choice where there are several servers; there is one",
+            "probe kube-api (client): a worker's proxy needs several servers to fail over; there is one",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
     server = f"https://{at('127.0.0.1', CLIENT_PORT)}"
@@ -184,7 +188,7 @@ def _dns(wanted: DnsProbe, snapshot: Snapshot) -> Probe:
     if service is None:
         raise PreflightFailed(
             "probe dns: there is no DNS service: kube-system, label k8s-app=kube-dns, port 53",
-            "`kubectl get services -n kube-system --show-labels` shows what there is",
+            "`kubectl get services -n kube-system --show-labels` lists the services",
         )
     options = {"service": str(service), "address": at(service.address, _DNS_PORT), "host": wanted.host}
     return _made(wanted, wanted.host.rstrip("."), f"{wanted.host} at {options['address']}", options)

@@ -1,6 +1,6 @@
-"""The database that a drill's probes write to: its own, in the cluster of PostgreSQL that is drilled, with a role.
+"""The temporary database and role that SQL probes use.
 
-Its password is made for each drill and known to this process and its prober alone: the server is told what proves it.
+Each drill generates a password that only this process and the prober know. The server receives a SCRAM verifier.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from drkit.postgres.session import OwnSession
 
 ROLE = "drkit_drill"
-"""Who owns it. Backups leave out what is called so."""
+"""The owner of the probe database. Backups exclude this name."""
 _ITERATIONS = 4096
 _SALT_BYTES = 16
 _MAINTENANCE = "postgres"
@@ -40,10 +40,10 @@ _LEFT = f"""select from pg_catalog.pg_database where datname = '{DATABASE}'
 
 
 def make(kube: Kube, cluster: PostgresCluster) -> str:
-    """Make database, role and table, in place of those that an earlier drill left. Returns the role's password.
+    """Create the database, role and table, replacing leftovers, and return the role's password.
 
     Raises:
-        SourceFailed: the cluster has no primary, or it refuses.
+        SourceFailed: the cluster has no primary, or a statement failed.
     """
     password = secrets.token_urlsafe(24)
     register(password)
@@ -59,61 +59,61 @@ def make(kube: Kube, cluster: PostgresCluster) -> str:
 
 
 def drop(kube: Kube, cluster: PostgresCluster) -> None:
-    """Remove what ``make`` made, if it is there.
+    """Drop the database and role if they exist.
 
     Raises:
-        SourceFailed: the cluster has no primary, or it refuses.
+        SourceFailed: the cluster has no primary, or a statement failed.
     """
     with _session(kube, cluster, _MAINTENANCE) as session:
         _drop(session)
 
 
 def clear(kube: Kube) -> list[str]:
-    """Remove what a drill that was killed has left of it, and tell it; a cluster without a primary is passed over.
+    """Drop leftover probe databases in all clusters that have a primary, and describe what was done.
 
     Raises:
-        SourceFailed: a cluster refuses.
+        SourceFailed: a statement failed.
     """
-    done = []
+    messages = []
     for cluster in cnpg.clusters(kube):
         if isinstance(cnpg.primary_now(kube, cluster), str):
             continue
         with _session(kube, cluster, _MAINTENANCE) as session:
             if session.execute(_LEFT).fetchone() is not None:
                 _drop(session)
-                done.append(f"{cluster}: the drill's database and role are gone")
-    return done
+                messages.append(f"{cluster}: the drill's database and role were dropped")
+    return messages
 
 
 def verifier(password: str, salt: bytes) -> str:
-    """What a server keeps of a password (RFC 5803, as PostgreSQL's ``rolpassword`` has it): nobody logs in with it."""
+    """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _ITERATIONS)
     stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
     server = hmac.digest(salted, b"Server Key", "sha256")
-    parts = (base64.b64encode(each).decode() for each in (salt, stored, server))
+    parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
     return "SCRAM-SHA-256${}:{}${}:{}".format(_ITERATIONS, *parts)
 
 
 def _drop(session: OwnSession) -> None:
-    """Of this one name: what a scenario or a cluster says never gets here."""
+    """Drop by constant names only, so that no input can select another database."""
     session.execute(f"drop database if exists {DATABASE} with (force)")
     session.execute(f"drop role if exists {ROLE}")
 
 
 @contextmanager
 def _session(kube: Kube, cluster: PostgresCluster, database: str) -> Iterator[OwnSession]:
-    """The primary, as its superuser, once it takes writes: right after a failover it may not yet."""
+    """Open a superuser session on the primary, waiting until it accepts writes after a failover."""
     session = _primary(kube, cluster, database)
     try:
         yield session
     except StatementFailed as error:
-        raise SourceFailed(f"{cluster}: the drill's database: {error}") from None
+        raise SourceFailed(f"{cluster}: the drill's database: {error}") from error
     finally:
         session.close()
 
 
 def _primary(kube: Kube, cluster: PostgresCluster, database: str) -> OwnSession:
-    until = time.monotonic() + cnpg.WAIT_SECONDS
+    deadline = time.monotonic() + cnpg.WAIT_SECONDS
     while True:
         instance = cnpg.instance(kube, cluster, "primary")
         session = InPod(kube, cluster.namespace, instance.pod, database).connect()
@@ -121,10 +121,10 @@ def _primary(kube: Kube, cluster: PostgresCluster, database: str) -> OwnSession:
             row = session.execute("select pg_catalog.pg_is_in_recovery()").fetchone()
         except StatementFailed as error:
             session.close()
-            raise SourceFailed(f"{cluster}: {error}") from None
+            raise SourceFailed(f"{cluster}: {error}") from error
         if row is not None and not row[0]:
             return session
         session.close()
-        if time.monotonic() > until:
-            raise SourceFailed(f"{cluster}: its primary {instance.pod} takes no writes", "kubectl get pods shows more")
+        if time.monotonic() > deadline:
+            raise SourceFailed(f"{cluster}: its primary {instance.pod} does not accept writes", "check kubectl get pods")
         process.pause(_LOOK_SECONDS)

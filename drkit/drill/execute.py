@@ -1,4 +1,4 @@
-"""A scenario on a cluster, from its choice to its verdict: the shell around ``drkit.drill.run``."""
+"""One scenario from start to finish: resolve it, check its safety, run its phases, and judge it."""
 
 from __future__ import annotations
 
@@ -62,25 +62,21 @@ if TYPE_CHECKING:
     from drkit.providers.port import TargetHealth
 
 _LAB_SECONDS, _ASK_SECONDS = 2.0, 10.0
-"""From one question to the load balancer to the next: in a lab, and elsewhere: Hetzner answers 3600 in an hour."""
+"""Intervals for polling the load balancer. Hetzner allows 3600 requests per hour."""
 _LEDGER_SECONDS = 60.0
-"""How long replicas may take to have all that the primary wrote, once the cluster is whole."""
+"""How long replicas may take to catch up once the cluster is healthy."""
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A scenario as it would be carried out on the cluster now.
+    """A scenario planned against the current state of the cluster.
 
     Attributes:
         run: the drill's id.
-        found: the cluster's objects.
-        snapshot: what was chosen from.
-        faults: in the order of the drill's injections.
-        prepared: what each of them says of itself.
-        wholeness: whether the cluster is as whole as it was when this was planned.
-        refusals: what speaks against it.
-        predicted: what the settings make one expect, by the probe's name.
-        patched: the patches that are in the cluster, where they have to be kept.
+        faults: in the order of the drill's injections, like ``assessments``.
+        baseline: the cluster's health at planning time.
+        predicted: the outages predicted from the cluster's settings.
+        applied_patches: the patches that must survive the drill.
     """
 
     run: str
@@ -96,14 +92,10 @@ class Planned:
 
 
 class Executor:
-    """Drills of one cluster.
+    """Plans and runs scenarios on one cluster.
 
     Args:
-        config_file: its configuration.
-        site: how it is reached.
-        clock: the time.
-        reporter: told how it goes.
-        forced: names of the refusals that somebody answers for.
+        forced: the names of the refusals that the user overrides.
     """
 
     def __init__(
@@ -114,47 +106,45 @@ class Executor:
         self._forced = frozenset(FORCEABLE if ALL in forced else forced)
 
     def plan(self, name: str, scenario: Scenario, holding: Holding | None = None) -> Planned:
-        """What the scenario is on the cluster as it is now, and what speaks against it. Changes nothing.
+        """Resolve a scenario and run its safety checks, without changing the cluster.
 
         Args:
-            name: the scenario's.
-            scenario: as its file has it.
-            holding: the cluster's Lease, if this drkit holds it.
+            lease: the cluster's lease, if this process holds it.
 
         Raises:
-            PreflightFailed: the cluster lacks something that it needs.
-            SourceFailed: the cluster, or one of its machines, does not answer.
+            PreflightFailed: the cluster is missing something that the scenario needs.
+            SourceFailed: the API or a node does not respond.
         """
-        found = look.objects(self._site.kube)
-        snapshot = self._snapshot(found)
+        cluster_objects = look.objects(self._site.kube)
+        snapshot = self._snapshot(cluster_objects)
         chosen = choose(name, scenario, snapshot)
         drill = replace(chosen, probes=(*chosen.probes, CONTROL_PROBE))
-        called = history.new_run(name, self._clock) if holding else history.run_name(name, self._clock.now())
-        means = self._means(called, drill, found)
-        faults = tuple(make(each, means, number) for number, each in enumerate(drill.injections))
-        prepared = tuple(each.prepare() for each in faults)
-        wholeness = look.Wholeness(self._site.prompt, self._clock, self._targets)
-        facts = self._facts(drill, found, snapshot, prepared, wholeness, holding)
-        against = refusals(drill, facts)
-        predicted, patched = self._predicted(drill), self._patched(drill).before()
-        return Planned(called, drill, found, snapshot, faults, prepared, wholeness, against, predicted, patched)
+        run_id = history.new_run(name, self._clock) if holding else history.run_name(name, self._clock.now())
+        context = self._means(run_id, drill, cluster_objects)
+        faults = tuple(make(injection, context, number) for number, injection in enumerate(drill.injections))
+        assessments = tuple(fault.prepare() for fault in faults)
+        baseline = look.Wholeness(self._site.prompt, self._clock, self._targets)
+        preconditions = self._facts(drill, cluster_objects, snapshot, assessments, baseline, holding)
+        reasons = refusals(drill, preconditions)
+        predicted, applied_patches = self._predicted(drill), self._patched(drill).before()
+        return Planned(run_id, drill, cluster_objects, snapshot, faults, assessments, baseline, reasons, predicted, applied_patches)
 
     def _snapshot(self, found: Objects) -> Snapshot:
-        """What a drill is chosen from; of databases only the one that the configuration names, where it names one."""
+        """Return the snapshot, limited to the PostgreSQL cluster in ``drills.database`` if that is set."""
         snapshot = look.taken(
             found,
             targets=None if self._targets is None else self._targets(),
-            health=[each.url for each in self._config.health],
-            # Over SSH it is asked at the server's own 127.0.0.1, which is another machine's here.
+            health=[check.url for check in self._config.health],
+            # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
             servers=[] if self._config.cluster.kubeconfig == "ssh" else [self._site.access.server],
         )
-        named = self._config.drills.database
-        if named is None:
+        configured = self._config.drills.database
+        if configured is None:
             return snapshot
-        return replace(snapshot, postgres=tuple(each for each in snapshot.postgres if str(each) == named))
+        return replace(snapshot, postgres=tuple(cluster for cluster in snapshot.postgres if str(cluster) == configured))
 
     def _means(self, called: str, drill: Drill, found: Objects) -> Means:
-        hit = hit_by(drill, self._config.drills.watchdog, found[NODE])
+        affected = hit_by(drill, self._config.drills.watchdog, found[NODE])
         return Means(
             called,
             self._site.name,
@@ -162,7 +152,7 @@ class Executor:
             self._site.servers,
             self._site.kube,
             self._site.power,
-            self._site.watchdog and self._site.watchdog.sparing(hit),
+            self._site.watchdog and self._site.watchdog.sparing(affected),
             NO_WATCHDOG in self._forced,
             self._config.drills.k3s_binary,
             self._pod,
@@ -197,12 +187,12 @@ class Executor:
 
     @property
     def _pod(self) -> str:
-        """The name of drkit's own pod, which is its host's; empty where it runs in none."""
+        """The name of the pod that drkit runs in, or an empty string."""
         return socket.gethostname() if self._config.cluster.kubeconfig == "in-cluster" else ""
 
     @property
     def _targets(self) -> Callable[[], Sequence[TargetHealth]] | None:
-        """Asks how the load balancer finds the cluster's nodes; None where there is nobody to ask."""
+        """A function that reads the load balancer's health checks, or None without a provider."""
         power = self._site.power
         return None if power is None else partial(power.health, self._site.nodes.keys())
 
@@ -210,12 +200,12 @@ class Executor:
         return Patched(self._site.kube, self._config.patches, drill)
 
     def _predicted(self, drill: Drill) -> Expected:
-        """A drill is no worse for a prediction that cannot be made."""
+        """Predict the outages. A failed prediction is only a warning."""
         try:
             servers = [self._site.nodes[name] for name in self._site.servers]
             return expected(self._site.kube, servers, self._config, drill)
         except DrkitError as error:
-            self._reporter.warn(f"nothing is predicted: {error.message}")
+            self._reporter.warn(f"cannot predict outages: {error.message}")
             return Expected()
 
     def _catalogue(self) -> Catalogue:
@@ -223,16 +213,12 @@ class Executor:
         return catalogues.read(config.cluster.name, vaults(config), verifier(config))
 
     def execute(self, planned: Planned, holding: Holding) -> tuple[Verdict, Files]:
-        """Carry it out, judge it, and write its reports.
-
-        Args:
-            planned: what ``plan`` said.
-            holding: the cluster's Lease; a drill ends where somebody else takes it.
+        """Run a planned drill, judge it, and write its reports. The drill stops if the lease is lost.
 
         Raises:
-            PreflightFailed: a fault cannot be done; nothing was touched.
-            Interrupted: a signal came; the faults are undone.
-            DrkitError: it could not be done; likewise.
+            PreflightFailed: the drill was refused. Nothing was changed.
+            Interrupted: a signal arrived. The faults were reverted.
+            DrkitError: the drill failed. The faults were reverted.
         """
         self._see(planned)
         path = history.record_path(planned.run)
@@ -245,26 +231,26 @@ class Executor:
         return judged
 
     def _see(self, planned: Planned) -> None:
-        """Refuse what nobody answers for, and say what somebody does."""
-        for each in planned.refusals:
-            if each.warns:
-                self._reporter.warn(each.sentence)
-        for each in overridden(planned.refusals, self._forced):
-            self._reporter.warn(f"forced, {each.name}: {each.sentence}")
-        against = standing(planned.refusals, self._forced)
-        if against:
-            names = [each.name for each in against if each.may_be_forced]
+        """Report warnings and overridden refusals, and raise if any refusal remains."""
+        for refusal in planned.refusals:
+            if refusal.warns:
+                self._reporter.warn(refusal.sentence)
+        for refusal in overridden(planned.refusals, self._forced):
+            self._reporter.warn(f"forced, {refusal.name}: {refusal.sentence}")
+        blocking = standing(planned.refusals, self._forced)
+        if blocking:
+            names = [refusal.name for refusal in blocking if refusal.may_be_forced]
             force = (
-                f"; or answer for it: {' '.join(f'--force {name}' for name in dict.fromkeys(names))}" if names else ""
+                f"; to override: {' '.join(f'--force {name}' for name in dict.fromkeys(names))}" if names else ""
             )
             raise PreflightFailed(
-                "\n".join(f"{each.name}: {each.sentence}" for each in against), f"nothing was touched{force}"
+                "\n".join(f"{refusal.name}: {refusal.sentence}" for refusal in blocking), f"nothing was touched{force}"
             )
 
     def _judge(self, path: Path) -> tuple[Verdict, Files]:
-        """The verdict and the reports of what the record says by now, however the drill ended."""
-        made = rejudge.read(path)
-        return made, files.write(path, made)
+        """Judge the record and write the reports, even if the drill ended early."""
+        verdict = rejudge.read(path)
+        return verdict, files.write(path, verdict)
 
     def _begin(self, planned: Planned, at: float) -> Begin:
         return Begin(
@@ -281,14 +267,14 @@ class Executor:
         )
 
     def _parts(self, planned: Planned, passwords: Mapping[str, str], holding: Holding) -> Parts:
-        known = Known(
+        context = Known(
             planned.run,
             self._site.access,
             self._config.drills.address or "",
             passwords,
             *self._site.ways(planned.prepared),
         )
-        every = _LAB_SECONDS if self._site.in_lab else _ASK_SECONDS
+        poll_interval = _LAB_SECONDS if self._site.in_lab else _ASK_SECONDS
         probed = {probe.options.get("cluster") for probe in planned.drill.probes}
         instances = [
             (str(cluster), InPod(self._site.kube, cluster.namespace, pod, "postgres"))
@@ -299,7 +285,7 @@ class Executor:
         return Parts(
             planned.faults,
             Measuring(
-                planned.drill.probes, known, self._site.apis, self._targets, every, lambda: holding.lost, instances
+                planned.drill.probes, context, self._site.apis, self._targets, poll_interval, lambda: holding.lost, instances
             ),
             planned.wholeness.problems,
             planned.wholeness.nodes,
@@ -311,12 +297,12 @@ class Executor:
 
     @contextmanager
     def _databases(self, drill: Drill) -> Iterator[dict[str, str]]:
-        """The databases that probes ask, for the time of the body; by cluster, the password of their role."""
-        wanted = dict.fromkeys(each.options["cluster"] for each in drill.probes if each.kind in {SQL_READ, SQL_WRITE})
-        # One that is being made when a signal comes may be there already.
+        """Create the probe databases for the context, and yield their passwords by cluster."""
+        clusters = dict.fromkeys(probe.options["cluster"] for probe in drill.probes if probe.kind in {SQL_READ, SQL_WRITE})
+        # Register each cluster first: an interrupted creation must be cleaned up too.
         passwords: dict[str, str] = {}
         try:
-            for cluster in wanted:
+            for cluster in clusters:
                 passwords[cluster] = ""
                 passwords[cluster] = database.make(self._site.kube, _cluster(cluster))
             yield passwords
@@ -325,26 +311,26 @@ class Executor:
                 try:
                     database.drop(self._site.kube, _cluster(cluster))
                 except DrkitError as error:
-                    self._reporter.warn(f"{cluster}: the drill's database is left: {error.message}")
+                    self._reporter.warn(f"{cluster}: could not drop the drill's database: {error.message}")
 
     def _rows(self, recorder: Recorder, planned: Planned) -> Iterable[Entry]:
-        """The rows of every write probe, from every instance of its cluster."""
+        """Yield the rows of every write probe from every instance of its cluster."""
         for probe in planned.drill.probes:
             if probe.kind == SQL_WRITE:
                 cluster = _cluster(probe.options["cluster"])
-                there = next(each for each in planned.snapshot.postgres if str(each) == str(cluster))
+                info = next(candidate for candidate in planned.snapshot.postgres if str(candidate) == str(cluster))
                 yield from read_everywhere(
                     recorder,
                     planned.run,
                     [probe.name],
                     [
                         Instance(name, InPod(self._site.kube, cluster.namespace, name, probe.options["database"]))
-                        for name in there.instances
+                        for name in info.instances
                     ],
                     patience=_LEDGER_SECONDS,
                 )
 
 
 def _cluster(name: str) -> PostgresCluster:
-    namespace, _, called = name.partition("/")
-    return PostgresCluster(namespace, called)
+    namespace, _, short_name = name.partition("/")
+    return PostgresCluster(namespace, short_name)

@@ -1,4 +1,4 @@
-"""What has to be known before a cluster is hurt on purpose, found out. Changes nothing."""
+"""Read-only collection of the cluster, backup and replication state that the safety checks need."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ipaddress import IPv4Network, IPv6Network
 
     from drkit.cluster.kube import Api, Object
-    from drkit.cluster.node import Node as Way
+    from drkit.cluster.node import Node
     from drkit.config.model import Drills
     from drkit.drill.faults.port import Prepared
     from drkit.drill.look import Objects
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from drkit.providers.power import Power
 
 BACKUP_LIMIT = 26 * 3600.0
-"""Seconds, where ``drills.backup_limit`` is left out: a day, and two hours in which the next one is made."""
+"""The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""
 _ETCD = "node-role.kubernetes.io/etcd"
 _MANY = 3
 
 
-def gather(  # noqa: PLR0913 - each is of another's making, and passed by name
+def gather(  # noqa: PLR0913 - independent keyword-only inputs
     *,
     now: datetime,
     drills: Drills,
@@ -57,30 +57,18 @@ def gather(  # noqa: PLR0913 - each is of another's making, and passed by name
     strangers: Sequence[str] = (),
     here: str = "",
 ) -> Facts:
-    """The facts of one drill on one cluster.
+    """Return the preconditions of a drill. Most arguments are fields of ``Preconditions``.
 
     Args:
-        now: the time.
-        drills: what the configuration says.
-        lab: whether the cluster is a lab.
-        prepared: what each fault said of itself.
-        found: the cluster's objects, as ``look.objects`` gives them.
-        problems: what is not whole, as ``Wholeness.begin`` says.
-        api: the cluster's, for its Lease.
-        catalogue: reads what the vaults hold; called only where the backup's age matters.
-        wanted: what the configuration has backed up, as ``gone.backed_up`` says.
-        holder: as whom this drkit holds the Lease already, if it does (``Holding.identity``).
-        nodes: as ``Facts``.
-        restores: likewise.
-        silent: likewise.
-        strangers: likewise.
-        here: likewise.
+        read_catalog: called only if the age of the backup is limited.
+        configured_sources: the sources that must have a backup.
+        holder: this process's lease identity, if it already holds the lease.
 
     Raises:
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let us look at the Lease.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: access to the lease is denied.
     """
-    held = lease.look(api)
+    current = lease.look(api)
     limit = drills.backup_limit if drills.backup_limit is not None or lab else BACKUP_LIMIT
     return Facts(
         now,
@@ -89,11 +77,11 @@ def gather(  # noqa: PLR0913 - each is of another's making, and passed by name
         tuple(prepared),
         tuple(problems),
         members(found.get(NODE, ())),
-        None if held is not None and held.holder == holder else held,
+        None if current is not None and current.holder == holder else current,
         drills.hours,
         _named(drills.watchdog or "", found.get(NODE, ())),
         Backup() if limit is None else _backup(catalogue, wanted, limit),
-        tuple(budget(each, found.get(POD, ())) for each in found.get(BUDGET, ())),
+        tuple(budget(resource, found.get(POD, ())) for resource in found.get(BUDGET, ())),
         tuple(nodes),
         (*restores, *unfinished(found)),
         tuple(silent),
@@ -106,117 +94,114 @@ def gather(  # noqa: PLR0913 - each is of another's making, and passed by name
 def strangers(
     power: Power | None, drill: Drill, prepared: Sequence[Prepared], nodes: Iterable[Object]
 ) -> tuple[str, ...]:
-    """Whose power the provider would take that has none of the addresses of the node of that name, described.
+    """Describe the targeted provider servers that share no address with the node of the same name.
 
     Raises:
-        ProviderFailed: the provider does not answer.
+        ProviderFailed: the provider does not respond.
     """
-    known = {fields.name(each): {fields.text(one, "address") for one in _addresses(each)} for each in nodes}
-    found = []
-    for injection, each in zip(drill.injections, prepared, strict=True):
-        if power is None or each.impossible or not each.watched:
+    addresses_by_node = {fields.name(node): {fields.text(entry, "address") for entry in _addresses(node)} for node in nodes}
+    mismatches = []
+    for injection, assessment in zip(drill.injections, prepared, strict=True):
+        if power is None or assessment.impossible or not assessment.watched:
             continue
-        own, theirs = known.get(injection.target, set()), power.addresses(injection.target)
-        if not same_machine(own, theirs):
-            shown = f"{', '.join(sorted(theirs)) or 'none'}, and the node {', '.join(sorted(own)) or 'none'}"
-            found.append(f"{injection.target} of {power.name} has the addresses {shown}")
-    return tuple(found)
+        node_addresses, server_addresses = addresses_by_node.get(injection.target, set()), power.addresses(injection.target)
+        if not same_machine(node_addresses, server_addresses):
+            details = (
+                f"{', '.join(sorted(server_addresses)) or 'none'}, "
+                f"and the node {', '.join(sorted(node_addresses)) or 'none'}"
+            )
+            mismatches.append(f"{injection.target} of {power.name} has the addresses {details}")
+    return tuple(mismatches)
 
 
 def same_machine(own: Iterable[str], theirs: Iterable[str]) -> bool:
-    """Whether one of a node's addresses is among a provider's machine's, or in a range that is its own. Pure."""
-    ranges = [ip_network(each, strict=False) for each in theirs]
-    return any(_is_in(each, ranges) for each in own)
+    """Return whether one of a node's addresses lies in a server's addresses or ranges."""
+    ranges = [ip_network(address, strict=False) for address in theirs]
+    return any(_is_in(address, ranges) for address in own)
 
 
 def _is_in(written: str, ranges: Iterable[IPv4Network | IPv6Network]) -> bool:
     try:
         address = ip_address(written)
-    except ValueError:  # a host's name is among a node's addresses as well
+    except ValueError:  # a node's addresses include its host name
         return False
-    return any(address in each for each in ranges)
+    return any(address in network for network in ranges)
 
 
 def _addresses(node: Object) -> list[Any]:
     return fields.items(node, "status", "addresses")
 
 
-def own_node(nodes: Mapping[str, Way], pods: Iterable[Object], pod: str) -> str:
-    """The node that drkit itself runs on, by itself or in a pod; empty where it runs on none.
-
-    Args:
-        nodes: how each machine of the cluster is reached.
-        pods: all of the cluster's.
-        pod: the name of drkit's own, which is its host's; empty where it runs in none.
-    """
-    mine = (fields.text(each, "spec", "nodeName") for each in pods if pod and fields.name(each) == pod)
-    return next((name for name, node in nodes.items() if isinstance(node, LocalNode)), "") or next(mine, "")
+def own_node(nodes: Mapping[str, Node], pods: Iterable[Object], pod: str) -> str:
+    """Return the node that drkit runs on, directly or in the pod ``pod``, or an empty string."""
+    pod_nodes = (fields.text(candidate, "spec", "nodeName") for candidate in pods if pod and fields.name(candidate) == pod)
+    return next((name for name, node in nodes.items() if isinstance(node, LocalNode)), "") or next(pod_nodes, "")
 
 
 def unfinished(found: Objects) -> tuple[str, ...]:
-    """What shows that the cluster is being brought back, from whichever machine, or that this was cut short. Pure."""
-    held = [
-        f"{kind} {fields.text(each, 'metadata', 'namespace')}/{fields.text(each, 'metadata', 'name')}"
+    """Describe a running or interrupted restore, detected by the workloads that it suspended."""
+    suspended = [
+        f"{kind} {fields.text(workload, 'metadata', 'namespace')}/{fields.text(workload, 'metadata', 'name')}"
         for kind in (POOLER, DEPLOYMENT, STATEFUL_SET, DAEMON_SET)
-        for each in found.get(kind, ())
-        if holds.ANNOTATION in fields.mapping(each, "metadata", "annotations")
+        for workload in found.get(kind, ())
+        if holds.ANNOTATION in fields.mapping(workload, "metadata", "annotations")
     ]
-    shown = ", ".join(first_lines(held, _MANY))
-    return (f"this cluster waits for the rest of its data, and until then it holds {shown}",) if held else ()
+    names = ", ".join(first_lines(suspended, _MANY))
+    return (f"suspended until the remaining data is restored: {names}",) if suspended else ()
 
 
 def members(nodes: Iterable[Object]) -> tuple[Member, ...]:
-    """The members of the cluster's etcd, as its nodes say: k3s labels those that have one. Pure."""
+    """Return the etcd members, identified by the node label that k3s sets."""
     return tuple(
-        Member(fields.text(each, "metadata", "name"), fields.condition(each, "Ready") and votes(each))
-        for each in nodes
-        if _ETCD in fields.mapping(each, "metadata", "labels")
+        Member(fields.text(node, "metadata", "name"), fields.condition(node, "Ready") and votes(node))
+        for node in nodes
+        if _ETCD in fields.mapping(node, "metadata", "labels")
     )
 
 
 def asynchronous(clusters: Iterable[Object], pods: Iterable[Object]) -> dict[str, str]:
-    """``Facts.asynchronous``, of CloudNativePG's clusters that have a replica to promote. Pure."""
-    nodes = {(fields.namespace(each), fields.name(each)): fields.text(each, "spec", "nodeName") for each in pods}
+    """Return the primary's node for each CloudNativePG cluster with asynchronous replicas."""
+    nodes = {(fields.namespace(pod), fields.name(pod)): fields.text(pod, "spec", "nodeName") for pod in pods}
     return {
-        f"{fields.namespace(each)}/{fields.name(each)}": node
-        for each in clusters
-        if fields.whole(each, "spec", "instances") > 1 and not synchronous(each)
-        if (node := nodes.get((fields.namespace(each), fields.text(each, "status", "currentPrimary"))))
+        f"{fields.namespace(cluster)}/{fields.name(cluster)}": node
+        for cluster in clusters
+        if fields.whole(cluster, "spec", "instances") > 1 and not synchronous(cluster)
+        if (node := nodes.get((fields.namespace(cluster), fields.text(cluster, "status", "currentPrimary"))))
     }
 
 
 def _named(host: str, nodes: Iterable[Object]) -> str:
-    """The node that a host is, where it is one: whoever names it by an address means the same machine."""
-    for each in nodes:
-        if host in {fields.text(one, "address") for one in _addresses(each)}:
-            return fields.text(each, "metadata", "name")
+    """Return the name of the node with this address, or ``host`` if there is none."""
+    for node in nodes:
+        if host in {fields.text(entry, "address") for entry in _addresses(node)}:
+            return fields.text(node, "metadata", "name")
     return host
 
 
 def hit_by(drill: Drill, watchdog: str | None, nodes: Iterable[Object]) -> frozenset[str]:
-    """The machines that a drill hits; the watchdog by the name that the configuration has for it. Pure."""
-    hit = {each.target for each in drill.injections}
-    return frozenset(hit | {watchdog} if watchdog and _named(watchdog, nodes) in hit else hit)
+    """Return the drill's targets, including the watchdog's configured name if it is one of them."""
+    targets = {injection.target for injection in drill.injections}
+    return frozenset(targets | {watchdog} if watchdog and _named(watchdog, nodes) in targets else targets)
 
 
 def budget(thing: Object, pods: Iterable[Object]) -> Budget:
-    """A PodDisruptionBudget, and where its pods are that a drain would take away. Pure.
+    """Return a PodDisruptionBudget with the number of its evictable pods on each node.
 
-    In ``policy/v1`` a selector without conditions means all pods of the namespace, and none at all means none.
+    In ``policy/v1``, an empty selector matches all pods of the namespace and a missing one matches none.
     """
     namespace, spec = fields.text(thing, "metadata", "namespace"), fields.mapping(thing, "spec")
     selector = spec.get("selector")
-    where: dict[str, int] = {}
+    pods_by_node: dict[str, int] = {}
     for pod in pods if isinstance(selector, dict) else ():
         node = fields.text(pod, "spec", "nodeName")
-        ours = fields.text(pod, "metadata", "namespace") == namespace and fields.selects(
+        selected = fields.text(pod, "metadata", "namespace") == namespace and fields.selects(
             fields.mapping(spec, "selector"), fields.strings(pod, "metadata", "labels")
         )
-        going = fields.text(pod, "metadata", "deletionTimestamp")
-        if ours and node and not going and evictable(pod, node):
-            where[node] = where.get(node, 0) + 1
+        terminating = fields.text(pod, "metadata", "deletionTimestamp")
+        if selected and node and not terminating and evictable(pod, node):
+            pods_by_node[node] = pods_by_node.get(node, 0) + 1
     name = f"{namespace}/{fields.text(thing, 'metadata', 'name')}"
-    return Budget(name, fields.whole(thing, "status", "disruptionsAllowed"), where)
+    return Budget(name, fields.whole(thing, "status", "disruptionsAllowed"), pods_by_node)
 
 
 def _backup(catalogue: Callable[[], Catalogue], wanted: Collection[str], limit: float) -> Backup:

@@ -11,48 +11,46 @@ if TYPE_CHECKING:
 
 
 def postgres(what: str, named: str | None, snapshot: Snapshot) -> Postgres:
-    """The cluster of that name, or the only one.
+    """Return the PostgreSQL cluster ``namespace/name``, or the only one if ``name`` is None.
 
     Args:
-        what: who asks, for the message.
-        named: ``namespace/name``, or nothing.
-        snapshot: where it is looked for.
+        label: the prefix for error messages.
 
     Raises:
-        PreflightFailed: there is none, or several and no name.
+        PreflightFailed: there is not exactly one match.
     """
-    found = [each for each in snapshot.postgres if named in {None, str(each)}]
-    there = ", ".join(map(str, snapshot.postgres))
-    if not found:
-        looked = f"called {named}" if named else "at all"
+    matches = [cluster for cluster in snapshot.postgres if named in {None, str(cluster)}]
+    available = ", ".join(map(str, snapshot.postgres))
+    if not matches:
+        name_filter = f"called {named}" if named else "found"
         raise PreflightFailed(
-            f"{what}: no PostgreSQL cluster of CloudNativePG {looked}; there is {there or 'none'}",
-            "`kubectl get clusters.postgresql.cnpg.io --all-namespaces` shows what there is",
+            f"{what}: no CloudNativePG cluster {name_filter}; available: {available or 'none'}",
+            "`kubectl get clusters.postgresql.cnpg.io --all-namespaces` lists the clusters",
         )
-    if len(found) > 1:
+    if len(matches) > 1:
         raise PreflightFailed(
-            f"{what}: expected one PostgreSQL cluster; there are {there}", "name one: `cluster: NAMESPACE/NAME`"
+            f"{what}: expected one PostgreSQL cluster; there are {available}", "name one: `cluster: NAMESPACE/NAME`"
         )
-    return found[0]
+    return matches[0]
 
 
 def primary_of(what: str, named: str | None, snapshot: Snapshot) -> Pod:
-    """The pod of its primary.
+    """Return the primary pod of the cluster that ``find_postgres`` selects.
 
     Raises:
-        PreflightFailed: as ``postgres``; or it has no primary now.
+        PreflightFailed: the cluster was not found or currently has no primary.
     """
     cluster = postgres(what, named, snapshot)
     pod = snapshot.pod(cluster.namespace, cluster.primary)
     if pod is None or not pod.node:
         raise PreflightFailed(
             f"{what}: {cluster} has no primary now",
-            f"look at it: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+            f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
         )
     return pod
 
 
 def primary_pods(snapshot: Snapshot) -> list[Pod]:
-    """The pods of all primaries that there are."""
-    pods = (snapshot.pod(each.namespace, each.primary) for each in snapshot.postgres)
+    """Return the primary pods of all PostgreSQL clusters."""
+    pods = (snapshot.pod(cluster.namespace, cluster.primary) for cluster in snapshot.postgres)
     return [pod for pod in pods if pod is not None]

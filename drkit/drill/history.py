@@ -1,8 +1,7 @@
-"""The drills that this machine has seen: where their records are, and how each scenario ended last.
+"""The records and verdicts of past drills on this machine.
 
-A run is ``drills/<run>.jsonl`` in drkit's state directory, its verdict ``<run>.verdict.json``, which is
-``Verdict.as_json()`` (``drkit.drill.report.files`` writes it). A run's name begins with its time in UTC, such as
-``20261122T024500Z-worker-down``.
+Each run has ``drills/<run>.jsonl`` and ``drills/<run>.verdict.json`` in the state directory. A run's name starts with
+its UTC time, as in ``20261122T024500Z-worker-down``.
 """
 
 from __future__ import annotations
@@ -28,20 +27,14 @@ RECORD, VERDICT = ".jsonl", ".verdict.json"
 _RUN = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
 _LARGEST_BYTES = 64 * 1024 * 1024
 _MOST_SECONDS = 60.0
-"""And so many drills may begin at once."""
+"""Also the number of drills that can start at once, since each holds the lock for up to a second."""
 KEPT = 30
-"""Runs of each scenario whose record and page stay: they are a megabyte or more, and a suite may come every night."""
+"""Records and HTML reports to keep per scenario. Each run takes a megabyte or more."""
 
 
 @dataclass(frozen=True)
 class Past:
-    """A run that has a verdict.
-
-    Attributes:
-        started: when, RFC 3339 in UTC.
-        outcome: ``kept``, ``exceeded``, ``lost`` or ``invalid``.
-        proves: as ``Verdict.proves``.
-    """
+    """A summary of a stored verdict. ``started`` is RFC 3339 in UTC."""
 
     run: str
     cluster: str
@@ -51,28 +44,28 @@ class Past:
 
 
 def directory() -> Path:
-    """Where records and verdicts are; made where it is not there."""
-    found = state_dir() / "drills"
-    found.mkdir(mode=0o700, exist_ok=True)
-    return found
+    """Return the directory for records and verdicts, creating it if necessary."""
+    path = state_dir() / "drills"
+    path.mkdir(mode=0o700, exist_ok=True)
+    return path
 
 
 def run_name(scenario: str, begun: datetime) -> str:
-    """What the run of a scenario is called; ``begun`` is in UTC."""
+    """Return the name of a run. ``started`` must be in UTC."""
     return f"{begun:%Y%m%dT%H%M%SZ}-{scenario}"
 
 
 def new_run(scenario: str, clock: Clock) -> str:
-    """A name for a run that begins now, which no other drill of this machine has.
+    """Return a run name that is unique on this machine, and prune the scenario's old records.
 
-    Two that begin in the same second, of two clusters, would share a record, and what they noted to undo: each takes a
-    second for itself. Records of the scenario's old runs make room for it.
+    Drills of two clusters that start in the same second would share their record and revert notes, so each drill holds
+    a lock until its second is over.
     """
 
-    def refused(who: str) -> ClusterBusy:
-        return ClusterBusy(f"too many drills begin at once on this machine: {who}", "begin them one after the other")
+    def busy_error(who: str) -> ClusterBusy:
+        return ClusterBusy(f"too many drills are starting at once on this machine: {who}", "start them one at a time")
 
-    with state.exclusive("drill-begins", f"drill {scenario}", _MOST_SECONDS, refused, lambda _: None):
+    with state.exclusive("drill-begins", f"drill {scenario}", _MOST_SECONDS, busy_error, lambda _: None):
         _make_room(scenario)
         now = clock.now()
         process.pause(1.0 - now.microsecond / 1e6)
@@ -80,48 +73,47 @@ def new_run(scenario: str, clock: Clock) -> str:
 
 
 def _make_room(scenario: str) -> None:
-    """Remove records and pages of old runs. Their verdicts stay, of which the trend is made."""
-    records = (each for each in directory().glob(f"*{RECORD}") if _RUN.fullmatch(each.stem))
-    of_it = sorted(each for each in records if each.stem.partition("-")[2] == scenario)
-    for old in of_it[: 1 - KEPT]:
+    """Remove old records and HTML reports. Verdicts are kept for the trend."""
+    records = (path for path in directory().glob(f"*{RECORD}") if _RUN.fullmatch(path.stem))
+    matching = sorted(path for path in records if path.stem.partition("-")[2] == scenario)
+    for old in matching[: 1 - KEPT]:
         old.with_suffix(".html").unlink(missing_ok=True)
         old.unlink(missing_ok=True)
 
 
 def record_path(run: str) -> Path:
-    """Where a run's record is."""
+    """Return the path of a run's record."""
     return directory() / f"{run}{RECORD}"
 
 
 def newest_record() -> Path | None:
-    """The record of the newest run; None where there was none."""
-    return max((each for each in directory().glob(f"*{RECORD}") if _RUN.fullmatch(each.stem)), default=None)
+    """Return the path of the newest record, if any."""
+    return max((path for path in directory().glob(f"*{RECORD}") if _RUN.fullmatch(path.stem)), default=None)
 
 
 def newest(cluster: str | None = None, *, proving: bool = False) -> dict[str, Past]:
-    """The newest verdict on each scenario that has one. What is no verdict, as after a crash, is passed over.
+    """Return the newest run of each scenario, skipping unreadable verdicts.
 
     Args:
-        cluster: only its drills; those of all clusters where it is left out.
-        proving: whether runs that prove nothing are passed over: they hide no other.
+        cluster: consider only this cluster's drills.
+        valid_only: skip invalid runs, so that they do not hide older valid ones.
     """
-    found: dict[str, Past] = {}
+    by_scenario: dict[str, Past] = {}
     for path in sorted(directory().glob(f"*{VERDICT}"), reverse=True):
         run = path.name.removesuffix(VERDICT)
         scenario = run.partition("-")[2]
-        past = _read(run, path) if _RUN.fullmatch(run) and scenario not in found else None
+        past = _read(run, path) if _RUN.fullmatch(run) and scenario not in by_scenario else None
         if past and cluster in {None, past.cluster} and (past.proves or not proving):
-            found[scenario] = past
-    return found
+            by_scenario[scenario] = past
+    return by_scenario
 
 
 def proving_verdicts(cluster: str) -> list[Any]:
-    """The newest verdict on each scenario that proves something, as ``Verdict.as_json()`` gave it."""
+    """Return the newest valid verdict of each scenario as a JSON document."""
     return [_document(directory() / f"{past.run}{VERDICT}") for past in newest(cluster, proving=True).values()]
 
 
 def _document(path: Path) -> Any:
-    """What is in a file; None where it is no document."""
     try:
         return json.loads(path.read_text(encoding="utf-8")) if path.stat().st_size <= _LARGEST_BYTES else None
     except (OSError, ValueError, RecursionError):
@@ -133,5 +125,5 @@ def _read(run: str, path: Path) -> Past | None:
     outcome, cluster = fields.text(document, "outcome"), fields.text(document, "cluster")
     if not outcome:
         return None
-    proves = outcome != INVALID and fields.at(document, "unsound") is not True
-    return Past(run, cluster, fields.text(document, "started"), outcome, proves)
+    is_valid = outcome != INVALID and fields.at(document, "unsound") is not True
+    return Past(run, cluster, fields.text(document, "started"), outcome, is_valid)

@@ -1,4 +1,4 @@
-"""The faults of a drill, each at its time: armed, sent, confirmed, held, undone, and all of it recorded."""
+"""The fault phase of a drill: arm, inject, confirm and revert each fault on time, recording every step."""
 
 from __future__ import annotations
 
@@ -29,26 +29,23 @@ if TYPE_CHECKING:
     from drkit.drill.values import Injection
 
 CONFIRM_SECONDS = 30.0
-"""How long the effect of a fault may take to be seen: a cloud server's power takes some seconds."""
+"""How long to wait for a fault's effect. Powering off a cloud server takes several seconds."""
 _LOOK_SECONDS = 0.2
 _UNDO_ATTEMPTS = 3
 _AGAIN_SECONDS = 3.0
-_BY_EARLIER_TRY = "undone by an earlier try, whose word was lost"
+_BY_EARLIER_TRY = "reverted by an earlier attempt whose response was lost"
 _ROOM_SECONDS = 60.0
-"""How long a fault waits until one before is undone, and its node is back. Its own timer has begun, and is as much
-later for each fault before it."""
+"""How long a fault waits for recovery from earlier faults. Its timer allows this much for each of them."""
 TIMER_MARGIN_SECONDS = 30.0
-"""How much later than drkit's own undo the timer's is: it is for the case that drkit has gone."""
+"""The delay between drkit's own revert and the timer, which is only a fallback."""
 
 
 class Injecting:
-    """The faults of one drill. Each has a thread of its own: they may overlap.
+    """Runs each fault of a drill in its own thread, since faults may overlap.
 
     Args:
         faults: in the order of ``injections``.
-        injections: what the drill wants.
-        recorder: where it is written down.
-        nodes: which of the cluster's nodes are not as well as before the drill, and how.
+        node_problems: returns the node problems that are new since the start of the drill.
     """
 
     def __init__(
@@ -64,7 +61,7 @@ class Injecting:
         self._sent = [threading.Event() for _ in injections]
         self._gone = [threading.Event() for _ in injections]
         self._ends = [float("inf")] * len(self._injections)
-        """When each one's time is over, by the monotonic clock."""
+        """When each fault is due to end, on the monotonic clock."""
         self._over = threading.Event()
         self._errors: list[DrkitError] = []
         self._left: list[DrkitError] = []
@@ -75,38 +72,38 @@ class Injecting:
 
     @property
     def errors(self) -> Sequence[DrkitError]:
-        """What went wrong; the faults were undone all the same, as far as they could be."""
+        """All errors from injecting and reverting."""
         return (*self._errors, *self._left)
 
     @property
     def left(self) -> Sequence[DrkitError]:
-        """Why faults could not be undone: their timers will do it."""
+        """The errors of faults that are left for their timers to revert."""
         return tuple(self._left)
 
     @property
     def done(self) -> bool:
-        """Whether all faults have come and gone."""
+        """Whether all faults have finished."""
         return not any(thread.is_alive() for thread in self._threads)
 
     def begin(self) -> None:
-        """Arm all faults, and let the first one's time begin.
+        """Arm all reverts, then start the fault threads.
 
         Raises:
-            DrkitError: one cannot be armed; nothing was injected.
+            DrkitError: a revert could not be armed. Nothing was injected.
         """
         for number, fault in enumerate(self._faults):
-            seconds = sum(each.after for each in self._injections[: number + 1]) + self._injections[number].lasts
-            said = fault.arm(seconds + number * _ROOM_SECONDS + CONFIRM_SECONDS + TIMER_MARGIN_SECONDS)
-            self._say(number, ARMED, said)
+            seconds = sum(injection.after for injection in self._injections[: number + 1]) + self._injections[number].lasts
+            location = fault.arm(seconds + number * _ROOM_SECONDS + CONFIRM_SECONDS + TIMER_MARGIN_SECONDS)
+            self._say(number, ARMED, location)
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
-        """Undo what is there, inject nothing more, and wait until that is done, whatever signal comes meanwhile."""
+        """Stop injecting and wait until all faults are reverted, even if interrupted."""
         self._over.set()
         try:
             self._await_undone()
-        except KeyboardInterrupt:  # which comes once
+        except KeyboardInterrupt:  # raised only once
             self._await_undone()
             raise
 
@@ -115,7 +112,7 @@ class Injecting:
             if thread.ident is not None:
                 thread.join()
         for number, (thread, fault) in enumerate(zip(self._threads, self._faults, strict=True)):
-            if thread.ident is None:  # armed, and never begun
+            if thread.ident is None:  # armed but never started
                 self._undo(number, fault)
 
     def _live(self, number: int) -> None:
@@ -124,9 +121,9 @@ class Injecting:
             self._inject(number, injection, fault)
         except DrkitError as error:
             self._errors.append(error)
-            # Those that wait for this one have no time to be counted from.
+            # Later faults are timed from this one, so they cannot run.
             self._over.set()
-        except KeyboardInterrupt:  # what injects, or looks, ends by itself where drkit is being ended
+        except KeyboardInterrupt:  # also raised in worker threads when drkit shuts down
             self._over.set()
         finally:
             self._sent[number].set()
@@ -146,83 +143,85 @@ class Injecting:
         if self._confirmed(number, fault):
             self._over.wait(max(0.0, sent + injection.lasts - time.monotonic()))
         else:
-            # The run proves nothing any more: there is no reason to hurt anybody else.
+            # The run is already invalid, so skip the remaining faults.
             self._over.set()
 
     def _has_room(self, number: int) -> bool:
-        """Wait until those before whose time is over have left nothing: together they were never judged.
+        """Wait for recovery from expired faults, and return False if the drill stops first.
+
+        The safety checks assumed that these faults do not overlap with this one.
 
         Raises:
-            FaultFailed: something is left.
+            FaultFailed: the cluster did not recover in time.
         """
-        late = time.monotonic() + _ROOM_SECONDS
-        while left := self._left_over(number):
+        deadline = time.monotonic() + _ROOM_SECONDS
+        while pending := self._left_over(number):
             if self._over.wait(_LOOK_SECONDS):
                 return False
-            if time.monotonic() > late:
-                mine = self._injections[number]
+            if time.monotonic() > deadline:
+                injection = self._injections[number]
                 raise FaultFailed(
-                    f"{mine.fault} of {mine.target} was not begun: {left}",
-                    "what came before it takes longer to be over",
+                    f"{injection.fault} of {injection.target} was not injected: {pending}",
+                    "the cluster needs more time to recover from the previous fault",
                 )
         return True
 
     def _left_over(self, number: int) -> str:
-        """What faults before have left: one that is not undone, or nodes that are not back.
+        """Describe expired faults that are not reverted, or nodes that have not recovered.
 
-        Where one before is still meant to be there, only nodes of those that are over have to be.
+        While another fault is still active, only the targets of expired faults must have recovered.
         """
         now = time.monotonic()
-        over = [each for each in range(number) if self._ends[each] <= now]
-        for each in over:
-            if not self._gone[each].is_set():
-                return f"{self._injections[each].fault} of {self._injections[each].target} is not undone yet"
-        if not over:
+        expired = [index for index in range(number) if self._ends[index] <= now]
+        for index in expired:
+            if not self._gone[index].is_set():
+                return f"{self._injections[index].fault} of {self._injections[index].target} is not reverted yet"
+        if not expired:
             return ""
-        left = self._nodes()
-        if len(over) < number:
-            lasting = {self._injections[each].target for each in range(number) if each not in over}
-            back = {self._injections[each].target for each in over} - lasting
-            left = [each for each in left if each.startswith(tuple(f"{named(NODE, '', one)} " for one in back))]
-        return "; ".join(left)
+        problems = self._nodes()
+        if len(expired) < number:
+            active = {self._injections[index].target for index in range(number) if index not in expired}
+            recovering = {self._injections[index].target for index in expired} - active
+            problems = [problem for problem in problems if problem.startswith(tuple(f"{named(NODE, '', node)} " for node in recovering))]
+        return "; ".join(problems)
 
     def _confirmed(self, number: int, fault: Fault) -> bool:
-        """Look for its effect from its acknowledgement on: a drain goes on until budgets let the last pods go."""
-        done, why = time.monotonic(), ""
-        while time.monotonic() < done + CONFIRM_SECONDS:
+        """Poll for the effect. The timeout starts after the injection, which is slow for a drain."""
+        started, reason = time.monotonic(), ""
+        while time.monotonic() < started + CONFIRM_SECONDS:
             try:
-                seen = fault.confirm()
-            except DrkitError as error:  # what is hurt may let nobody in for a moment
-                seen, why = "", f": {error.message}"
-            if seen:
-                self._say(number, CONFIRMED, seen)
+                effect = fault.confirm()
+            except DrkitError as error:  # the target may be briefly unreachable
+                effect, reason = "", f": {error.message}"
+            if effect:
+                self._say(number, CONFIRMED, effect)
                 return True
             if self._over.wait(_LOOK_SECONDS):
                 break
-        self._say(number, UNCONFIRMED, f"its effect was not seen within {time.monotonic() - done:.0f} s{why}")
+        self._say(number, UNCONFIRMED, f"its effect was not seen within {time.monotonic() - started:.0f} s{reason}")
         return False
 
     def _undo(self, number: int, fault: Fault) -> None:
-        """Whatever became of it: a fault that was sent may have come about without its word."""
+        """Revert unconditionally, since a fault can take effect without being acknowledged."""
         with suppress(ProberFailed):
             self._say(number, UNDOING)
-        for left in reversed(range(_UNDO_ATTEMPTS)):
+        for retries_left in reversed(range(_UNDO_ATTEMPTS)):
             try:
-                said = fault.undo()
+                message = fault.undo()
             except DrkitError as error:
-                if left:
+                if retries_left:
                     time.sleep(_AGAIN_SECONDS)
                 else:
                     self._left.append(error)
             else:
                 self._gone[number].set()
-                tried = left < _UNDO_ATTEMPTS - 1
+                retried = retries_left < _UNDO_ATTEMPTS - 1
                 with suppress(ProberFailed):
-                    self._say(number, UNDONE, _BY_EARLIER_TRY if tried and said == NOTHING_LEFT else said)
+                    self._say(number, UNDONE, _BY_EARLIER_TRY if retried and message == NOTHING_LEFT else message)
                 return
 
     def _say(self, number: int, phase: str, said: str = "") -> None:
         try:
             self._recorder.write(Phase(self._recorder.at(), number, phase, said), durably=True)
         except OSError as error:
-            raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from None
+            raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from error

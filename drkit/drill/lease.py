@@ -1,9 +1,14 @@
-"""One drkit at a time works on a cluster: a Lease there, held for a drill as Kubernetes' own components hold theirs.
+"""A Kubernetes Lease that lets only one drkit process work on a cluster at a time.
 
-The rules are those of client-go's leaderelection: the holder renews it; it is taken over only by who has himself seen,
-by his own clock, that for as long as it lasts nobody renewed it, for the clocks of two machines cannot be compared; and
-every change names the version that it is made to, so that of two who try at once one is refused. It does not stop a
-holder who was cut off from the API: he finds out when he is back (``Holding.lost``).
+The rules are those of client-go's leaderelection:
+
+- The holder renews the lease periodically.
+- Another process takes over only after it has observed no renewal for the lease duration. It measures that on its own
+  clock, because clocks of different machines cannot be compared.
+- Every update carries a resourceVersion, so only one of two concurrent updates succeeds.
+
+The lease does not fence a holder that cannot reach the API. That holder learns of the takeover when it reconnects
+(``HeldLease.lost``).
 """
 
 from __future__ import annotations
@@ -31,14 +36,13 @@ NAMESPACE, NAME = "kube-system", "drkit"
 _LIST = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"
 _PATH = f"{_LIST}/{NAME}"
 _WORK = "drkit/work"
-"""The annotation with what the holder does."""
 _NOT_FOUND, _CONFLICT = 404, 409
 _LONGEST = 600.0
 
 
 @dataclass(frozen=True)
 class Timing:
-    """Seconds: after how many without a renewal it may be taken over, between renewals, and between two looks."""
+    """Lease duration and intervals, in seconds."""
 
     lasts: int = 60
     renewed: float = 5.0
@@ -50,7 +54,7 @@ USUAL = Timing()
 
 @dataclass(frozen=True)
 class Held:
-    """Who holds it, for what work, since when, and when that was last renewed, by the holder's own clock (RFC 3339)."""
+    """The current holder of the lease. Times are RFC 3339, by the holder's clock."""
 
     holder: str
     work: str
@@ -62,22 +66,21 @@ class Held:
 
 
 def look(api: Api) -> Held | None:
-    """Who holds it, by the Lease's own word: who died may still stand there. None where nobody does.
+    """Return the recorded holder, which may be a dead process, or None if the lease is free.
 
     Raises:
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let one look.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: access to the lease is denied.
     """
-    found = get_if_there(api, _PATH)
-    return None if found is None else _held(found)
+    lease = get_if_there(api, _PATH)
+    return None if lease is None else _held(lease)
 
 
 class Holding:
-    """The Lease while it is held. Safe to use from several threads.
+    """An acquired lease that is renewed in the background. Thread-safe.
 
     Attributes:
-        identity: as whom it is held.
-        lost: who has taken it, or what became of it; empty while it is held.
+        lost: how the lease was lost; empty while it is held.
     """
 
     def __init__(self, api: Api, identity: str, version: str, clock: Clock, timing: Timing) -> None:
@@ -89,13 +92,13 @@ class Holding:
         self._thread.start()
 
     def go_on(self, api: Api) -> None:
-        """Renew it by another way to the same cluster, as where a tunnel broke; who took it over meanwhile is seen."""
+        """Renew the lease through a new connection to the same cluster, detecting any takeover."""
         self._api = api
         with suppress(DrkitError):
             self._change({"renewTime": _stamp(self._clock)})
 
     def release(self) -> None:
-        """Let it go, so that the next one need not wait. Where the API is away it runs out."""
+        """Release the lease. If the API is unreachable, leave it to expire."""
         self._stopped.set()
         self._thread.join()
         with suppress(DrkitError):
@@ -109,12 +112,11 @@ class Holding:
                 self._change({"renewTime": _stamp(self._clock)})
                 wait = self._timing.renewed
             except DrkitError:
-                wait = min(self._timing.look, self._timing.renewed)  # a drill may well have taken the API away
+                wait = min(self._timing.look, self._timing.renewed)  # a drill may have taken the API down
             except KeyboardInterrupt:
-                return  # drkit is being ended
+                return  # drkit is shutting down
 
     def _change(self, spec: dict[str, Any]) -> None:
-        """Change it, if it is still held."""
         while not self.lost:
             try:
                 self._version = _version(_patch(self._api, self._version, spec))
@@ -126,14 +128,14 @@ class Holding:
                 return
 
     def _look_again(self) -> None:
-        found = get_if_there(self._api, _PATH)
-        held = None if found is None else _held(found)
-        if found is None:
-            self.lost = "somebody deleted it"
-        elif held is None or held.holder != self.identity:
-            self.lost = f"it was taken over by {held}" if held else "somebody released it"
+        lease = get_if_there(self._api, _PATH)
+        current = None if lease is None else _held(lease)
+        if lease is None:
+            self.lost = "it was deleted"
+        elif current is None or current.holder != self.identity:
+            self.lost = f"it was taken over by {current}" if current else "it was released by another client"
         else:
-            self._version = _version(found)
+            self._version = _version(lease)
 
 
 @contextmanager
@@ -146,29 +148,26 @@ def hold(
     pause: Callable[[float], None] = process.pause,
     timing: Timing = USUAL,
 ) -> Iterator[Holding]:
-    """Hold it for the time of the body.
+    """Hold the cluster's lease for the duration of the context.
 
     Args:
-        api: the cluster's; it should give up soon where nobody answers (``transport.PROMPT``).
-        work: what is done meanwhile, for people: ``drill worker-down``.
-        say: told once if somebody else stands there who may be dead, and has to be waited for.
-        clock: the time.
-        pause: waits so many seconds.
-        timing: see there.
+        api: a client with short timeouts.
+        operation: shown to other processes, for example ``drill worker-down``.
+        on_wait: called once with a message if another holder is recorded.
 
     Raises:
-        ClusterBusy: somebody else holds it, and lives.
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let us; likewise where it has no Leases.
+        ClusterBusy: another process holds the lease and is renewing it.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: access is denied, or the API does not serve Leases.
     """
     clock = clock or SystemClock()
     identity = f"{socket.gethostname()}-{os.getpid()}-{token_hex(4)}"
     version = _Acquiring(api, identity, work, say, clock, pause, timing).acquire()
-    holding = Holding(api, identity, version, clock, timing)
+    lease = Holding(api, identity, version, clock, timing)
     try:
-        yield holding
+        yield lease
     finally:
-        holding.release()
+        lease.release()
 
 
 @dataclass
@@ -182,36 +181,36 @@ class _Acquiring:
     timing: Timing
 
     def acquire(self) -> str:
-        """Get it, and return its version."""
-        seen: Held | None = None
+        """Acquire the lease and return its resourceVersion."""
+        first_seen: Held | None = None
         since = 0.0
         while True:
-            found = get_if_there(self.api, _PATH)
-            held = None if found is None else _held(found)
-            if held is not None and held.holder == self.identity:
-                assert found is not None  # noqa: S101 - held is of it
-                return _version(found)  # the answer to an attempt was lost
-            if held is not None and seen is None:
-                seen, since = held, self.clock.monotonic()
-                self.say(f"this cluster is held by {seen}: waiting to see whether that one still lives")
-            elif held is not None and held != seen:
-                raise _busy(held)
-            elif held is None or self._ran_out(found, since):
-                version = self._take(found)
+            lease = get_if_there(self.api, _PATH)
+            current = None if lease is None else _held(lease)
+            if current is not None and current.holder == self.identity:
+                assert lease is not None  # noqa: S101 - a holder implies a lease
+                return _version(lease)  # an earlier attempt succeeded, but its response was lost
+            if current is not None and first_seen is None:
+                first_seen, since = current, self.clock.monotonic()
+                self.say(f"this cluster is held by {first_seen}: waiting to see whether the lease is renewed")
+            elif current is not None and current != first_seen:
+                raise _busy(current)
+            elif current is None or self._ran_out(lease, since):
+                version = self._take(lease)
                 if version:
                     return version
                 continue
             self.pause(self.timing.look)
 
     def _ran_out(self, found: Object | None, since: float) -> bool:
-        lasts = _spec(found).get("leaseDurationSeconds") if found else None
-        seconds = min(float(lasts), _LONGEST) if isinstance(lasts, int | float) else float(self.timing.lasts)
+        duration = _spec(found).get("leaseDurationSeconds") if found else None
+        seconds = min(float(duration), _LONGEST) if isinstance(duration, int | float) else float(self.timing.lasts)
         return self.clock.monotonic() - since > seconds
 
     def _take(self, found: Object | None) -> str:
-        """Its version where it was taken; empty where somebody was faster."""
+        """Return the new resourceVersion, or an empty string if another process won."""
         now = _stamp(self.clock)
-        taken = {
+        spec = {
             "holderIdentity": self.identity,
             "leaseDurationSeconds": self.timing.lasts,
             "acquireTime": now,
@@ -220,10 +219,10 @@ class _Acquiring:
         metadata: Object = {"annotations": {_WORK: self.work}}
         try:
             if found is None:
-                return _version(self.api.create(_LIST, _lease(metadata, {**taken, "leaseTransitions": 0})))
+                return _version(self.api.create(_LIST, _lease(metadata, {**spec, "leaseTransitions": 0})))
             transitions = _spec(found).get("leaseTransitions")
-            taken["leaseTransitions"] = transitions + 1 if isinstance(transitions, int) else 1
-            return _version(_patch(self.api, _version(found), taken, metadata))
+            spec["leaseTransitions"] = transitions + 1 if isinstance(transitions, int) else 1
+            return _version(_patch(self.api, _version(found), spec, metadata))
         except KubeRefused as error:
             if error.status not in {_NOT_FOUND, _CONFLICT}:
                 raise
@@ -232,8 +231,8 @@ class _Acquiring:
 
 def _busy(held: Held) -> ClusterBusy:
     return ClusterBusy(
-        f"another drkit works on this cluster: {held}",
-        f"wait for it to end; its lease: kubectl get lease -n {NAMESPACE} {NAME} -o yaml",
+        f"another drkit process is working on this cluster: {held}",
+        f"wait for it to finish; to inspect the lease: kubectl get lease -n {NAMESPACE} {NAME} -o yaml",
     )
 
 
@@ -256,8 +255,8 @@ def _held(found: Object) -> Held | None:
     if not holder:
         return None
     annotations = found["metadata"].get("annotations") or {}
-    words = (spec.get("acquireTime"), spec.get("renewTime"))
-    return Held(holder, str(annotations.get(_WORK, "")), *(str(each or "unknown") for each in words))
+    times = (spec.get("acquireTime"), spec.get("renewTime"))
+    return Held(holder, str(annotations.get(_WORK, "")), *(str(time or "unknown") for time in times))
 
 
 def _spec(found: Object) -> Object:
@@ -270,5 +269,5 @@ def _version(found: Object) -> str:
 
 
 def _stamp(clock: Clock) -> str:
-    """Now, as Kubernetes' MicroTime."""
+    """Return the current time as a Kubernetes MicroTime."""
     return clock.now().strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -15,19 +15,16 @@ if TYPE_CHECKING:
     from drkit.drill.record import Entry
 
 Series = tuple[str, bool]
-"""A probe's name, and whether it is its long-lived session."""
+"""A probe's name, and whether the series uses its long-lived session."""
 
 
 @dataclass(frozen=True)
 class Faring:
-    """How one series of questions fares.
+    """The current status of one series of probe requests.
 
     Attributes:
-        asked: how many there were.
-        in_a_row: successes since the last failure.
-        well_since: when the first of these was answered; None after a failure.
-        newest: when the newest one was to leave.
-        said: why the last failure failed.
+        healthy_since: when the current run of successes began; None after a failure.
+        last_due: when the newest completed request was due.
     """
 
     asked: int = 0
@@ -37,52 +34,44 @@ class Faring:
     said: str = ""
 
     def after(self, asked: Asked) -> Faring:
-        """What it is after one more answer."""
-        newest = max(self.newest, asked.due)
+        last_due = max(self.newest, asked.due)
         if asked.outcome != OK:
-            return Faring(self.asked + 1, 0, None, newest, asked.said or asked.outcome)
+            return Faring(self.asked + 1, 0, None, last_due, asked.said or asked.outcome)
         since = asked.at if self.well_since is None else self.well_since
-        return Faring(self.asked + 1, self.in_a_row + 1, since, newest, self.said)
+        return Faring(self.asked + 1, self.in_a_row + 1, since, last_due, self.said)
 
 
 def unwell(faring: Iterable[tuple[Series, Faring]], now: float, seconds: float, stale: float) -> list[str]:
-    """The series that have not been well for so long, each with why. Pure.
+    """Describe each series that has not been healthy for at least ``seconds``.
 
     Args:
-        faring: of all series that there should be.
-        now: seconds since the record's begin.
-        seconds: how long each of them has to be well.
-        stale: without an answer for so many seconds, nothing is known of a series.
+        now: seconds since the start of the record.
+        stale: seconds without a result after which a series counts as unhealthy.
     """
-    found = []
-    for (name, session), each in faring:
-        shown = series_name(name, session=session)
-        if not each.asked:
-            found.append(f"{shown} has not answered yet")
-        elif now - each.newest > stale:
-            found.append(f"{shown} has had no answer for {now - each.newest:.0f} s")
-        elif each.well_since is None:
-            found.append(f"{shown} fails: {each.said}")
-        elif now - each.well_since < seconds:
-            found.append(f"{shown} is well for {max(0.0, now - each.well_since):.0f} s")
-    return found
+    problems = []
+    for (name, session), status in faring:
+        label = series_name(name, session=session)
+        if not status.asked:
+            problems.append(f"{label} has not answered yet")
+        elif now - status.newest > stale:
+            problems.append(f"{label} has had no answer for {now - status.newest:.0f} s")
+        elif status.well_since is None:
+            problems.append(f"{label} fails: {status.said}")
+        elif now - status.well_since < seconds:
+            problems.append(f"{label} has been healthy for only {max(0.0, now - status.well_since):.0f} s")
+    return problems
 
 
 class Live:
-    """Follows a record. For one thread.
-
-    Args:
-        path: the record.
-        expected: the series that there will be.
-    """
+    """Tracks the expected series in a record that is still being written. Not thread-safe."""
 
     def __init__(self, path: Path, expected: Iterable[Series]) -> None:
         self._path = path
         self._position = 0
-        self._faring: dict[Series, Faring] = {each: Faring() for each in expected}
+        self._faring: dict[Series, Faring] = {key: Faring() for key in expected}
 
     def look(self) -> dict[Series, Faring]:
-        """How each series fares, by all that is written by now."""
+        """Read the new entries and return the status of each series."""
         with self._path.open("rb") as file:
             file.seek(self._position)
             while (line := file.readline(LARGEST_LINE)).endswith(b"\n"):

@@ -37,20 +37,20 @@ PATHS = {
     SLICE: "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
     BUDGET: "/apis/policy/v1/poddisruptionbudgets",
 }
-"""Where the objects of each kind are listed; of endpoints those in ``default`` alone, where the API's own are."""
+"""EndpointSlices are listed only in ``default``, which has those of the API."""
 _SIDE_BY_SIDE = 4
 
 
 def objects(api: Api, kinds: Iterable[str] = tuple(PATHS)) -> dict[str, list[Object]]:
-    """All objects of these kinds, of ``PATHS``; none of a kind that the cluster does not have.
+    """List all objects of these kinds. A kind that the cluster does not serve has an empty list.
 
     Raises:
-        KubeUnreachable: the API does not answer.
-        KubeRefused: it does not let us list them.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: listing is denied.
     """
-    wanted = tuple(kinds)
+    requested = tuple(kinds)
     with ThreadPoolExecutor(_SIDE_BY_SIDE, "look") as pool:
-        return dict(zip(wanted, pool.map(partial(_listed, api), wanted), strict=True))
+        return dict(zip(requested, pool.map(partial(_listed, api), requested), strict=True))
 
 
 def _listed(api: Api, kind: str) -> list[Object]:
@@ -64,16 +64,15 @@ def taken(
     health: Sequence[str] = (),
     servers: Sequence[str] = (),
 ) -> Snapshot:
-    """The snapshot from which a drill's targets and probes are chosen. Pure.
+    """Return the snapshot from which targets and probe endpoints are chosen.
 
     Args:
-        found: as ``objects`` gives them.
-        targets: how the load balancer finds its targets, by the names of nodes; None where there is none to ask.
-        health: the URLs under ``health:`` of drkit.yaml.
-        servers: the URLs of the kubeconfig's API servers; none where SSH alone leads to the API, whose first server is
-            asked then where the cluster itself finds it.
+        by_kind: the result of ``list_objects``.
+        targets: the load balancer's health checks; None without a load balancer.
+        health: the URLs under ``health:`` in drkit.yaml.
+        servers: the kubeconfig's server URLs. If empty, the first internal API endpoint is used.
     """
-    seen = snapshot.from_objects(
+    base = snapshot.from_objects(
         found.get(whole.NODE, ()),
         found.get(whole.POD, ()),
         found.get(whole.CLUSTER, ()),
@@ -81,18 +80,16 @@ def taken(
         found.get(SERVICE, ()),
         found.get(SLICE, ()),
     )
-    names = None if targets is None else tuple(sorted({each.target for each in targets}))
-    asked = tuple(servers) or tuple(f"https://{each}" for each in seen.api[:1])
-    return replace(seen, targets=names, health=tuple(health), servers=asked)
+    names = None if targets is None else tuple(sorted({check.target for check in targets}))
+    server_urls = tuple(servers) or tuple(f"https://{endpoint}" for endpoint in base.api[:1])
+    return replace(base, targets=names, health=tuple(health), servers=server_urls)
 
 
 class Wholeness:
-    """Whether a cluster is as whole as it was: what ``run.Parts.problems`` asks.
+    """Compares the cluster's health with its state before the drill.
 
     Args:
-        api: the cluster's.
-        clock: the time.
-        targets: how the load balancer finds its targets, where there is one that can be asked.
+        targets: returns the load balancer's health checks, if available.
     """
 
     def __init__(self, api: Api, clock: Clock, targets: Callable[[], Iterable[TargetHealth]] | None = None) -> None:
@@ -102,35 +99,32 @@ class Wholeness:
 
     @property
     def before(self) -> tuple[Problem, ...]:
-        """What was unwell when ``begin`` looked."""
+        """The problems that existed when the baseline was captured."""
         return self._before
 
     def begin(self, found: Objects) -> tuple[Problem, ...]:
-        """Take the cluster as it is now for what it shall be again, and return what is unwell already.
-
-        Args:
-            found: as ``objects`` gives them.
+        """Use these objects as the baseline and return the problems that already exist.
 
         Raises:
-            DrkitError: the load balancer cannot be asked.
+            DrkitError: the load balancer could not be queried.
         """
         self._expected = found
         self._before = whole.problems(found, self._clock.now(), targets=self._targets() if self._targets else ())
         return self._before
 
     def problems(self) -> list[str]:
-        """What is not whole now and was before, in sentences. Raises nothing: an API that is away is a problem too."""
+        """Describe the new problems. An unreachable API is returned as a problem, not raised."""
         return self._problems(whole.KINDS, self._targets or (lambda: ()))
 
     def nodes(self) -> list[str]:
-        """The same, of nodes alone."""
+        """Describe the new problems of nodes only."""
         return self._problems((whole.NODE,), lambda: ())
 
     def _problems(self, kinds: Collection[str], targets: Callable[[], Iterable[TargetHealth]]) -> list[str]:
         try:
-            found = objects(self._api, kinds)
-            expected = {kind: each for kind, each in self._expected.items() if kind in kinds}
-            now = whole.problems(found, self._clock.now(), targets=targets(), expected=expected)
+            by_kind = objects(self._api, kinds)
+            expected = {kind: items for kind, items in self._expected.items() if kind in kinds}
+            current = whole.problems(by_kind, self._clock.now(), targets=targets(), expected=expected)
         except DrkitError as error:
             return [error.message]
-        return [str(each) for each in whole.blamed(now, self._before)]
+        return [str(problem) for problem in whole.blamed(current, self._before)]

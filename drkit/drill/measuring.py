@@ -1,4 +1,4 @@
-"""Who asks and who watches during a drill, started together and stopped together."""
+"""The measurement during a drill: probe connections, the prober process and the cluster watcher."""
 
 from __future__ import annotations
 
@@ -29,35 +29,28 @@ _WATCH_SECONDS = 30.0
 
 @dataclass(frozen=True)
 class Seen:
-    """What a drill goes on for as long as: somebody asks, and nobody else works on the cluster."""
+    """The conditions for a drill to continue: the prober is running and the lease is held."""
 
     prober: Prober
     lost: Callable[[], str]
 
     def see(self) -> None:
-        """See that it is so.
-
-        Raises:
-            ProberFailed: nobody asks.
-            ClusterBusy: somebody else has the cluster.
-        """
+        """Raise ``ProberFailed`` if the prober has exited, or ``ClusterBusy`` if the lease is lost."""
         self.prober.see()
-        if said := self.lost():
-            raise ClusterBusy(f"the cluster's Lease is not this drill's any more: {said}")
+        if reason := self.lost():
+            raise ClusterBusy(f"the drill lost the cluster's Lease: {reason}")
 
 
 @dataclass(frozen=True)
 class Measuring:
-    """What is asked and watched.
+    """The probes and watchers of a drill, started and stopped together.
 
     Attributes:
-        probes: of the drill.
-        known: how they ask.
-        apis: the cluster's API, through each of its servers.
-        targets: how the load balancer finds its targets, where it can be asked.
-        every: seconds from one question to the load balancer to the next.
-        lost: who has taken the cluster's Lease from this drill; empty while nobody has.
-        instances: the PostgreSQL servers whose wait events are recorded, each with its cluster's name.
+        apis: one client per API server.
+        targets: returns the load balancer's health checks, if available.
+        poll_interval: seconds between calls to ``targets``.
+        lease_lost: returns how the lease was lost, or an empty string.
+        instances: the PostgreSQL instances whose wait events are recorded, each with its cluster's name.
     """
 
     probes: Sequence[Probe]
@@ -70,19 +63,19 @@ class Measuring:
 
     @contextmanager
     def __call__(self, recorder: Recorder) -> Iterator[Seen]:
-        """Ask and watch for the time of the body.
+        """Probe and watch for the duration of the context.
 
         Raises:
-            ProberFailed: nobody can ask, or what is to be watched was never seen.
-            PreflightFailed: nothing leads to a target.
+            ProberFailed: the prober or a watch did not start.
+            PreflightFailed: there is no route to a probe's endpoint.
         """
         with ExitStack() as stack:
             watcher = stack.enter_context(Watcher(recorder, self.apis, self.targets, self.every))
             stack.enter_context(wait_events.sampling(recorder, self.instances))
-            ways = stack.enter_context(Ways())
-            asked = askings(self.probes, self.known, ways)
-            asking = stack.enter_context(prober.start(recorder.path, recorder.start, asked, ways))
+            tunnels = stack.enter_context(Ways())
+            configs = askings(self.probes, self.known, tunnels)
+            running = stack.enter_context(prober.start(recorder.path, recorder.start, configs, tunnels))
             missing = watcher.missing(_WATCH_SECONDS)
             if missing:
-                raise ProberFailed(f"not seen within {_WATCH_SECONDS:.0f} s, so not watched: {', '.join(missing)}")
-            yield Seen(asking, self.lost)
+                raise ProberFailed(f"watches did not start within {_WATCH_SECONDS:.0f} s: {', '.join(missing)}")
+            yield Seen(running, self.lost)

@@ -1,4 +1,4 @@
-"""Whether the declared patches that were in a cluster before a drill are there after it."""
+"""The check that declared patches survive a drill."""
 
 from __future__ import annotations
 
@@ -22,50 +22,44 @@ if TYPE_CHECKING:
     from drkit.posture.drift import Found
 
 _PATIENCE: Final = 20.0
-"""Seconds. k3s looks at its manifests every 15 s (pkg/deploy/controller.go): what it undoes, it has undone by then."""
+"""Long enough for k3s to reapply its manifests, which it checks every 15 s (pkg/deploy/controller.go)."""
 _PAUSE: Final = 1.0
 _SHOWN: Final = 3
 
 
 class Patched:
-    """The patches of one drill.
-
-    Args:
-        api: the cluster's.
-        patches: as ``drkit.yaml`` declares them.
-        drill: nothing is asked where it does not demand that they are kept.
-    """
+    """Compares the patches before and after a drill. Does nothing unless it requires ``patches kept``."""
 
     def __init__(self, api: Api, patches: Sequence[ObjectPatch | ChartPatch], drill: Drill) -> None:
         self._api, self._patches = api, patches
         self._demanded = PATCHES_KEPT in drill.hold
 
     def before(self) -> Mapping[int, str]:
-        """The objects of the patches that are in the cluster now, by the patches' places.
+        """Return the target object of each currently applied patch, by patch index.
 
         Raises:
-            DrkitError: they cannot be tried.
+            DrkitError: the patches could not be checked.
         """
-        found = harden.look(self._api, self._patches) if self._demanded else ()
-        return {each.number: each.what for each in found if each.is_right}
+        statuses = harden.look(self._api, self._patches) if self._demanded else ()
+        return {status.number: status.what for status in statuses if status.is_right}
 
     def after(self, recorder: Recorder, before: Mapping[int, str]) -> Iterator[Event]:
-        """What a record says of them at the end of the drill; nothing where nobody asked."""
+        """Yield the event that records which patches were lost."""
         if self._demanded:
-            more = {"before": str(len(before)), "declared": str(len(self._patches))}
+            details = {"before": str(len(before)), "declared": str(len(self._patches))}
             try:
-                more["lost"] = "; ".join(map(_said, self._lost(before)))
+                details["lost"] = "; ".join(map(_said, self._lost(before)))
             except DrkitError as error:
-                more["said"] = error.message
-            yield Event(recorder.at(), PATCHES_SEEN, "patches", {key: value for key, value in more.items() if value})
+                details["said"] = error.message
+            yield Event(recorder.at(), PATCHES_SEEN, "patches", {key: value for key, value in details.items() if value})
 
     def _lost(self, before: Mapping[int, str]) -> list[Found]:
-        """Those that are lost, or will be within ``_PATIENCE``."""
-        until = time.monotonic() + _PATIENCE
+        """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
+        deadline = time.monotonic() + _PATIENCE
         while True:
-            found = harden.look(self._api, self._patches) if before else ()
-            lost = [each for each in found if each.number in before and not each.is_right]
-            if lost or not before or time.monotonic() > until:
+            statuses = harden.look(self._api, self._patches) if before else ()
+            lost = [status for status in statuses if status.number in before and not status.is_right]
+            if lost or not before or time.monotonic() > deadline:
                 return lost
             process.pause(_PAUSE)
 

@@ -1,7 +1,7 @@
-"""Whether what only nodes reach answers on the way that its probes will take. Changes nothing.
+"""The check that cluster-internal services respond through the tunnels that probes will use.
 
-A NetworkPolicy admits pods by their labels and namespaces. A node is neither: k3s's kube-router lets it reach the pods
-that run on it, and refuses it at all others. Its probes would fail before any fault, and nobody would know why.
+A NetworkPolicy admits pods by label and namespace, and a node has neither. The kube-router in k3s then lets a node
+reach only its own pods. Without this check, probes would fail before any fault for no visible reason.
 """
 
 from __future__ import annotations
@@ -36,95 +36,91 @@ if TYPE_CHECKING:
 
 POLICIES = "/apis/networking.k8s.io/v1/networkpolicies"
 _IN_A_ROW = 8
-"""A service leads to its pods in turn, and one of them may run on the node that asks."""
+"""One success is not enough: the Service may have picked a pod on the tunnel's own node."""
 _PATIENCE_SECONDS, _ANSWER_SECONDS, _PAUSE_SECONDS = 10.0, 3.0, 0.2
 
 
 def silent(
     api: Api, found: Objects, snapshot: Snapshot, probes: Sequence[Probe], spared: Sequence[Node], hit: Sequence[Node]
 ) -> tuple[str, ...]:
-    """The services that do not answer their probes, one sentence each, with what may keep them from it.
+    """Describe each service that its probes cannot reach, with the likely cause.
 
     Args:
-        api: the cluster's, for its policies.
-        found: its objects, as ``look.objects`` gives them.
-        snapshot: made of them.
-        probes: of the drill.
-        spared: the nodes that probes may go through, the best first.
-        hit: those that probes with ``via: hit`` go through.
+        unaffected_nodes: the nodes to tunnel through, preferred ones first.
+        affected_nodes: used instead by probes with ``via: hit``.
 
     Raises:
-        NodeUnreachable: no node leads there.
+        NodeUnreachable: a tunnel could not be opened.
     """
-    said: dict[str, str] = {}
-    with Ways() as ways:
+    messages: dict[str, str] = {}
+    with Ways() as tunnels:
         for probe in probes:
             nodes = hit if probe.options.get("via") == HIT else spared
-            if probe.kind not in INSIDE or not nodes or probe.options["service"] in said:
+            if probe.kind not in INSIDE or not nodes or probe.options["service"] in messages:
                 continue
             host, _, port = probe.options["address"].rpartition(":")
-            ways.open(probe.name, nodes, host.strip("[]"), int(port))
-            where = ways.now[probe.name]
-            if where is None or not _answers(where, _hello(probe)):
+            tunnels.open(probe.name, nodes, host.strip("[]"), int(port))
+            local_address = tunnels.now[probe.name]
+            if local_address is None or not _answers(local_address, _hello(probe)):
                 service = probe.options["service"]
-                said[service] = f"{service} does not answer {nodes[0].name}, through which {probe.name} asks: " + _why(
-                    _guarding(api, found, service), _addresses(snapshot, [each.name for each in nodes])
+                messages[service] = f"{service} is unreachable from {nodes[0].name}, the tunnel node of {probe.name}: " + _why(
+                    _guarding(api, found, service), _addresses(snapshot, [node.name for node in nodes])
                 )
-    return tuple(said.values())
+    return tuple(messages.values())
 
 
 def _hello(probe: Probe) -> bytes:
-    """What a server of that kind answers, whoever asks."""
+    """Return a request that the server answers without authentication."""
     if probe.kind != DNS:
         return TLS_REQUEST
-    question = dns.message.make_query(probe.options["host"], "A").to_wire()
-    return len(question).to_bytes(2, "big") + question
+    query = dns.message.make_query(probe.options["host"], "A").to_wire()
+    return len(query).to_bytes(2, "big") + query
 
 
 def _answers(where: Address, hello: bytes) -> bool:
-    """Whether it does, each time: the way's near end takes a connection whatever becomes of it."""
-    until, in_a_row = time.monotonic() + _PATIENCE_SECONDS, 0
-    while in_a_row < _IN_A_ROW and time.monotonic() < until:
+    """Require actual responses, because the local end of a tunnel accepts any connection."""
+    deadline, successes = time.monotonic() + _PATIENCE_SECONDS, 0
+    while successes < _IN_A_ROW and time.monotonic() < deadline:
         try:
             with socket.create_connection(where, _ANSWER_SECONDS) as connection:
                 connection.sendall(hello)
                 answered = bool(connection.recv(1))
         except OSError:
             answered = False
-        in_a_row = in_a_row + 1 if answered else 0
+        successes = successes + 1 if answered else 0
         if not answered:
             process.pause(_PAUSE_SECONDS)
-    return in_a_row == _IN_A_ROW
+    return successes == _IN_A_ROW
 
 
 def _guarding(api: Api, found: Objects, service: str) -> list[str]:
-    """The policies that say who may reach a service's pods; none where they may not be listed."""
-    named = (each for each in found.get(SERVICE, ()) if f"{fields.namespace(each)}/{fields.name(each)}" == service)
-    selector = {"matchLabels": fields.strings(next(named, {}), "spec", "selector")}
+    """Return the policies that restrict ingress to a service's pods; empty if listing fails."""
+    matches = (candidate for candidate in found.get(SERVICE, ()) if f"{fields.namespace(candidate)}/{fields.name(candidate)}" == service)
+    selector = {"matchLabels": fields.strings(next(matches, {}), "spec", "selector")}
     namespace = service.partition("/")[0]
     pods = [
-        fields.labels(each)
-        for each in found.get(POD, ())
-        if fields.namespace(each) == namespace and fields.selects(selector, fields.labels(each))
+        fields.labels(pod)
+        for pod in found.get(POD, ())
+        if fields.namespace(pod) == namespace and fields.selects(selector, fields.labels(pod))
     ]
     try:
         policies = list(list_if_served(api, POLICIES))
     except DrkitError:
         return []
     return sorted(
-        f"{namespace}/{fields.name(each)}"
-        for each in policies
-        if fields.namespace(each) == namespace
-        and "Ingress" in (fields.items(each, "spec", "policyTypes") or ["Ingress"])
-        and any(fields.selects(fields.mapping(each, "spec", "podSelector"), labels) for labels in pods)
+        f"{namespace}/{fields.name(policy)}"
+        for policy in policies
+        if fields.namespace(policy) == namespace
+        and "Ingress" in (fields.items(policy, "spec", "policyTypes") or ["Ingress"])
+        and any(fields.selects(fields.mapping(policy, "spec", "podSelector"), labels) for labels in pods)
     )
 
 
 def _addresses(snapshot: Snapshot, names: Sequence[str]) -> list[str]:
-    """What pods see of nodes, as a policy's ``ipBlock`` has it. Pure.
+    """Return the source addresses that pods see for these nodes, as ``ipBlock`` CIDRs.
 
-    That is the first address of the node's range of pods, which flannel's device has (VXLAN, WireGuard), or the node's
-    own where packets are routed as they are (host-gw).
+    With VXLAN or WireGuard, that is flannel's device, the first address of the node's pod range. With host-gw, it is
+    the node's own address.
     """
     return [block for name in names for block in _blocks(snapshot, name)]
 
@@ -132,15 +128,15 @@ def _addresses(snapshot: Snapshot, names: Sequence[str]) -> list[str]:
 def _blocks(snapshot: Snapshot, name: str) -> Iterator[str]:
     node = snapshot.node(name)
     if node is not None:
-        seen = [ipaddress.ip_network(each, strict=False).network_address for each in node.pod_ranges]
-        seen += [ipaddress.ip_address(each) for each in node.addresses[:1]]
-        yield from (str(ipaddress.ip_network(each)) for each in seen)
+        sources = [ipaddress.ip_network(cidr, strict=False).network_address for cidr in node.pod_ranges]
+        sources += [ipaddress.ip_address(address) for address in node.addresses[:1]]
+        yield from (str(ipaddress.ip_network(address)) for address in sources)
 
 
 def _why(policies: Sequence[str], blocks: Sequence[str]) -> str:
     if not policies:
-        return "see its pods, and that sshd on that node forwards connections (AllowTcpForwarding)"
+        return "check its pods, and that sshd on that node forwards connections (AllowTcpForwarding)"
     return (
-        f"the NetworkPolicy {', '.join(policies)} admits pods, and no node; another one beside it that admits"
+        f"the NetworkPolicy {', '.join(policies)} admits pods but not nodes; a second policy that admits"
         f" ipBlock {', '.join(blocks)} lets the probes in"
     )

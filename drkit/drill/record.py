@@ -1,9 +1,8 @@
-"""What a drill saw, as it saw it: JSON lines, only ever appended to. A verdict is made from nothing else.
+"""The record of a drill: an append-only JSON Lines file, and the only input to the verdict.
 
-Every entry has ``entry``, its kind, and ``at``: seconds since the record's begin, by the machine's monotonic clock,
-which all processes of a machine share. Several processes append to one record; each line is one ``write`` to a file
-that is open for appending, so lines come whole, in the order in which they were written, which is not quite that of
-``at``.
+Every line has ``entry``, its kind, and ``at``, the seconds since the start of the record on the system-wide monotonic
+clock. Several processes append to one record. Each line is a single ``write`` with ``O_APPEND``, so lines never
+interleave, but they are not strictly ordered by ``at``.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Mapping  # noqa: TC003 - shape.py reads the annotations
+from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from dataclasses import MISSING, asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
@@ -26,14 +25,14 @@ FORMAT = 1
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
 NOT_ASKED, SESSION_BUSY = "not-asked", "session busy"
 TUNNEL = "tunnel"
-"""What a question ``said`` that failed for the way to its target: the node that it goes through was not reached."""
+"""The error of a request that failed because its tunnel was down."""
 LARGEST_LINE = 4 * 1024 * 1024
-"""Bytes; the longest entries name the rows of a ledger, as ranges."""
+"""The longest entries are the row ranges of a write ledger."""
 
 
 @dataclass(frozen=True)
 class Entry:
-    """What all entries have."""
+    """Base class of all entries."""
 
     kind: ClassVar[str]
     at: float
@@ -45,14 +44,12 @@ class Begin(Entry):
 
     Attributes:
         run: the drill's id, such as ``20261122T024500Z-worker-down``.
-        started: when that was, RFC 3339 in UTC with milliseconds: it ties ``at`` to the cluster's own timestamps.
+        started: RFC 3339 in UTC with milliseconds. Relates ``at`` to the cluster's timestamps.
         drill: ``Drill.as_json()``.
-        version: drkit's.
-        cluster: its name.
-        lab: whether the cluster is a lab.
-        stand_ins: parts of the cluster that are not the real ones: their windows prove nothing of the real ones.
-        predicted: what was predicted from the settings beforehand, by the probe's name: ``Prediction.as_json()``.
-        paths: what each probe's requests pass through, by the probe's name: ``RequestPath.as_json()``.
+        version: the drkit version.
+        stand_ins: simulated components. Their timing says nothing about the real ones.
+        predicted: the outage predicted from the cluster's settings, by probe name.
+        paths: ``RequestPath.as_json()``, by probe name.
     """
 
     kind: ClassVar[str] = "begin"
@@ -70,19 +67,18 @@ class Begin(Entry):
 
 @dataclass(frozen=True)
 class Asked(Entry):
-    """One question of a probe; ``at`` is when it ended.
+    """The result of one probe request. ``at`` is when it completed.
 
     Attributes:
-        probe: its name.
-        number: k: it was to leave at t0 + k times ``every``.
-        due: when it was to leave; latency and outages count from here.
-        sent: when it left.
-        outcome: ``ok`` or ``failed``; of a write also ``unknown``: it may have been done.
-        session: whether it went over the long-lived connection.
-        said: why it failed, shortly: ``refused``, ``timeout``, ``503``.
-        row: of a write: the row's number, unique within the drill.
-        server: of a write that was acknowledged, and of a read: the server that answered, as ``10.42.1.5``.
-        timeline: likewise: the server's PostgreSQL timeline, which every promotion raises.
+        number: the sequence number. Request k is due k intervals after the first.
+        due: the scheduled send time. Latency and outages are measured from it.
+        sent: the actual send time.
+        outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
+        session: whether the request used the long-lived connection.
+        said: a short error, such as ``refused``, ``timeout`` or ``503``.
+        row: the number of the written row, unique within the drill.
+        server: the address of the PostgreSQL server that responded.
+        timeline: that server's timeline, which every promotion increments.
     """
 
     kind: ClassVar[str] = "asked"
@@ -100,15 +96,14 @@ class Asked(Entry):
 
 @dataclass(frozen=True)
 class NotAsked(Entry):
-    """A question that did not leave: its session still waited for an answer; ``at`` is when that was seen.
+    """A request that was not sent because its session was still waiting for a response.
 
-    Neither a success nor a failure by itself, and never left out: who leaves it out hides how long users wait.
+    It is neither a success nor a failure. Omitting it would hide how long users wait (coordinated omission).
 
     Attributes:
-        probe: its name.
-        number: its number; those of questions that left and that did not are numbered through.
-        due: when it was to leave.
-        behind: the number of the question that the session waited for.
+        number: from the same sequence as sent requests.
+        due: the scheduled send time.
+        behind: the number of the request that blocked the session.
     """
 
     kind: ClassVar[str] = NOT_ASKED
@@ -123,15 +118,13 @@ class NotAsked(Entry):
 
 @dataclass(frozen=True)
 class Phase(Entry):
-    """Something that was done about a fault.
-
-    ``armed``: its undo waits on a timer. ``sent``: it was asked for. ``acknowledged``: who does it has said so.
-    ``confirmed``: its effect was seen. ``unconfirmed``: it was not seen in time. ``undoing``, ``undone``.
+    """A step in the life cycle of a fault.
 
     Attributes:
-        injection: its place among the drill's injections, from 0.
-        phase: one of the above.
-        said: what was seen, or went wrong.
+        injection: the index into the drill's injections.
+        phase: in order: ``armed`` (the revert timer runs), ``sent``, ``acknowledged``, ``confirmed`` (the effect was
+            observed) or ``unconfirmed``, ``undoing``, ``undone``.
+        said: the observation or error.
     """
 
     kind: ClassVar[str] = "phase"
@@ -144,18 +137,18 @@ ARMED, SENT, ACKNOWLEDGED = "armed", "sent", "acknowledged"
 CONFIRMED, UNCONFIRMED = "confirmed", "unconfirmed"
 UNDOING, UNDONE = "undoing", "undone"
 NOTHING_LEFT = "nothing was left"
-"""What is ``said`` of an undo that found nothing to undo."""
+"""The message of a revert that found no active fault. The judge compares against it."""
 
 
 @dataclass(frozen=True)
 class Event(Entry):
-    """Something that changed in the cluster or around it; ``at`` is when it was seen.
+    """A change in the cluster or its load balancer. ``at`` is when it was observed.
 
     Attributes:
-        what: one of the words below.
-        who: whom it is about: a node, ``namespace/pod``, ``namespace/service``, ``target:port`` of a load balancer.
-        more: such as ``{"from": "main-db-1", "to": "main-db-2"}`` of a promotion, ``{"node": "k3s-w1"}`` of a pod.
-        stamp: when it happened by the cluster's own word, RFC 3339; empty where it said none.
+        what: one of the event types below.
+        who: the subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
+        more: details, such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
+        stamp: the cluster's own RFC 3339 timestamp, if any.
     """
 
     kind: ClassVar[str] = "event"
@@ -169,32 +162,32 @@ NODE_READY, NODE_NOT_READY, NODE_TAINTED = "node-ready", "node-not-ready", "node
 NODE_UNTAINTED = "node-untainted"
 POD_CREATED, POD_READY, POD_NOT_READY, POD_DELETED = "pod-created", "pod-ready", "pod-not-ready", "pod-deleted"
 POD_SCHEDULED, POD_GONE = "pod-scheduled", "pod-gone"
-"""``pod-deleted`` is that somebody asked for its deletion; a pod of a node that is down is ``pod-gone`` much later."""
+"""``pod-deleted`` is the deletion request. On a dead node, ``pod-gone`` follows much later."""
 ENDPOINT_ADDED, ENDPOINT_REMOVED = "endpoint-added", "endpoint-removed"
 FAILING_OVER, NEW_PRIMARY = "failing-over", "promoted"
-"""A cluster of PostgreSQL: its operator wants another primary; it has another one."""
+"""The start and the end of a PostgreSQL failover."""
 CLUSTER_PHASE = "cluster-phase"
-"""Its operator has another word for how it is, which is in ``more``."""
+"""A PostgreSQL cluster entered the phase given in ``more``."""
 WAIT_ENDED = "wait-ended"
 """Sessions of a PostgreSQL cluster waited. ``more`` has the ``instance``, the wait ``event`` and the ``seconds``."""
 PROBES, APPLICATIONS = "probes", "applications"
-"""Whose sessions they were: ``clients`` in ``more``."""
+"""The values of ``clients`` in ``more``."""
 TARGET_HEALTHY, TARGET_UNHEALTHY = "target-healthy", "target-unhealthy"
 API_LOST, API_BACK = "api-lost", "api-back"
-"""Whoever watches the cluster was cut off from its API, and is no longer: what happened between was seen late."""
+"""The watcher lost or regained the API. Changes in between are observed late."""
 BACKUP_ENDED = "backup-ended"
-"""The backup that ran beside the faults; its exit ``status`` is in ``more``, and what it ``said``: the point's id."""
+"""The concurrent backup finished. ``more`` has its exit ``status`` and, in ``said``, the point's id."""
 PATCHES_SEEN = "patches-seen"
-"""The declared patches after all; in ``more`` how many were there ``before``, and which of these are ``lost``."""
+"""The final patch check. ``more`` has the number applied ``before`` and those that were ``lost``."""
 WATCH_TROUBLE = "watch-trouble"
-"""Something could not be watched, and why: what happened there may be missing."""
+"""A watch failed, so events may be missing."""
 WITHIN = "within"
-"""In ``more`` of what was not seen at once: it happened at most this many seconds before ``at``."""
+"""A key in ``more`` of a delayed event: it happened at most this many seconds before ``at``."""
 
 
 @dataclass(frozen=True)
 class Steady(Entry):
-    """Whether the steady state held: ``before`` the fault, or ``after`` its undo, by what watches."""
+    """Whether the steady state held ``before`` the faults or ``after`` their revert."""
 
     kind: ClassVar[str] = "steady"
     when: str
@@ -207,15 +200,14 @@ BEFORE, AFTER = "before", "after"
 
 @dataclass(frozen=True)
 class Rows(Entry):
-    """The rows that one instance has, after all have rejoined.
+    """The rows of a write probe found on one PostgreSQL instance after recovery.
 
     Attributes:
-        probe: the probe whose rows they are.
-        instance: its pod.
+        instance: the pod's name.
         role: ``primary`` or ``replica``.
-        ranges: the rows' numbers, as closed ranges in order.
-        twice: numbers that are there more than once, and how often.
-        said: why it could not be asked; its ranges mean nothing then.
+        ranges: the row numbers, as sorted inclusive ranges.
+        twice: the count of each duplicated row number.
+        said: the error if the query failed. ``ranges`` is then meaningless.
     """
 
     kind: ClassVar[str] = "rows"
@@ -229,12 +221,11 @@ class Rows(Entry):
 
 @dataclass(frozen=True)
 class Used(Entry):
-    """What the prober used of this machine up to then.
+    """The prober's cumulative resource usage.
 
     Attributes:
-        cpu_seconds: of processor time.
-        wall_seconds: that passed, by the clock that all of a record's times are of.
-        asleep: for how many seconds the machine was suspended, when that clock stands still.
+        wall_seconds: elapsed time on the monotonic clock.
+        asleep: seconds of system suspend, which that clock does not count.
     """
 
     kind: ClassVar[str] = "used"
@@ -245,7 +236,7 @@ class Used(Entry):
 
 @dataclass(frozen=True)
 class End(Entry):
-    """The last entry of a drill that came to its end: ``done``, ``interrupted`` or ``failed``, and why."""
+    """The last entry. ``how`` is ``done``, ``interrupted`` or ``failed``, and ``said`` is the error."""
 
     kind: ClassVar[str] = "end"
     how: str
@@ -255,22 +246,21 @@ class End(Entry):
 DONE, INTERRUPTED, BROKEN = "done", "interrupted", "failed"
 
 KINDS: dict[str, type[Entry]] = {
-    each.kind: each for each in (Begin, Asked, NotAsked, Phase, Event, Steady, Rows, Used, End)
+    entry_type.kind: entry_type for entry_type in (Begin, Asked, NotAsked, Phase, Event, Steady, Rows, Used, End)
 }
-"""Of entries, by the word in their lines."""
 _REQUIRED = {
-    kind: frozenset(each.name for each in fields(made) if each.default is MISSING and each.default_factory is MISSING)
-    for kind, made in KINDS.items()
+    kind: frozenset(spec.name for spec in fields(entry_type) if spec.default is MISSING and spec.default_factory is MISSING)
+    for kind, entry_type in KINDS.items()
 }
-"""What an entry's line always has; the rest is left out where it is nothing."""
+"""The fields that are written even when they are empty."""
 
 
 class Recorder:
-    """Appends to a record. Safe to use from several threads, and beside other processes.
+    """Appends to a record. Safe to use from several threads and processes.
 
     Args:
-        path: the record; made where it is not there, readable by its owner alone.
-        start: what the machine's monotonic clock said at the record's begin.
+        path: created with mode 0600 if it is missing.
+        start: the monotonic time at which the record starts.
     """
 
     def __init__(self, path: Path, start: float) -> None:
@@ -278,17 +268,16 @@ class Recorder:
         self._handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def at(self) -> float:
-        """Seconds since the record's begin, to the microsecond."""
+        """Return the seconds since the start of the record, rounded to microseconds."""
         return round(time.monotonic() - self.start, 6)
 
     def write(self, entry: Entry, *, durably: bool = False) -> None:
-        """Append an entry, and where it has to outlive a crash, wait for the disk."""
+        """Append an entry, followed by an fsync if ``durably`` is set."""
         os.write(self._handle, to_line(entry))
         if durably:
             os.fsync(self._handle)
 
     def close(self) -> None:
-        """End writing."""
         os.close(self._handle)
 
     def __enter__(self) -> Self:
@@ -301,27 +290,27 @@ class Recorder:
 
 
 def to_line(entry: Entry) -> bytes:
-    """An entry as its line; what it has by default is left out."""
-    given = asdict(entry)
-    needed = _REQUIRED[entry.kind]
-    shown = {key: value for key, value in given.items() if value or key in needed or (key == "row" and value == 0)}
-    return json.dumps({"entry": entry.kind, **mask_document(shown)}, separators=(",", ":")).encode() + b"\n"
+    """Serialize an entry, omitting empty optional fields and masking secrets."""
+    data = asdict(entry)
+    required = _REQUIRED[entry.kind]
+    written = {key: value for key, value in data.items() if value or key in required or (key == "row" and value == 0)}
+    return json.dumps({"entry": entry.kind, **mask_document(written)}, separators=(",", ":")).encode() + b"\n"
 
 
 def from_line(line: bytes) -> Entry | None:
-    """The entry of a line; nothing where it is cut short, as by a crash, or of a kind that is not known."""
+    """Parse a line. Return None if it is truncated or of an unknown kind."""
     try:
         data = json.loads(line)
-        made = KINDS[data.pop("entry")](**data)
-        if isinstance(made, Rows):
-            return replace(made, ranges=tuple((first, last) for first, last in made.ranges))
-        return replace(made, stand_ins=tuple(made.stand_ins)) if isinstance(made, Begin) else made
+        entry = KINDS[data.pop("entry")](**data)
+        if isinstance(entry, Rows):
+            return replace(entry, ranges=tuple((first, last) for first, last in entry.ranges))
+        return replace(entry, stand_ins=tuple(entry.stand_ins)) if isinstance(entry, Begin) else entry
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
 
 
 def read(path: Path) -> Iterator[Entry]:
-    """The entries of a record, in the order of its lines."""
+    """Yield the entries of a record in file order."""
     with path.open("rb") as file:
         while line := file.readline(LARGEST_LINE):
             entry = from_line(line)

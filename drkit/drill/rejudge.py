@@ -1,4 +1,7 @@
-"""A record that is judged again: what a drill ends with, and what ``drkit drill report FILE`` shows."""
+"""Validation and judging of a record file, after a drill or for ``drkit drill report FILE``.
+
+The file is untrusted. The judge and the reports rely on the type and range checks made here.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +22,20 @@ if TYPE_CHECKING:
 
 
 def read(path: Path) -> Verdict:
-    """The verdict of a record; the same each time. Lines that a crash cut short are passed over.
+    """Return the verdict for a record file, skipping lines that a crash truncated.
 
     Raises:
-        UsageError: there is no such file, it is no record of a drill, or one of a newer drkit.
+        UsageError: the file is unreadable, is not a drill record, or has a newer format.
     """
     try:
         return judge(_entries(path))
     except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}", _HINT) from None
-    except (ValueError, TypeError, AttributeError, ArithmeticError) as error:  # anybody may have written anything
-        raise UsageError(f"{path} is no record of a drill: {error}", _HINT) from None
+        raise UsageError(f"{path} cannot be read: {error.strerror}", _HINT) from error
+    except (ValueError, TypeError, AttributeError, ArithmeticError) as error:  # the file is untrusted
+        raise UsageError(f"{path} is not a drill record: {error}", _HINT) from error
 
 
-_HINT = "name the record that a drill wrote: a file of JSON lines, whose path `drkit drill run` says"
+_HINT = "pass the JSON Lines file whose path `drkit drill run` printed"
 
 
 def _entries(path: Path) -> Iterator[Entry]:
@@ -46,14 +49,14 @@ def _entries(path: Path) -> Iterator[Entry]:
 
 
 def _check_format(path: Path, line: bytes) -> None:
-    """A newer format is told from what is no record: its begin may have what this drkit does not know."""
+    """Check the version on the raw line, because a newer first entry may not parse."""
     try:
         data = json.loads(line)
     except (ValueError, RecursionError):
         return
-    found = data.get("format", FORMAT) if isinstance(data, dict) and data.get("entry") == Begin.kind else FORMAT
-    if found != FORMAT:
+    version = data.get("format", FORMAT) if isinstance(data, dict) and data.get("entry") == Begin.kind else FORMAT
+    if version != FORMAT:
         raise UsageError(
-            f"{path} is a record of format {found!r}, and this drkit reads {FORMAT}",
-            f"judge it with the drkit that wrote it, {data.get('version', 'a newer one')!s}, or one that is newer",
+            f"{path} is a record of format {version!r}, and this drkit reads {FORMAT}",
+            f"judge it with the drkit that wrote it, {data.get('version', 'a newer one')!s}, or a later version",
         )

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from drkit.drill.snapshot import Postgres
 
 _MOST_BYTES = 16 * 1024 * 1024
-"""Of the write-ahead log, which a replica may have to get: one of its files."""
+"""One WAL segment."""
 _PATIENCE_SECONDS, _LOOK_SECONDS = 20.0, 1.0
 _FOLLOW = f"""select application_name from pg_catalog.pg_stat_replication
  where state = 'streaming' and pg_catalog.pg_wal_lsn_diff(
@@ -31,40 +31,39 @@ _FOLLOW = f"""select application_name from pg_catalog.pg_stat_replication
 
 
 def problems(kube: Kube, clusters: Iterable[Postgres]) -> Iterator[Problem]:
-    """The clusters with replicas that do not follow. One that cannot be asked has nothing said of it.
+    """Yield a problem for each cluster with lagging replicas, skipping clusters that cannot be queried.
 
-    Args:
-        kube: the API of the cluster that they are in.
-        clusters: as they are now.
+    CloudNativePG reports a replica as ready even if it has stopped replicating. A failover to it would lose every write
+    since then.
     """
-    for each in clusters:
-        replicas = [name for name in each.instances if name != each.primary]
-        if not each.primary or not replicas:
+    for cluster in clusters:
+        replicas = [name for name in cluster.instances if name != cluster.primary]
+        if not cluster.primary or not replicas:
             continue
         try:
-            left = behind(InPod(kube, each.namespace, each.primary, "postgres"), replicas)
+            lagging = behind(InPod(kube, cluster.namespace, cluster.primary, "postgres"), replicas)
         except (SourceFailed, StatementFailed):
             continue
-        if left:
-            said = f"has replicas that do not follow {each.primary}: {', '.join(left)}; a failover would lose data"
-            yield Problem(named(CLUSTER, each.namespace, each.name), said)
+        if lagging:
+            message = f"has replicas that lag behind {cluster.primary}: {', '.join(lagging)}; a failover would lose data"
+            yield Problem(named(CLUSTER, cluster.namespace, cluster.name), message)
 
 
 def behind(primary: Reached, replicas: Sequence[str]) -> list[str]:
-    """Those that do not follow a primary within some seconds, by the names that they give themselves.
+    """Return the replicas, by ``application_name``, that do not catch up in time.
 
     Raises:
-        SourceFailed: it does not answer.
-        StatementFailed: it refuses.
+        SourceFailed: the primary does not respond.
+        StatementFailed: the query failed.
     """
     session = primary.connect()
     try:
-        until = time.monotonic() + _PATIENCE_SECONDS
+        deadline = time.monotonic() + _PATIENCE_SECONDS
         while True:
-            following = {str(name) for (name,) in session.execute(_FOLLOW)}
-            left = [each for each in replicas if each not in following]
-            if not left or time.monotonic() > until:
-                return left
+            streaming = {str(name) for (name,) in session.execute(_FOLLOW)}
+            lagging = [replica for replica in replicas if replica not in streaming]
+            if not lagging or time.monotonic() > deadline:
+                return lagging
             process.pause(_LOOK_SECONDS)
     finally:
         session.close()

@@ -16,7 +16,9 @@ API_SERVICE: Final = "default/kubernetes"
 
 @dataclass(frozen=True, kw_only=True)
 class RequestPath:
-    """The path of one probe. All names are ``namespace/name``.
+    """The components that a probe's requests pass through. Only these can explain its outages.
+
+    All names are ``namespace/name``.
 
     Attributes:
         ports: the load balancer's ports that the requests arrive at.
@@ -35,12 +37,12 @@ class RequestPath:
     pooled: bool = False
 
     def as_json(self) -> dict[str, Any]:
-        """Return the form that ``Begin.paths`` holds."""
+        """Return the form that ``BeginEntry.paths`` holds."""
         return {key: list(value) if isinstance(value, tuple) else value for key, value in asdict(self).items()}
 
 
 def from_record(recorded: Any, probe: Probe) -> RequestPath:
-    """Return a probe's path from ``Begin.paths``, or what its options say if the cluster's settings were unreadable."""
+    """Return a probe's path from ``BeginEntry.paths``, or derive it from the options if none was recorded."""
     data = fields.mapping(recorded, probe.name)
     if not data:
         service = API_SERVICE if probe.kind == KUBE_API else fields.text(probe.options, "service")

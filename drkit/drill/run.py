@@ -1,4 +1,7 @@
-"""One drill: steady state, faults, undo, whole again, every instance's word. All that is seen goes into a record."""
+"""The phases of one drill: steady state, faults, recovery and the final data check.
+
+Every observation goes into the record. The phases follow that record to learn whether the probes succeed.
+"""
 
 from __future__ import annotations
 
@@ -25,31 +28,30 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS = 0.25
 _STEADY_PATIENCE = 3
-"""The steady state may take so many times its own length, and a little, to come about: first connections are slow."""
+"""Reaching the steady state may take several times its length, because first connections are slow."""
 _STEADY_MORE_SECONDS = 20.0
 _STALE_QUESTIONS = 3
 _STALE_SECONDS = 1.0
 
 
 class Prober(Protocol):
-    """What asks, in a process of its own."""
+    """A handle on the running measurement."""
 
     def see(self) -> None:
-        """See that it still asks. Raises ``DrkitError`` where it does not."""
+        """Raise ``DrkitError`` if the drill cannot continue."""
         ...
 
 
 @dataclass(frozen=True)
 class Parts:
-    """What a drill is made of.
+    """Everything through which a drill acts on the cluster or observes it.
 
     Attributes:
         faults: in the order of the drill's injections.
-        measuring: starts what asks and what watches, for the time of the body.
-        problems: what is not whole in the cluster now; empty where it is.
-        nodes: likewise of its nodes alone.
-        ledgers: the rows that every instance has, and what else is to be seen at the end.
-        beside: what runs while the faults are there, such as a backup: from the first fault's time on.
+        measurement: runs the probes and watchers for the duration of its context.
+        problems: returns the cluster's current health problems.
+        final_entries: returns the rows on every instance and other final observations.
+        concurrent_job: runs a job, such as a backup, during the fault phase.
     """
 
     faults: Sequence[Fault]
@@ -61,18 +63,13 @@ class Parts:
 
 
 def run(path: Path, begin: Callable[[float], Begin], drill: Drill, parts: Parts, reporter: Reporter) -> None:
-    """Run it, and leave its record.
+    """Run a drill and write its record to ``path``. ``begin`` builds the first entry.
 
-    Args:
-        path: where the record comes to be.
-        begin: makes its first entry.
-        drill: what shall happen.
-        parts: see ``Parts``.
-        reporter: told how it goes.
+    The faults are reverted and the record is closed even on errors.
 
     Raises:
-        Interrupted: a signal came; the faults are undone, or it says which are not; the record is ended.
-        DrkitError: it could not be done; likewise.
+        Interrupted: a signal arrived. The message names any fault that could not be reverted.
+        DrkitError: the drill failed.
     """
     with Recorder(path, time.monotonic()) as recorder:
         recorder.write(begin(0.0), durably=True)
@@ -81,7 +78,7 @@ def run(path: Path, begin: Callable[[float], Begin], drill: Drill, parts: Parts,
             running.execute()
         except KeyboardInterrupt:
             recorder.write(End(recorder.at(), INTERRUPTED), durably=True)
-            raise Interrupted(f"interrupted; {running.left or 'the faults are undone'} (record: {path})") from None
+            raise Interrupted(f"interrupted; {running.left or 'the faults are reverted'} (record: {path})") from None
         except DrkitError as error:
             recorder.write(End(recorder.at(), BROKEN, error.message), durably=True)
             raise
@@ -93,7 +90,6 @@ class _Run:
         self._recorder, self._drill, self._parts, self._reporter = recorder, drill, parts, reporter
         series = [(probe.name, session) for probe in drill.probes for session in {False, probe.session}]
         self.left = ""
-        """Which faults could not be undone, and why."""
         self._live = Live(recorder.path, series)
         self._stale = _STALE_SECONDS + max(
             (probe.timeout + _STALE_QUESTIONS * probe.every for probe in drill.probes), default=0.0
@@ -109,60 +105,54 @@ class _Run:
             self._recorder.write(entry, durably=True)
 
     def _steady(self, prober: Prober) -> bool:
-        """Wait until every probe has succeeded for as long as the drill wants, and the cluster is whole."""
-        wanted = self._drill.steady_seconds
-        with self._reporter.task(f"steady state, {wanted:.0f} s"):
-            until = time.monotonic() + _STEADY_PATIENCE * wanted + _STEADY_MORE_SECONDS
-            while found := self._all(lambda: self._unwell(wanted)):
-                if time.monotonic() > until:
+        """Wait until the cluster is healthy and every probe has succeeded for long enough."""
+        required = self._drill.steady_seconds
+        with self._reporter.task(f"steady state, {required:.0f} s"):
+            deadline = time.monotonic() + _STEADY_PATIENCE * required + _STEADY_MORE_SECONDS
+            while problems := self._all(lambda: self._unwell(required)):
+                if time.monotonic() > deadline:
                     break
                 self._wait(prober)
-        return self._say_steady(BEFORE, found)
+        return self._say_steady(BEFORE, problems)
 
     def _hurt(self, prober: Prober) -> None:
-        """Have the faults come and go.
-
-        Raises:
-            DrkitError: one did not as it should.
-        """
         drill = self._drill
-        injecting = Injecting(self._parts.faults, drill.injections, self._recorder, self._parts.nodes)
-        shown = ", ".join(f"{each.fault} {each.target}" for each in drill.injections)
-        with self._reporter.task(shown), self._parts.beside(self._recorder):
+        injector = Injecting(self._parts.faults, drill.injections, self._recorder, self._parts.nodes)
+        label = ", ".join(f"{injection.fault} {injection.target}" for injection in drill.injections)
+        with self._reporter.task(label), self._parts.beside(self._recorder):
             try:
-                injecting.begin()
-                while not injecting.done:
+                injector.begin()
+                while not injector.done:
                     self._wait(prober)
             finally:
-                injecting.stop()
+                injector.stop()
                 self.left = "; ".join(
-                    f"NOT undone: {each}; its timer does it, or drkit drill undo" for each in injecting.left
+                    f"NOT reverted: {failure}; wait for its timer or run drkit drill undo" for failure in injector.left
                 )
-        for error in injecting.errors:
+        for error in injector.errors:
             self._reporter.warn(error.message)
-        if injecting.errors:
-            raise injecting.errors[0]
+        if injector.errors:
+            raise injector.errors[0]
 
     def _settle(self, prober: Prober) -> None:
-        """Wait until the cluster is whole again, and every probe succeeds."""
-        with self._reporter.task("waiting until the cluster is whole"):
-            until = time.monotonic() + self._drill.settle_seconds
-            while found := self._all(lambda: self._unwell(0.0) or self._too_few()):
-                if time.monotonic() > until:
+        with self._reporter.task("waiting until the cluster is healthy"):
+            deadline = time.monotonic() + self._drill.settle_seconds
+            while problems := self._all(lambda: self._unwell(0.0) or self._too_few()):
+                if time.monotonic() > deadline:
                     break
                 self._wait(prober)
-        self._say_steady(AFTER, found)
+        self._say_steady(AFTER, problems)
 
     def _all(self, probes: Callable[[], Sequence[str]]) -> Sequence[str]:
-        """What is not well of probes and cluster. The probes have the last word: to ask the API may take seconds."""
+        """Check the probes, the cluster, and the probes again, since API requests can take seconds."""
         return probes() or self._parts.problems() or probes()
 
     def _unwell(self, seconds: float) -> list[str]:
         return unwell(self._live.look().items(), self._recorder.at(), seconds, self._stale)
 
     def _too_few(self) -> list[str]:
-        few = (name for (name, _), each in self._live.look().items() if each.in_a_row < self._drill.needed)
-        return [f"{name} has not answered well {self._drill.needed} times in a row" for name in few]
+        unstable = (name for (name, _), status in self._live.look().items() if status.in_a_row < self._drill.needed)
+        return [f"{name} has not succeeded {self._drill.needed} times in a row" for name in unstable]
 
     def _say_steady(self, when: str, problems: Sequence[str]) -> bool:
         self._recorder.write(Steady(self._recorder.at(), when, not problems, "; ".join(problems)), durably=True)

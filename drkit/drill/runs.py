@@ -1,4 +1,4 @@
-"""The drills of one command: what an earlier one left is undone first, then one comes after the other."""
+"""A sequence of drills: lock the cluster, revert leftovers, then run one scenario at a time."""
 
 from __future__ import annotations
 
@@ -35,51 +35,49 @@ if TYPE_CHECKING:
 
 _ASKED = "/api/v1/namespaces/kube-system"
 _API_SECONDS = 240.0
-"""For a server that has its power again: it boots, and its etcd begins."""
+"""Allows a server to boot and start etcd after it is powered on."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A drill that is only shown."""
+    """The output of ``--plan`` for one drill."""
 
     planned: Planned
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {
             "drill": self.planned.drill.as_json(),
             "predicted": dict(self.planned.predicted.windows),
-            "refusals": [asdict(each) for each in self.planned.refusals],
+            "refusals": [asdict(refusal) for refusal in self.planned.refusals],
         }
 
     def text(self) -> list[str]:
-        """For people."""
         drill = self.planned.drill
         faults = [
-            [each.fault, each.target, f"+{duration(each.after)}", duration(each.lasts), prepared.impossible or "ready"]
-            for each, prepared in zip(drill.injections, self.planned.prepared, strict=True)
+            [injection.fault, injection.target, f"+{duration(injection.after)}", duration(injection.lasts), assessment.impossible or "ready"]
+            for injection, assessment in zip(drill.injections, self.planned.prepared, strict=True)
         ]
         probes = [
             [
-                each.name,
-                each.where,
-                duration(each.every),
-                "watched" if each.window is None else duration(each.window),
-                _likely(self.planned.predicted.windows.get(each.name)),
+                probe.name,
+                probe.where,
+                duration(probe.every),
+                "watched" if probe.window is None else duration(probe.window),
+                _likely(self.planned.predicted.windows.get(probe.name)),
             ]
-            for each in drill.probes
+            for probe in drill.probes
         ]
         steady, settle = duration(drill.steady_seconds), duration(drill.settle_seconds)
         return [
             f"{drill.scenario}: {drill.title}",
-            f"steady state for {steady} first; up to {settle} to be whole again",
+            f"steady state for {steady} first; up to {settle} to recover",
             "",
-            *columns(["FAULT", "TARGET", "AFTER", "LASTS", "HERE"], faults),
+            *columns(["FAULT", "TARGET", "AFTER", "LASTS", "STATUS"], faults),
             "",
-            *columns(["PROBE", "ASKS", "EVERY", "WINDOW", "PREDICTED"], probes),
+            *columns(["PROBE", "ENDPOINT", "EVERY", "WINDOW", "PREDICTED"], probes),
             "",
-            f"has to happen: {', '.join(drill.expect) or 'nothing'}; has to hold: {', '.join(drill.hold) or 'nothing'}",
-            *(f"{'note' if each.warns else 'refused'}, {each.name}: {each.sentence}" for each in self.planned.refusals),
+            f"must happen: {', '.join(drill.expect) or 'nothing'}; must hold: {', '.join(drill.hold) or 'nothing'}",
+            *(f"{'note' if refusal.warns else 'refused'}, {refusal.name}: {refusal.sentence}" for refusal in self.planned.refusals),
             "",
         ]
 
@@ -90,10 +88,10 @@ def _likely(predicted: Mapping[str, Any] | None) -> str:
 
 @dataclass(frozen=True)
 class Done:
-    """What a command's drills came to.
+    """The results of a sequence of drills.
 
     Attributes:
-        reports: the total's own, as JSON and as JUnit XML; none of a single drill, whose own say all.
+        reports: the suite's JSON and JUnit XML reports; empty for a single drill.
     """
 
     total: Total
@@ -102,45 +100,38 @@ class Done:
 
 
 def alone(cluster: str, work: str) -> AbstractContextManager[None]:
-    """Keep others on this machine from the faults of a cluster, for the time of the body.
+    """Return a local lock on the drills of a cluster.
 
-    The cluster's Lease cannot: a drill may well have taken the API away, and who then looks for what an earlier one
-    left finds the faults of one that lives.
-
-    Args:
-        cluster: its name.
-        work: what is done, for people: ``drill worker-down``.
+    The cluster's lease is not enough. While a drill has the API down, a second process would mistake the active faults
+    for leftovers and revert them.
 
     Raises:
-        ClusterBusy: another process drills it.
+        ClusterBusy: another local process holds the lock.
     """
 
-    def refused(who: str) -> ClusterBusy:
+    def busy_error(who: str) -> ClusterBusy:
         return ClusterBusy(
-            f"another drkit drills this cluster from this machine: {who}",
-            "wait for it, or end it by Ctrl-C: it undoes its faults itself, and drkit drill undo those of one killed",
+            f"another drill of this cluster is running on this machine: {who}",
+            "wait for it, or stop it with Ctrl-C, which reverts its faults; after a kill, run drkit drill undo",
         )
 
-    return state.exclusive(f"drill-{slug(cluster)}", work, 0.0, refused, lambda _: None)
+    return state.exclusive(f"drill-{slug(cluster)}", work, 0.0, busy_error, lambda _: None)
 
 
 def _unrun(scenario: str, error: DrkitError) -> Unrun:
-    """Why a scenario was not run, in one line."""
     return Unrun(scenario, "; ".join(line.removeprefix(f"{scenario}: ") for line in error.message.splitlines()))
 
 
 class Runs:
-    """Drills of the cluster that a configuration names.
+    """Runs drills on the configured cluster.
 
     Args:
-        config_file: the configuration.
-        reporter: told how it goes.
-        forced: the names of refusals that somebody answers for.
+        forced: the names of the refusals that the user overrides.
 
     Raises:
-        UsageError: there is no such refusal, or it cannot be forced.
-        ConfigurationError: it leads to no cluster.
-        SourceFailed: one of its servers does not answer, and is needed to reach it.
+        UsageError: a refusal is unknown or cannot be overridden.
+        ConfigurationError: no cluster is configured.
+        SourceFailed: a server that is needed to reach the cluster does not respond.
     """
 
     def __init__(self, config_file: Path, reporter: Reporter, forced: Collection[str] = ()) -> None:
@@ -149,103 +140,103 @@ class Runs:
         self._site = site(self._config, reporter)
 
     def _make_executor(self) -> Executor:
-        """For one scenario: the site may be another one for the next, when the cluster's API has come back."""
+        """Return a new runner, since the cluster is reconnected after an API outage."""
         return Executor(self._file, self._site, SystemClock(), self._reporter, self._forced)
 
     def plan(self, wanted: Sequence[tuple[Listed, Scenario]]) -> tuple[list[Plan], list[Unrun]]:
-        """What the scenarios would do now, and those of several that this cluster has nothing for.
+        """Return the plans, and the scenarios that do not apply to this cluster.
 
-        Raises what ``Executor.plan`` does.
+        For a single scenario, the error of ``ScenarioRunner.plan`` is raised instead.
         """
-        plans, unrun = [], []
-        for each, scenario in wanted:
+        plans, skipped = [], []
+        for entry, scenario in wanted:
             try:
-                plans.append(Plan(self._make_executor().plan(each.name, scenario)))
+                plans.append(Plan(self._make_executor().plan(entry.name, scenario)))
             except PreflightFailed as error:
                 if len(wanted) == 1:
                     raise
-                unrun.append(_unrun(each.name, error))
-        return plans, unrun
+                skipped.append(_unrun(entry.name, error))
+        return plans, skipped
 
     def run(self, name: str, wanted: Sequence[tuple[Listed, Scenario]]) -> Done:
-        """Run them, one after the other, with time to cool down between.
+        """Run the scenarios in order, with a cooldown between them.
 
-        One alone that cannot be run is an error; among several it is told, and the others are run.
+        If one of several scenarios cannot run, it is reported and the others continue.
 
         Raises:
-            ClusterBusy: somebody else works on the cluster.
-            Interrupted: a signal came; what became of the faults is said.
-            FaultFailed: what an earlier drill left cannot be undone; nothing was begun.
-            DrkitError: the only one could not be run.
+            ClusterBusy: another process is working on the cluster.
+            Interrupted: a signal arrived.
+            FaultFailed: leftovers of an earlier drill could not be reverted. No drill was started.
+            DrkitError: the only scenario could not run.
         """
         verdicts: list[tuple[Verdict, Files]] = []
-        unrun: list[Unrun] = []
+        skipped: list[Unrun] = []
         with ExitStack() as stack:
-            work = f"drill {name}"
-            stack.enter_context(alone(self._site.name, work))
+            operation = f"drill {name}"
+            stack.enter_context(alone(self._site.name, operation))
             self._revive()
-            holding = stack.enter_context(lease.hold(self._site.prompt, work, say=self._reporter.note))
+            held_lease = stack.enter_context(lease.hold(self._site.prompt, operation, say=self._reporter.note))
             self._clean()
-            touched = left = False
-            for each, scenario in wanted:
-                if touched:
+            needs_cooldown = needs_cleanup = False
+            for entry, scenario in wanted:
+                if needs_cooldown:
                     self._cool_down()
                 try:
-                    if left:
+                    if needs_cleanup:
                         self._clean()
-                        left = False
-                    executor = self._make_executor()
-                    verdicts.append(executor.execute(executor.plan(each.name, scenario, holding), holding))
-                    touched = True
+                        needs_cleanup = False
+                    runner = self._make_executor()
+                    verdicts.append(runner.execute(runner.plan(entry.name, scenario, held_lease), held_lease))
+                    needs_cooldown = True
                 except Interrupted:
                     raise
                 except DrkitError as error:
                     if len(wanted) == 1:
                         raise
-                    touched = left = left or not isinstance(error, PreflightFailed)
-                    unrun.append(_unrun(each.name, error))
-                    self._reporter.warn(f"{each.name}: {unrun[-1].why}")
+                    needs_cooldown = needs_cleanup = needs_cleanup or not isinstance(error, PreflightFailed)
+                    skipped.append(_unrun(entry.name, error))
+                    self._reporter.warn(f"{entry.name}: {skipped[-1].why}")
                 else:
                     if len(wanted) > 1:  # a suite takes hours, and its reports come at the end
-                        self._reporter.note(f"{each.name}: {words.verdict(verdicts[-1][0])}")
-        total = Total(name, tuple(made for made, _ in verdicts), tuple(unrun))
+                        self._reporter.note(f"{entry.name}: {words.verdict(verdicts[-1][0])}")
+        total = Total(name, tuple(verdict for verdict, _ in verdicts), tuple(skipped))
         if len(wanted) == 1:
             return Done(total, tuple(verdicts))
-        called = history.run_name(name, SystemClock().now())
-        return Done(total, tuple(verdicts), files.write_total(history.directory(), called, total))
+        run_id = history.run_name(name, SystemClock().now())
+        return Done(total, tuple(verdicts), files.write_total(history.directory(), run_id, total))
 
     def undo(self) -> Cleaned:
-        """Undo what drills have left.
+        """Revert the leftovers of earlier drills, for ``drkit drill undo``.
 
         Raises:
-            ClusterBusy: one is at work, from this machine; it undoes its own.
+            ClusterBusy: a drill is running on this machine.
         """
         with alone(self._site.name, "drill undo"):
-            found = self._undo_all()
+            result = self._undo_all()
             try:
-                found.done += database.clear(self._site.kube) if self._api_answers() else []
+                result.done += database.clear(self._site.kube) if self._api_answers() else []
             except DrkitError as error:
-                found.failed.append(f"the database of a drill may be left: {error.message}")
-            return found
+                result.failed.append(f"could not clean up the drill's database: {error.message}")
+            return result
 
     def _undo_all(self) -> Cleaned:
-        """Where the API was down, machines that it alone knows are looked at afterwards."""
+        """Revert leftovers. If the API was down, repeat once it is back and can list all nodes."""
         was_up = self._api_answers()
-        found = self._undo(with_api=was_up)
+        first = self._undo(with_api=was_up)
         if was_up or not self._api_comes():
-            return found
+            return first
         self._site = site(self._config, self._reporter)
-        more = self._undo(with_api=True)
-        return Cleaned([*found.done, *more.done], more.failed)
+        second = self._undo(with_api=True)
+        return Cleaned([*first.done, *second.done], second.failed)
 
     def _undo(self, *, with_api: bool) -> Cleaned:
         kube = self._site.kube if with_api else None
         return clean(self._site.name, self._site.nodes.values(), self._site.power, kube, self._site.watchdog)
 
     def _revive(self) -> None:
-        """An earlier drill may have left the cluster without its API, and with it without the Lease."""
+        """Revert leftovers before acquiring the lease if they may be keeping the API down."""
         if not self._api_answers():
-            self._reporter.warn("the cluster's API does not answer: undoing what an earlier drill may have left")
+            self._reporter.warn("the cluster's API does not answer: reverting any leftovers of earlier drills")
             for line in self._undo_all().done:
                 self._reporter.note(line)
 
@@ -258,20 +249,20 @@ class Runs:
 
     def _api_comes(self) -> bool:
         with self._reporter.task("waiting for the cluster's API"):
-            until = time.monotonic() + _API_SECONDS
+            deadline = time.monotonic() + _API_SECONDS
             while not self._api_answers():
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     return False
                 process.pause(1.0)
         return True
 
     def _clean(self) -> None:
-        with self._reporter.task("looking for what earlier drills left"):
-            found = self._undo_all()
-        for line in found.done:
+        with self._reporter.task("checking for leftovers of earlier drills"):
+            result = self._undo_all()
+        for line in result.done:
             self._reporter.note(line)
-        if found.failed:
-            raise FaultFailed("\n".join(["an earlier drill left what cannot be undone:", *found.failed]))
+        if result.failed:
+            raise FaultFailed("\n".join(["cannot revert the leftovers of an earlier drill:", *result.failed]))
 
     def _cool_down(self) -> None:
         seconds = self._config.drills.cooldown

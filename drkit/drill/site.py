@@ -1,4 +1,4 @@
-"""The cluster that is drilled, and how all of it is reached: its API, its machines, whoever has their power."""
+"""The cluster under test: connections to its API, nodes, provider and watchdog."""
 
 from __future__ import annotations
 
@@ -35,19 +35,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Site:
-    """A cluster and what has to do with it.
+    """The connections to the cluster under test.
 
     Attributes:
-        name: the cluster's.
-        kube: its API.
-        prompt: the same for who has to know soon that it does not answer.
-        access: who asks it, and where.
-        apis: the same through each of its servers that this machine reaches, ``prompt`` first.
-        nodes: its machines, by the names that it has for them; servers first.
-        servers: the names of those that run the control plane.
-        power: whoever has their power and the load balancer; None where nobody is known.
-        watchdog: where the undo of a host's power waits; None where nowhere.
-        in_lab: whether it is a lab's.
+        fail_fast_api: like ``kube``, with short timeouts.
+        apis: one client per reachable API server, ``fail_fast_api`` first.
+        access: the API's address and credentials.
+        nodes: by node name, servers first.
+        servers: the names of the control plane nodes.
+        power: the provider's control of server power and the load balancer, if configured.
     """
 
     name: str
@@ -62,47 +58,44 @@ class Site:
     in_lab: bool
 
     def ways(self, prepared: Sequence[Prepared]) -> tuple[Sequence[Node], Sequence[Node]]:
-        """The nodes that probes may go through, the best first, and those that are hit.
-
-        No fault hits the former; SSH, at least, reaches them.
-        """
-        # Where the configuration names some of the servers, nobody knows how the others are logged in to.
-        hit = [name for each in prepared for name in each.hits if name in self.nodes]
-        cut = {name for each in prepared if each.disturbs_hosts or each.dies for name in each.hits}
-        by_preference = sorted(self.nodes, key=lambda name: (name in hit, name not in self.servers))
-        return [self.nodes[name] for name in by_preference if name not in cut], [self.nodes[name] for name in hit]
+        """Return the nodes that stay reachable over SSH, preferred ones first, and the affected nodes."""
+        # If the configuration lists only some servers, there is no SSH access to the others.
+        affected = [name for assessment in prepared for name in assessment.hits if name in self.nodes]
+        disrupted = {name for assessment in prepared if assessment.disturbs_hosts or assessment.dies for name in assessment.hits}
+        by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.servers))
+        return [self.nodes[name] for name in by_preference if name not in disrupted], [self.nodes[name] for name in affected]
 
 
 def site(config: Config, reporter: Reporter) -> Site:
-    """The configured cluster. Its API is asked which machines there are.
+    """Connect to the configured cluster and discover its nodes.
 
     Raises:
-        ConfigurationError: the configuration leads to no cluster.
-        SourceFailed: its API does not answer.
-        PreflightFailed: the provider of its machines does not.
+        ConfigurationError: no cluster is configured.
+        SourceFailed: the API does not respond.
+        PreflightFailed: the provider does not respond.
     """
     cluster = config.cluster
     connected = connect(cluster)
     if connected is None:
         raise ConfigurationError(
-            "cluster.kubeconfig: a drill needs the cluster's API", "name its kubeconfig, or: kubeconfig: ssh"
+            "cluster.kubeconfig: a drill needs the cluster's API", "set the path of a kubeconfig, or kubeconfig: ssh"
         )
     machines = machines_of(cluster, connected)
-    nodes = {each.name: reach(each.name, each.address, cluster.ssh) for each in machines}
-    servers = tuple(each.name for each in machines if each.is_server)
+    nodes = {machine.name: reach(machine.name, machine.address, cluster.ssh) for machine in machines}
+    servers = tuple(machine.name for machine in machines if machine.is_server)
     hosts = [nodes[name] for name in servers]
     power = _power(config, reporter)
     if config.drills.in_lab and power is not None:
         see_lab(cluster.name, nodes, power)
     access = _access(config, hosts)
     through_ssh = cluster.kubeconfig == "ssh"
-    prompt = tunnel.connect(hosts, PROMPT) if through_ssh else api.connect(access, PROMPT)
-    addresses = [each.address for each in machines if each.is_server]
+    fail_fast_api = tunnel.connect(hosts, PROMPT) if through_ssh else api.connect(access, PROMPT)
+    addresses = [machine.address for machine in machines if machine.is_server]
     return Site(
         cluster.name,
         connected,
-        prompt,
-        (prompt, *_others(access, addresses)),
+        fail_fast_api,
+        (fail_fast_api, *_others(access, addresses)),
         access,
         nodes,
         servers,
@@ -113,32 +106,27 @@ def site(config: Config, reporter: Reporter) -> Site:
 
 
 def see_lab(name: str, nodes: Iterable[str], power: Power) -> None:
-    """See that a cluster is the lab that its configuration calls it: a lab takes every scenario.
-
-    Args:
-        name: the lab's.
-        nodes: the names of the cluster's machines.
-        power: the lab's.
+    """Check that a cluster configured as a lab really is one, since labs allow every scenario.
 
     Raises:
-        ConfigurationError: it has a machine that no lab has, as where a lab's drkit.yaml was copied for it.
+        ConfigurationError: a node is not part of the lab, as when a lab's drkit.yaml was copied.
     """
-    strangers = [each for each in nodes if not power.has(each)]
-    if strangers:
+    foreign = [node for node in nodes if not power.has(node)]
+    if foreign:
         raise ConfigurationError(
-            f"drills.provider: lab, and {', '.join(strangers)} is no machine of the lab {name}",
-            "the provider of a real cluster is hetzner, or is left out",
+            f"drills.provider is lab, but {', '.join(foreign)} is not part of the lab {name}",
+            "for a real cluster, set drills.provider to hetzner or remove it",
         )
 
 
 def _others(access: Access, servers: Sequence[str]) -> list[HttpApi]:
-    """The API at the servers that the kubeconfig does not name, where they are reached from here."""
-    others = [each for each in servers if each != urlsplit(access.server).hostname and answers(each, API_PORT)]
-    return [api.connect(replace(access, server=f"https://{at(each, API_PORT)}"), PROMPT) for each in others]
+    """Return clients for the reachable servers that the kubeconfig does not name."""
+    others = [server for server in servers if server != urlsplit(access.server).hostname and answers(server, API_PORT)]
+    return [api.connect(replace(access, server=f"https://{at(server, API_PORT)}"), PROMPT) for server in others]
 
 
 def _access(config: Config, servers: list[Node]) -> Access:
-    """Who asks the API; where only SSH leads to it, the administrator that a server knows, at that server."""
+    """Return the API credentials. With ``kubeconfig: ssh``, read a server's admin kubeconfig."""
     if isinstance(config.cluster.kubeconfig, Path):
         return kubeconfig.read(config.cluster.kubeconfig)
     if config.cluster.kubeconfig == "in-cluster":
@@ -160,10 +148,10 @@ def _power(config: Config, reporter: Reporter) -> Power | None:
 
 
 def _watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | None:
-    named = config.drills.watchdog
-    if named is None:
+    host = config.drills.watchdog
+    if host is None:
         return None
-    if named == LOCAL:
+    if host == LOCAL:
         return LocalWatchdog()
-    node = nodes.get(named) or reach(named, named, config.cluster.ssh)
-    return HostWatchdog(node, [each for each in nodes.values() if each is not node])
+    node = nodes.get(host) or reach(host, host, config.cluster.ssh)
+    return HostWatchdog(node, [other for other in nodes.values() if other is not node])

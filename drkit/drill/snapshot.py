@@ -1,7 +1,6 @@
-"""What a drill has to know of a cluster before it chooses whom to hit: plain frozen values, from listed objects. Pure.
+"""An immutable view of a cluster's nodes, pods, services and databases, for choosing drill targets.
 
-The objects are the API's own, as ``drkit.cluster.kube`` gives them. They are not trusted: what lacks a name is passed
-over, and what has another shape than the API's documented one counts as not there.
+API objects are untrusted: objects without a name are skipped, and fields of the wrong type count as missing.
 """
 
 from __future__ import annotations
@@ -24,15 +23,7 @@ _SERVER_ROLES = frozenset({"control-plane", "master"})
 
 @dataclass(frozen=True)
 class Node:
-    """A node.
-
-    Attributes:
-        roles: such as ``control-plane`` and ``etcd``; none for a worker.
-        addresses: internal ones first.
-        ready: whether the cluster finds it ready.
-        schedulable: false where it is cordoned.
-        pod_ranges: the ranges that its pods' addresses are of.
-    """
+    """A node. ``roles`` is empty for a worker, and ``addresses`` lists internal addresses first."""
 
     name: str
     roles: tuple[str, ...] = ()
@@ -43,13 +34,12 @@ class Node:
 
     @property
     def is_server(self) -> bool:
-        """Whether it runs the control plane."""
         return bool(_SERVER_ROLES & set(self.roles))
 
 
 @dataclass(frozen=True)
 class Pod:
-    """A pod that is not about to go; ``node`` is empty where it has none yet."""
+    """A pod that is not terminating. ``node`` is empty until it is scheduled."""
 
     namespace: str
     name: str
@@ -63,12 +53,7 @@ class Pod:
 
 @dataclass(frozen=True)
 class Postgres:
-    """A cluster of CloudNativePG.
-
-    Attributes:
-        primary: its pod's name; empty while there is none.
-        instances: names of its pods.
-    """
+    """A CloudNativePG cluster with the names of its pods. ``primary`` is empty during a failover."""
 
     namespace: str
     name: str
@@ -81,7 +66,7 @@ class Postgres:
 
 @dataclass(frozen=True)
 class Pooler:
-    """A PgBouncer of CloudNativePG; ``kind`` is ``rw`` or ``ro``: what it leads to."""
+    """A CloudNativePG pooler. ``kind`` is ``rw`` or ``ro``."""
 
     namespace: str
     name: str
@@ -91,7 +76,7 @@ class Pooler:
 
 @dataclass(frozen=True)
 class Service:
-    """A service with an address of its own."""
+    """A Service with a cluster IP."""
 
     namespace: str
     name: str
@@ -105,12 +90,12 @@ class Service:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A cluster at one time; everything in order of its names.
+    """A cluster at one point in time, with objects sorted by name.
 
     Attributes:
-        api: where the API is served inside of the cluster, such as ``10.0.0.2:6443``.
-        targets: the nodes that the load balancer sends traffic to; None where no load balancer is known.
-        health: the URLs under ``health:`` of drkit.yaml.
+        api: the internal API endpoints, such as ``10.0.0.2:6443``.
+        targets: the nodes behind the load balancer; None if no load balancer is known.
+        health: the URLs under ``health:`` in drkit.yaml.
         servers: the kubeconfig's servers, such as ``https://192.0.2.10:6443``.
     """
 
@@ -125,25 +110,21 @@ class Snapshot:
     servers: tuple[str, ...] = ()
 
     def node(self, name: str) -> Node | None:
-        """The node of that name."""
-        return next((each for each in self.nodes if each.name == name), None)
+        return next((node for node in self.nodes if node.name == name), None)
 
     def pod(self, namespace: str, name: str) -> Pod | None:
-        """The pod of that name."""
-        return next((each for each in self.pods if (each.namespace, each.name) == (namespace, name)), None)
+        return next((pod for pod in self.pods if (pod.namespace, pod.name) == (namespace, name)), None)
 
     def poolers_of(self, cluster: Postgres) -> tuple[Pooler, ...]:
-        """The poolers that lead to a cluster."""
         return tuple(
-            each for each in self.poolers if (each.namespace, each.cluster) == (cluster.namespace, cluster.name)
+            pooler for pooler in self.poolers if (pooler.namespace, pooler.cluster) == (cluster.namespace, cluster.name)
         )
 
     def pods_of_pooler(self, pooler: Pooler) -> tuple[Pod, ...]:
-        """A pooler's pods."""
         return tuple(
-            each
-            for each in self.pods
-            if each.namespace == pooler.namespace and each.labels.get(POOLER_LABEL) == pooler.name
+            pod
+            for pod in self.pods
+            if pod.namespace == pooler.namespace and pod.labels.get(POOLER_LABEL) == pooler.name
         )
 
 
@@ -155,27 +136,22 @@ def from_objects(
     services: Iterable[Object] = (),
     endpoint_slices: Iterable[Object] = (),
 ) -> Snapshot:
-    """A cluster from what its API lists. What is known from elsewhere is added by ``dataclasses.replace``.
+    """Build a snapshot from API objects.
 
     Args:
-        nodes: all Node objects.
-        pods: the Pods of all namespaces.
-        clusters: CloudNativePG's ``clusters``; none where it is not installed.
-        poolers: its ``poolers``.
-        services: the Services of all namespaces; those of ``kube-system`` and of the clusters are enough.
-        endpoint_slices: among others those of the service ``kubernetes`` in ``default``: where the API is served.
-            Without them it is taken to be port 6443 of each server.
+        endpoint_slices: should include those of ``default/kubernetes``. Otherwise the API is assumed on port 6443 of
+            each server.
     """
-    seen = _sorted(_node(each) for each in nodes)
+    parsed_nodes = _sorted(_node(node) for node in nodes)
     instances = tuple(pods)
     return Snapshot(
-        seen,
-        _sorted(_pod(each) for each in instances),
-        _sorted(_postgres(each, instances) for each in clusters),
-        _sorted(_pooler(each) for each in poolers),
-        _sorted(_service(each) for each in services),
+        parsed_nodes,
+        _sorted(_pod(pod) for pod in instances),
+        _sorted(_postgres(cluster, instances) for cluster in clusters),
+        _sorted(_pooler(pooler) for pooler in poolers),
+        _sorted(_service(service) for service in services),
         _api(endpoint_slices)
-        or tuple(at(each.addresses[0], API_PORT) for each in seen if each.is_server and each.addresses),
+        or tuple(at(node.addresses[0], API_PORT) for node in parsed_nodes if node.is_server and node.addresses),
     )
 
 
@@ -183,9 +159,9 @@ Named = TypeVar("Named", Node, Pod, Postgres, Pooler, Service)
 
 
 def _sorted(found: Iterable[Named]) -> tuple[Named, ...]:
-    """Those that have a name, in its order."""
+    """Sort by namespace and name, dropping items without a name."""
     return tuple(
-        sorted((each for each in found if each.name), key=lambda each: (getattr(each, "namespace", ""), each.name))
+        sorted((item for item in found if item.name), key=lambda item: (getattr(item, "namespace", ""), item.name))
     )
 
 
@@ -193,15 +169,15 @@ def _node(given: Object) -> Node:
     labels = fields.strings(given, "metadata", "labels")
     spec = fields.mapping(given, "spec")
     addresses = [
-        (fields.text(each, "type"), fields.text(each, "address"))
-        for each in fields.items(given, "status", "addresses")
-        if fields.text(each, "type") in _ADDRESSES and fields.text(each, "address")
+        (fields.text(entry, "type"), fields.text(entry, "address"))
+        for entry in fields.items(given, "status", "addresses")
+        if fields.text(entry, "type") in _ADDRESSES and fields.text(entry, "address")
     ]
-    ranges = [each for each in fields.items(spec, "podCIDRs") if isinstance(each, str)]
+    ranges = [cidr for cidr in fields.items(spec, "podCIDRs") if isinstance(cidr, str)]
     return Node(
         fields.text(given, "metadata", "name"),
         tuple(sorted(label.removeprefix(_ROLE) for label in labels if label.startswith(_ROLE))),
-        tuple(address for _, address in sorted(addresses, key=lambda each: _ADDRESSES.index(each[0]))),
+        tuple(address for _, address in sorted(addresses, key=lambda entry: _ADDRESSES.index(entry[0]))),
         fields.condition(given, "Ready"),
         not spec.get("unschedulable"),
         tuple(ranges or filter(None, [fields.text(spec, "podCIDR")])),
@@ -213,10 +189,10 @@ _ADDRESSES = ("InternalIP", "ExternalIP")
 
 def _pod(given: Object) -> Pod:
     ended = fields.text(given, "status", "phase") in _ENDED
-    going = ended or bool(fields.mapping(given, "metadata").get("deletionTimestamp"))
+    terminating = ended or bool(fields.mapping(given, "metadata").get("deletionTimestamp"))
     return Pod(
         fields.text(given, "metadata", "namespace"),
-        "" if going else fields.text(given, "metadata", "name"),
+        "" if terminating else fields.text(given, "metadata", "name"),
         fields.text(given, "spec", "nodeName"),
         fields.condition(given, "Ready"),
         fields.strings(given, "metadata", "labels"),
@@ -233,10 +209,10 @@ def _postgres(given: Object, pods: Iterable[Object]) -> Postgres:
         fields.text(pod, "metadata", "name")
         for pod in pods
         if fields.text(pod, "metadata", "namespace") == namespace
-        # Its poolers' pods have the label as well.
+        # Pooler pods carry the cluster label too.
         and fields.strings(pod, "metadata", "labels").get(CLUSTER_LABEL) == name
         and not fields.strings(pod, "metadata", "labels").get(POOLER_LABEL)
-        and not any(fields.text(each, "kind") == "Job" for each in fields.items(pod, "metadata", "ownerReferences"))
+        and not any(fields.text(owner, "kind") == "Job" for owner in fields.items(pod, "metadata", "ownerReferences"))
     )
     return Postgres(namespace, name, primary if primary == target else "", tuple(filter(None, instances)))
 
@@ -256,27 +232,26 @@ def _service(given: Object) -> Service:
         fields.text(given, "metadata", "namespace"),
         fields.text(given, "metadata", "name") if address not in {"", "None"} else "",
         address,
-        tuple(filter(None, (fields.whole(each, "port") for each in fields.items(given, "spec", "ports")))),
+        tuple(filter(None, (fields.whole(port, "port") for port in fields.items(given, "spec", "ports")))),
         fields.strings(given, "metadata", "labels"),
     )
 
 
 def _api(slices: Iterable[Object]) -> tuple[str, ...]:
-    """Where the service ``kubernetes`` leads to."""
-    found = set()
-    for each in slices:
+    endpoints = set()
+    for endpoint_slice in slices:
         if (
-            fields.text(each, "metadata", "namespace"),
-            fields.strings(each, "metadata", "labels").get(_SLICE_LABEL),
+            fields.text(endpoint_slice, "metadata", "namespace"),
+            fields.strings(endpoint_slice, "metadata", "labels").get(_SLICE_LABEL),
         ) != _API_SERVICE:
             continue
-        ports = [port for port in (fields.whole(one, "port") for one in fields.items(each, "ports")) if port]
-        for endpoint in fields.items(each, "endpoints"):
+        ports = [port for port in (fields.whole(entry, "port") for entry in fields.items(endpoint_slice, "ports")) if port]
+        for endpoint in fields.items(endpoint_slice, "endpoints"):
             addresses = [
                 address for address in fields.items(endpoint, "addresses") if isinstance(address, str) and address
             ]
-            found |= {at(address, port) for address in addresses for port in ports}
-    return tuple(sorted(found))
+            endpoints |= {at(address, port) for address in addresses for port in ports}
+    return tuple(sorted(endpoints))
 
 
 _SLICE_LABEL = "kubernetes.io/service-name"
@@ -284,5 +259,5 @@ _API_SERVICE = ("default", "kubernetes")
 
 
 def at(address: str, port: int) -> str:
-    """An address and a port as one text; IPv6 goes into brackets."""
+    """Return ``address:port``, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

@@ -16,13 +16,9 @@ _WORD = "stand-in"
 
 
 def stand_ins(found: Mapping[str, Sequence[Object]]) -> tuple[str, ...]:
-    """Those that say so, by the name or a label of whoever runs them.
-
-    Args:
-        found: the cluster's objects by kind, as ``drkit.drill.look.objects`` gives them.
-    """
+    """Return the workloads whose name or labels mark them as simulations of a real component."""
     kinds = (whole.DEPLOYMENT, whole.STATEFUL_SET, whole.DAEMON_SET)
-    return tuple(sorted({_named(each) for kind in kinds for each in found.get(kind, ()) if _says_so(each)}))
+    return tuple(sorted({_named(workload) for kind in kinds for workload in found.get(kind, ()) if _says_so(workload)}))
 
 
 def _named(thing: Object) -> str:

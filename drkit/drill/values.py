@@ -1,11 +1,11 @@
-"""What a drill speaks of: probes, faults and scenarios as they are resolved for one cluster. Plain frozen values.
+"""A scenario resolved for one cluster: its probes, their request paths, and its injections.
 
-They hold no secret: all of them go into the record.
+These values are written to the record, so they must not contain secrets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping  # noqa: TC003 - shape.py reads the annotations
+from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -13,9 +13,9 @@ HTTP, TCP, DNS = "http", "tcp", "dns"
 SQL_READ, SQL_WRITE = "sql-read", "sql-write"
 KUBE_API, CONTROL = "kube-api", "control"
 HIT = "hit"
-"""What stands under ``via`` in the options of probes that go through a node that is hit."""
+"""The ``via`` option of probes that tunnel through an affected node."""
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
-"""What a scenario can ask for; every drill has a ``control`` probe of its own beside them."""
+"""The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""
 
 PROMOTED, RESCHEDULED = "promoted", "rescheduled"
 EXPECTATIONS = (PROMOTED, RESCHEDULED)
@@ -24,22 +24,22 @@ HOLDS = (NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT)
 
 
 BACKUP = "backup"
-"""What can run while faults are there."""
+"""The only job that can run during the fault phase."""
 
 
 @dataclass(frozen=True)
 class Probe:
-    """One target that is asked again and again.
+    """An endpoint that is requested at a fixed rate.
 
     Attributes:
         name: unique within a drill, such as ``page/docfast.example``.
         kind: one of ``PROBE_KINDS``, or ``control``.
-        where: what is asked, for people: a URL, ``10.0.0.2:5432/docfast``, a DNS name.
-        every: seconds from one question to the next, whatever became of the one before.
-        timeout: seconds after which a question has failed.
-        window: seconds that it may fail for; None where it is watched and not judged.
-        session: whether one long-lived connection is asked beside the new ones.
-        options: where exactly it is asked, by its kind; ``drkit.drill.choose`` says which words there are.
+        where: the endpoint as shown in reports.
+        every: seconds between requests, regardless of responses.
+        timeout: seconds until a request fails.
+        window: the longest allowed outage in seconds; None if the probe is not judged.
+        session: whether to use one long-lived connection in addition to new ones.
+        options: depend on the kind; see ``resolve_probes``.
     """
 
     name: str
@@ -53,19 +53,19 @@ class Probe:
 
 
 CONTROL_PROBE = Probe("control", CONTROL, "this machine", every=0.2, timeout=1.0, window=None)
-"""Every drill has it beside its own. It asks a socket of this machine: what fails here is no target's fault."""
+"""Probes a local socket, to detect failures that are caused by this machine."""
 
 
 @dataclass(frozen=True)
 class Injection:
-    """One fault, on whom, and for how long.
+    """A fault with its target and timing.
 
     Attributes:
-        fault: its kind, such as ``power-off``: a module of ``drkit.drill.faults``.
-        target: whom it hits: a node's name, or ``namespace/pod``.
-        after: seconds from the injection of the one before (from the end of the steady state for the first).
-        lasts: seconds after which it is undone.
-        options: what its kind takes more, such as ``{"delay_ms": 200}``.
+        fault: the kind, such as ``power-off``.
+        target: a node's name, or ``namespace/pod``.
+        after: seconds since the previous injection, or since the steady state for the first.
+        lasts: seconds until the revert.
+        options: depend on the kind; see ``drkit.drill.scenario.kinds``.
     """
 
     fault: str
@@ -77,17 +77,16 @@ class Injection:
 
 @dataclass(frozen=True)
 class Drill:
-    """A scenario, resolved for one cluster: what is in a record's first entry.
+    """A scenario resolved for one cluster, as stored in the first entry of a record.
 
     Attributes:
-        scenario: its name: that of its file, without ``.yaml``.
-        steady_seconds: how long every probe has to succeed before the first fault.
-        needed: successes in a row that end an outage.
-        settle_seconds: how long, after the last undo, the cluster may take until it is whole again.
-        expect: of ``EXPECTATIONS``.
-        hold: of ``HOLDS``.
-        during: what runs while the faults are there: ``backup``, or nothing.
-        lab_only: whether no real cluster may ever take it.
+        scenario: the file name without ``.yaml``.
+        steady_seconds: how long every probe must succeed before the first fault.
+        needed: the number of consecutive successes that end an outage.
+        settle_seconds: how long the cluster may take to recover after the last revert.
+        expect: a subset of ``EXPECTATIONS``.
+        hold: a subset of ``INVARIANTS``.
+        during: the job to run during the fault phase: ``backup`` or empty.
     """
 
     scenario: str
@@ -103,30 +102,29 @@ class Drill:
     lab_only: bool = False
 
     def as_json(self) -> dict[str, Any]:
-        """As the record has it; ``from_json`` is the inverse."""
         return asdict(self)
 
 
 def series_name(probe: str, *, session: bool) -> str:
-    """What a series of questions is called: by its probe, and whether that asked over its long-lived connection."""
+    """Return the display name of a probe's series of requests."""
     return f"{probe} (session)" if session else probe
 
 
 def from_json(data: Mapping[str, Any]) -> Drill:
-    """The inverse of ``Drill.as_json``.
+    """Parse the result of ``Drill.as_json``.
 
     Raises:
-        ValueError: it is none.
+        ValueError: the data does not describe a drill.
     """
     try:
         return Drill(
             **{
                 **data,
-                "probes": tuple(Probe(**each) for each in data["probes"]),
-                "injections": tuple(Injection(**each) for each in data["injections"]),
+                "probes": tuple(Probe(**probe) for probe in data["probes"]),
+                "injections": tuple(Injection(**injection) for injection in data["injections"]),
                 "expect": tuple(data["expect"]),
                 "hold": tuple(data["hold"]),
             }
         )
     except (KeyError, TypeError) as error:
-        raise ValueError(f"no drill: {error}") from None
+        raise ValueError(f"invalid drill: {error}") from error

@@ -1,4 +1,7 @@
-"""What a drill's record comes to: plain frozen values, which the judge makes and reports show. Times in seconds."""
+"""The verdict of a drill, as computed by the judge and shown in reports.
+
+Durations are in seconds. Points in time are seconds since the start of the record.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,7 @@ if TYPE_CHECKING:
 
 KEPT, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
 OUTCOMES = (KEPT, EXCEEDED, INVALID, LOST)
-"""From best to worst; the worst that holds is the verdict. Lost writes are worse than an invalid run: they were seen,
-whatever else was."""
+"""From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
 EXIT_CODES = {KEPT: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
 
 DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER = (
@@ -25,12 +27,12 @@ DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER = (
 )
 REPLICATION = "synchronous replication"
 PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION)
-"""What the seconds of an outage went into; ``rescheduling``: until a pod that was lost is ready on another node."""
+"""The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """A part of an outage, from and to (seconds since the record's begin), and what shows it."""
+    """One phase of an outage. ``why`` is the evidence for it."""
 
     name: str
     began: float
@@ -39,29 +41,24 @@ class Part:
 
     @property
     def seconds(self) -> float:
-        """How long it took."""
         return self.ended - self.began
 
 
 @dataclass(frozen=True)
 class Outage:
-    """A time in which a probe failed.
+    """A period in which a probe failed.
 
     Attributes:
-        first_failure: when the first question that failed was to leave.
-        last_failure: likewise the last one.
-        first_success: likewise the first one of the successes in a row that ended it, or where its answer came after
-            the next question was due, when that came; None where nothing ended it.
-        seconds: how long: from the first failure to that success, or to the last question where nothing ended it.
-        error: how far off ``seconds`` may be, to either side: the time between two questions, and where those at the
-            outage's edges left late, by how much.
-        failed: how many questions failed, were answered too late or have an unknown outcome, of the ``sent`` ones
-            between.
-        flapped: how many questions succeeded before the outage had ended.
-        parts: where its seconds went.
-        said: what most of the questions say that failed, and how many of them.
-        hidden: seconds at its end in which nobody asked, as a session was busy with a question that failed: it may have
-            been over by then.
+        first_failure: when the first failed request was due.
+        last_failure: when the last failed request was due.
+        first_success: when the first of the successes that ended the outage was due, or when its response arrived if
+            that took more than one interval. None if the outage never ended.
+        seconds: from the first failure to that success, or else to the last request.
+        error: the uncertainty of ``seconds``: the probe interval plus any send delay at the edges.
+        failed: how many of the ``sent`` requests failed, timed out or have an unknown outcome.
+        flapped: how many requests succeeded during the outage.
+        said: the most frequent error and its count.
+        hidden: unobserved seconds at the end, while the session was blocked by a request that later failed.
     """
 
     first_failure: float
@@ -78,24 +75,22 @@ class Outage:
 
     @property
     def shown(self) -> float:
-        """For how long it certainly was out, as far as questions were asked."""
+        """The duration without the unobserved end."""
         return round(self.seconds - self.hidden, 6)
 
 
 @dataclass(frozen=True)
 class Series:
-    """What became of one probe's questions, over new connections or over its long-lived one.
+    """The results of one probe, either over new connections or over its long-lived session.
 
     Attributes:
-        window: what it was allowed; None where it is not judged.
-        longest: seconds of its longest outage; 0 where there was none.
-        beyond: by how much that exceeded the window; negative or 0 where it was kept; None where it is not judged.
-            Of an outage that nothing ended it is what is known, and at least ``every``.
-        lateness_p99: how late its questions left, 99th percentile.
-        latency_p50: from when a question was to leave to its success; median and 99th percentile. One that was not
-            asked counts as answered with the next one.
-        not_asked: how many did not leave, since the session was busy: beside the ``sent`` ones.
-        predicted: what the settings made us expect, and its error; None where nothing was predicted.
+        window: the longest allowed outage; None if the probe is not judged.
+        longest: the duration of the longest outage, or 0.
+        beyond: ``longest`` minus ``window``; None if not judged. At least ``every`` if an outage never ended.
+        lateness_p99: the 99th percentile of the send delay.
+        latency_p50: the median time from due to success. A skipped request completes with the next one.
+        predicted: the outage predicted from the cluster's settings, if any.
+        not_asked: the requests skipped because the session was busy; not included in ``sent``.
     """
 
     probe: str
@@ -120,7 +115,7 @@ class Series:
 
 @dataclass(frozen=True)
 class FaultSeen:
-    """A fault: when it was sent, acknowledged, observed and undone (seconds since the record's begin)."""
+    """When a fault was sent, acknowledged, observed and reverted."""
 
     fault: str
     target: str
@@ -133,28 +128,27 @@ class FaultSeen:
 
 @dataclass(frozen=True)
 class Happened:
-    """Something that was expected, or is worth telling: ``promoted`` who, when; ``rescheduled`` what, when."""
+    """A notable event, such as a promotion or a rescheduled pod. ``who`` is its subject."""
 
     what: str
     who: str
     at: float
     after: float
-    """Seconds since the fault that came before it was sent."""
+    """Seconds since the preceding fault was sent."""
 
 
 @dataclass(frozen=True)
 class Ledger:
-    """What became of the writes of one probe.
+    """The writes of one probe, compared with the rows found afterwards.
 
     Attributes:
-        acknowledged: how many; likewise ``failed`` and ``unknown``.
-        lost: numbers of rows that were acknowledged and are on no instance, or lack on one that has to have them.
-        missing: for each instance, how many acknowledged rows it lacks.
-        duplicated: numbers of rows that are there more than once.
-        strangers: rows that nobody ever tried to write.
-        unknown_done: of the unknown ones, how many are there.
-        two_primaries: what shows that two servers acknowledged at once; empty where nothing does.
-        unchecked: instances that could not be asked; ``primary`` where none that could is it.
+        lost: acknowledged rows that are missing everywhere, or on an instance that must have them.
+        missing: the number of missing acknowledged rows per instance.
+        duplicated: rows that exist more than once.
+        strangers: the number of rows that the probe never tried to write.
+        unknown_done: how many writes with an unknown outcome were committed.
+        two_primaries: evidence that two servers acknowledged writes at the same time, if any.
+        unchecked: instances that could not be queried, and ``primary`` if no queried instance has that role.
     """
 
     probe: str
@@ -172,13 +166,12 @@ class Ledger:
 
 @dataclass(frozen=True)
 class PatchesSeen:
-    """The patches of ``drkit.yaml`` at a drill's end.
+    """The state of the declared patches at the end of a drill.
 
     Attributes:
-        declared: how many there are.
-        before: how many of them were in the cluster before the drill.
-        lost: which of these are not any more, and which fields; empty where all are.
-        said: why that could not be seen.
+        before: how many were applied before the drill.
+        lost: the patches and fields that are no longer applied.
+        said: the error if the check failed.
     """
 
     declared: int
@@ -189,18 +182,19 @@ class PatchesSeen:
 
 @dataclass(frozen=True)
 class Verdict:
-    """The judge's word.
+    """The result of a drill.
 
     Attributes:
-        outcome: ``kept``, ``exceeded``, ``lost`` or ``invalid``.
-        reasons: one sentence each; what made it worse than ``kept``.
-        notes: what a reader should know besides, such as that a part of the cluster is a stand-in.
-        series: in the drill's order; new connections before the long-lived one; the control probe last.
-        ended: how the record ends (seconds since its begin).
-        expect: what the drill expected to happen, and ``hold`` what had to hold: of the values in ``values.py``.
-        patches: what became of the declared patches, where they had to be kept.
-        stand_ins: parts of the cluster that were not the real ones: its windows prove nothing of those.
-        unsound: whether something makes the run invalid, also where lost writes are the worse outcome.
+        outcome: the worst of ``OUTCOMES`` that applies.
+        reasons: why the outcome is worse than ``kept``.
+        notes: remarks that do not affect the outcome.
+        series: in the drill's order, new connections before the session, the control probe last.
+        ended: when the record ends.
+        expect: the drill's expected events.
+        hold: the drill's invariants.
+        patches: None unless the drill requires ``patches kept``.
+        stand_ins: simulated components. Their timing says nothing about the real ones.
+        unsound: whether the run is invalid, even if lost writes determine the outcome.
     """
 
     run: str
@@ -224,21 +218,19 @@ class Verdict:
 
     @property
     def proves(self) -> bool:
-        """Whether its windows are those of the cluster."""
+        """Whether the measured outages can be trusted."""
         return self.outcome != INVALID and not self.unsound
 
     @property
     def exit_code(self) -> int:
-        """What the command ends with."""
         return EXIT_CODES[self.outcome]
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {**asdict(self), "exit_code": self.exit_code}
 
 
 def of_stand_ins(names: Iterable[str]) -> str:
-    """What has to stand beside the windows of a cluster with stand-ins; nothing where all is real."""
-    named = ", ".join(names)
-    said = "these windows neither prove nor refute what is claimed of the reference cluster"
-    return f"stand-ins: {named}: {said}" if named else ""
+    """Return the caveat for results that were measured with stand-ins; empty if there were none."""
+    joined = ", ".join(names)
+    caveat = "these windows neither prove nor refute what is claimed of the reference cluster"
+    return f"stand-ins: {joined}: {caveat}" if joined else ""

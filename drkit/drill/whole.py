@@ -1,6 +1,6 @@
-"""Whether a cluster is whole: what is not as its own objects want it, in sentences. Pure.
+"""Cluster health: the objects that are not in their desired state.
 
-What was already unwell before a drill is told, and refuses it; it is not the drill's fault (``blamed``).
+Problems that exist before a drill are a reason to refuse it, and are never attributed to it.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
 NODE, POD, CLUSTER = "Node", "Pod", "Cluster"
 DEPLOYMENT, STATEFUL_SET, DAEMON_SET = "Deployment", "StatefulSet", "DaemonSet"
 KINDS = (NODE, DEPLOYMENT, STATEFUL_SET, DAEMON_SET, CLUSTER, POD)
-"""What is looked at; ``Cluster`` is CloudNativePG's."""
+"""The kinds that are checked. ``Cluster`` is the CloudNativePG resource."""
 HEALTHY = "Cluster in healthy state"
-"""CloudNativePG's word for it (api/v1/cluster_types.go)."""
+"""CloudNativePG's healthy phase (api/v1/cluster_types.go)."""
 _VOTER = "EtcdIsVoter"
-"""What k3s says of a node's member of etcd (pkg/etcd/etcd.go)."""
+"""The node condition that k3s sets for etcd members (pkg/etcd/etcd.go)."""
 _STUCK = timedelta(seconds=15)
-"""How much later than its time a pod may go: the clocks of two machines differ, and somebody has to take it away."""
+"""Allows for clock skew and cleanup time before a terminating pod counts as stuck."""
 
 
 @dataclass(frozen=True, order=True)
 class Problem:
-    """Who is not well, such as ``Deployment docfast/docfast``, and how: ``has 1 of 2 pods ready``."""
+    """An unhealthy object, for example ``Deployment docfast/docfast`` ``has 1 of 2 pods ready``."""
 
     who: str
     said: str
@@ -50,40 +50,39 @@ def problems(
     targets: Iterable[TargetHealth] = (),
     expected: Mapping[str, Sequence[Object]] | None = None,
 ) -> tuple[Problem, ...]:
-    """What is not as it should be, in order; nothing where all is well.
+    """Return the cluster's health problems, sorted.
 
     Args:
-        objects: all objects of each of ``KINDS``.
-        now: the time.
-        targets: how the load balancer finds its targets.
-        expected: the objects as they were before: what is missing now is a problem as well, pods apart.
+        objects: all objects of ``HEALTH_KINDS``, by kind.
+        targets: the load balancer's health checks.
+        expected: an earlier listing. Objects missing since then are problems too, except for pods.
     """
     found = [
-        Problem(_who(kind, each), said)
+        Problem(_who(kind, resource), message)
         for kind in KINDS
-        for each in objects.get(kind, ())
-        if (said := _of(kind, each, now))
+        for resource in objects.get(kind, ())
+        if (message := _of(kind, resource, now))
     ]
     found += [
-        Problem(f"the load balancer's target {each.target}:{each.port}", f"is {each.status}")
-        for each in targets
-        if each.status != TARGET_HEALTHY
+        Problem(f"the load balancer's target {health.target}:{health.port}", f"is {health.status}")
+        for health in targets
+        if health.status != TARGET_HEALTHY
     ]
-    found += [Problem(who, "is not there any more") for who in _missing(objects, expected or {})]
+    found += [Problem(subject, "no longer exists") for subject in _missing(objects, expected or {})]
     return tuple(sorted(found))
 
 
 def blamed(found: Iterable[Problem], before: Collection[Problem]) -> tuple[Problem, ...]:
-    """Those of who was well before."""
-    already = {each.who for each in before}
-    return tuple(each for each in found if each.who not in already)
+    """Return the problems of objects that were healthy before."""
+    already_unhealthy = {problem.who for problem in before}
+    return tuple(problem for problem in found if problem.who not in already_unhealthy)
 
 
 def _missing(objects: Mapping[str, Sequence[Object]], expected: Mapping[str, Sequence[Object]]) -> Iterator[str]:
     for kind in KINDS:
         if kind != POD:
-            there = {_who(kind, each) for each in objects.get(kind, ())}
-            yield from (who for each in expected.get(kind, ()) if (who := _who(kind, each)) not in there)
+            present = {_who(kind, resource) for resource in objects.get(kind, ())}
+            yield from (subject for resource in expected.get(kind, ()) if (subject := _who(kind, resource)) not in present)
 
 
 def _who(kind: str, thing: Object) -> str:
@@ -91,13 +90,12 @@ def _who(kind: str, thing: Object) -> str:
 
 
 def named(kind: str, namespace: str, name: str) -> str:
-    """An object as a ``Problem`` calls it."""
-    called = {NODE: "node", POD: "pod", CLUSTER: "PostgreSQL cluster"}.get(kind, kind)
-    return f"{called} {namespace}/{name}" if namespace else f"{called} {name}"
+    """Return the name of an object as used in ``HealthProblem.subject``."""
+    label = {NODE: "node", POD: "pod", CLUSTER: "PostgreSQL cluster"}.get(kind, kind)
+    return f"{label} {namespace}/{name}" if namespace else f"{label} {name}"
 
 
 def _of(kind: str, thing: Object, now: datetime) -> str:
-    """What is wrong with one object; empty where it is well."""
     match kind:
         case "Node":
             return _node(thing)
@@ -118,47 +116,47 @@ def _node(thing: Object) -> str:
         return "is not ready"
     if fields.mapping(thing, "spec").get("unschedulable"):
         return "is cordoned"
-    return "" if votes(thing) else "is no voting member of etcd"
+    return "" if votes(thing) else "is not a voting member of etcd"
 
 
 def votes(node: Object) -> bool:
-    """Whether a node's member of etcd votes; of a node that says nothing of it, nothing else is known."""
-    says = {fields.text(each, "type") for each in fields.items(node, "status", "conditions")}
-    return _VOTER not in says or fields.condition(node, _VOTER)
+    """Return whether a node's etcd member votes. Assume so if the node has no such condition."""
+    conditions = {fields.text(condition, "type") for condition in fields.items(node, "status", "conditions")}
+    return _VOTER not in conditions or fields.condition(node, _VOTER)
 
 
 def _pod(thing: Object, now: datetime) -> str:
-    until = fields.text(thing, "metadata", "deletionTimestamp")
+    deadline = fields.text(thing, "metadata", "deletionTimestamp")
     try:
-        late = bool(until) and now > from_text(until) + _STUCK
+        late = bool(deadline) and now > from_text(deadline) + _STUCK
     except (ValueError, OverflowError):
         late = True
-    return f"should have been gone at {until}" if late else ""
+    return f"should have terminated at {deadline}" if late else ""
 
 
 def _cluster(thing: Object) -> str:
-    ready, wanted = fields.whole(thing, "status", "readyInstances"), fields.whole(thing, "spec", "instances") or 1
+    ready, desired = fields.whole(thing, "status", "readyInstances"), fields.whole(thing, "spec", "instances") or 1
     phase = fields.text(thing, "status", "phase") or "unknown"
     primary, target = fields.text(thing, "status", "currentPrimary"), fields.text(thing, "status", "targetPrimary")
-    if phase != HEALTHY or ready != wanted:
-        return f"is not healthy: {phase}, {ready} of {wanted} ready"
-    return "" if primary == target else f"changes its primary from {primary} to {target}"
+    if phase != HEALTHY or ready != desired:
+        return f"is not healthy: {phase}, {ready} of {desired} ready"
+    return "" if primary == target else f"is switching its primary from {primary} to {target}"
 
 
 def _replicas(thing: Object) -> int:
-    wanted: Any = fields.mapping(thing, "spec").get("replicas")
-    return wanted if isinstance(wanted, int) else 1
+    desired: Any = fields.mapping(thing, "spec").get("replicas")
+    return desired if isinstance(desired, int) else 1
 
 
 def _ready(thing: Object, wanted: int, counted: str) -> str:
     ready = fields.whole(thing, "status", counted)
     if ready < wanted:
         return f"has {ready} of {wanted} pods ready"
-    seen = fields.whole(thing, "status", "observedGeneration") >= fields.whole(thing, "metadata", "generation")
-    return "" if seen else "was changed, and nobody has seen that yet"
+    observed = fields.whole(thing, "status", "observedGeneration") >= fields.whole(thing, "metadata", "generation")
+    return "" if observed else "has a change that its controller has not observed yet"
 
 
 def _rolled_out(thing: Object) -> str:
-    updated, wanted = fields.whole(thing, "status", "updatedReplicas"), _replicas(thing)
+    updated, desired = fields.whole(thing, "status", "updatedReplicas"), _replicas(thing)
     paused = fields.mapping(thing, "spec").get("paused")
-    return "" if paused or updated >= wanted else f"is being rolled out: {updated} of {wanted} pods are new"
+    return "" if paused or updated >= desired else f"is being rolled out: {updated} of {desired} pods are new"

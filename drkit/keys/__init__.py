@@ -1,1 +1,1 @@
-"""Escrow of what opens the backups, and rotation of it."""
+"""Escrow and rotation of the keys and passphrases that protect the backups."""

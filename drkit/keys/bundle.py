@@ -1,6 +1,6 @@
-"""What an escrow bundle holds, as a plain value, and its form: ``tar``, ``gzip``, then age. Pure.
+"""The contents and file format of an escrow bundle: tar, gzip, then age (age-encryption.org/v1).
 
-So ``age -d -i IDENTITY BUNDLE | tar -xz`` opens it where drkit is not. Equal contents give equal bytes, before age.
+``age -d -i IDENTITY BUNDLE | tar -xz`` opens a bundle without drkit. Packing is deterministic before encryption.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ README = "READ-ME-FIRST.txt"
 KEYS = "keys"
 LARGEST_FILE_BYTES = 1024 * 1024
 _LARGEST_BYTES = 16 * 1024 * 1024
-"""Unpacked. Whoever has a recipient's public key can make a bundle, so what is in one is not trusted."""
+"""A public key is enough to create a bundle, so its contents are untrusted."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _SCRYPT = {"n": 2**14, "r": 8, "p": 1}
 """About 30 ms: a fingerprint must not be a quick way to try passphrases (RFC 7914)."""
@@ -35,15 +35,13 @@ _SCRYPT = {"n": 2**14, "r": 8, "p": 1}
 
 @dataclass(frozen=True)
 class Item:
-    """One thing in a bundle.
+    """One file in a bundle.
 
-    Args:
-        name: its place in ``drkit.yaml``, such as ``vaults.cluster.passphrase``; else what it is called.
-        what: what it is for, in words.
-        file: its path in the bundle.
-        content: its bytes.
-        essential: whether nothing can be restored without it, so that it stands on paper too.
-        judged: what of it decides whether an escrow is out of date; nothing for what changes without harm.
+    Attributes:
+        name: the key in ``drkit.yaml`` if there is one, such as ``vaults.cluster.passphrase``.
+        file: the path in the bundle.
+        essential: whether every restore needs the item, so that the paper copy must include it.
+        fingerprint_input: the bytes whose change makes the escrow outdated; empty if changes are harmless.
     """
 
     name: str
@@ -56,7 +54,7 @@ class Item:
 
 @dataclass(frozen=True)
 class Missing:
-    """What should be in it and is not, and why."""
+    """An item that could not be included, with the reason."""
 
     name: str
     why: str
@@ -64,7 +62,7 @@ class Missing:
 
 @dataclass(frozen=True)
 class VaultFacts:
-    """A vault as the page and the text name it; ``encryption`` is Borg's word, both are empty without a repository."""
+    """A vault at export time. ``repository_id`` and ``encryption`` are empty if it has no repository yet."""
 
     name: str
     url: str
@@ -76,7 +74,7 @@ class VaultFacts:
 
 @dataclass(frozen=True)
 class Material:
-    """All that there is to be kept."""
+    """Everything that goes into a bundle."""
 
     cluster: str
     vaults: tuple[VaultFacts, ...]
@@ -85,15 +83,15 @@ class Material:
     missing: tuple[Missing, ...]
 
     def essentials(self) -> Material:
-        """Without what can be done without."""
-        kept = tuple(each for each in self.items if each.essential)
-        left = tuple(Missing(each.name, "not essential: left off the paper") for each in self.items if each not in kept)
-        return Material(self.cluster, self.vaults, self.public_keys, kept, (*self.missing, *left))
+        """Return a copy with only the essential items."""
+        essential = tuple(item for item in self.items if item.essential)
+        omitted = tuple(Missing(item.name, "not essential: omitted from the paper copy") for item in self.items if item not in essential)
+        return Material(self.cluster, self.vaults, self.public_keys, essential, (*self.missing, *omitted))
 
 
 def fingerprints(cluster: str, items: Iterable[Item]) -> dict[str, str]:
-    """For each item by which an escrow is judged, what is the same as long as it is, and gives nothing away."""
-    return {each.name: _fingerprint(cluster, each) for each in items if each.judged}
+    """Return, by item name, a hash that detects changes without revealing the secret."""
+    return {item.name: _fingerprint(cluster, item) for item in items if item.judged}
 
 
 def _fingerprint(cluster: str, item: Item) -> str:
@@ -102,34 +100,27 @@ def _fingerprint(cluster: str, item: Item) -> str:
 
 
 def manifest(material: Material, made: str, version: str, recipients: Sequence[str]) -> dict[str, Any]:
-    """What is in a bundle, for programs.
-
-    Args:
-        material: it.
-        made: when, UTC.
-        version: drkit's.
-        recipients: who can open it.
-    """
-    marks = fingerprints(material.cluster, material.items)
+    """Return the machine-readable index of a bundle. ``created`` is in UTC; ``version`` is drkit's."""
+    hashes = fingerprints(material.cluster, material.items)
     return {
         "format": FORMAT,
         "cluster": material.cluster,
         "made": made,
         "drkit": version,
         "recipients": list(recipients),
-        "vaults": [asdict(each) for each in material.vaults],
+        "vaults": [asdict(vault) for vault in material.vaults],
         "public_keys": list(material.public_keys),
         "items": [
-            {"name": each.name, "what": each.what, "file": each.file, "fingerprint": marks.get(each.name, "")}
-            for each in material.items
+            {"name": item.name, "what": item.what, "file": item.file, "fingerprint": hashes.get(item.name, "")}
+            for item in material.items
         ],
-        "missing": [asdict(each) for each in material.missing],
+        "missing": [asdict(item) for item in material.missing],
     }
 
 
 def pack(material: Material, manifest: Mapping[str, Any], readme: str) -> bytes:
-    """A bundle before it is encrypted."""
-    files = {each.file: each.content for each in material.items}
+    """Return the unencrypted bundle."""
+    files = {item.file: item.content for item in material.items}
     files[MANIFEST] = (json.dumps(manifest, indent=2, sort_keys=True, ensure_ascii=False) + "\n").encode()
     files[README] = readme.encode()
     packed = io.BytesIO()
@@ -142,7 +133,7 @@ def pack(material: Material, manifest: Mapping[str, Any], readme: str) -> bytes:
 
 @dataclass(frozen=True)
 class Bundle:
-    """A bundle that was opened: its manifest, and its files by their paths."""
+    """A decrypted bundle: the manifest, and the files by path."""
 
     manifest: Mapping[str, Any]
     files: Mapping[str, bytes] = field(repr=False)
@@ -154,7 +145,7 @@ class Bundle:
 
     @property
     def public_keys(self) -> frozenset[str]:
-        """Those that stand beside its signing key."""
+        """The public keys that are trusted to sign recovery points."""
         return frozenset(self.files.get(f"{KEYS}/signing_key.pub", b"").decode(errors="replace").split())
 
     @property
@@ -166,46 +157,46 @@ class Bundle:
 
     @property
     def borg_keys(self) -> dict[str, str]:
-        """The exported keys, by the vaults' names."""
-        begin, end = f"{KEYS}/vaults.", ".borg-key"
+        """The exported Borg keys by vault name."""
+        prefix, suffix = f"{KEYS}/vaults.", ".borg-key"
         return {
-            name.removeprefix(begin).removesuffix(end): content.decode(errors="replace")
+            name.removeprefix(prefix).removesuffix(suffix): content.decode(errors="replace")
             for name, content in self.files.items()
-            if name.startswith(begin) and name.endswith(end)
+            if name.startswith(prefix) and name.endswith(suffix)
         }
 
 
 def unpack(packed: bytes) -> Bundle:
-    """What ``pack`` made.
+    """Parse a decrypted bundle.
 
     Raises:
-        VerificationFailed: it did not make this.
+        VerificationFailed: the data is not a bundle in a supported format.
     """
     files = {}
     for entry, content in entries(io.BytesIO(_decompressed(packed))):
         directory, _, name = entry.name.rpartition("/")
         if entry.kind is not Kind.FILE or directory not in {"", KEYS} or not _NAME.fullmatch(name):
-            raise VerificationFailed(f"the bundle holds {entry.name!r}, which no bundle does")
+            raise VerificationFailed(f"unexpected entry {entry.name!r} in the bundle")
         files[entry.name] = content.whole(LARGEST_FILE_BYTES)
     try:
-        found = json.loads(files.get(MANIFEST, b""))
+        document = json.loads(files.get(MANIFEST, b""))
     except ValueError:
-        found = None
-    if not isinstance(found, dict) or CONFIG not in files:
-        raise VerificationFailed("what was decrypted is no escrow bundle", "drkit keys export makes one")
-    if found.get("format") != FORMAT:
+        document = None
+    if not isinstance(document, dict) or CONFIG not in files:
+        raise VerificationFailed("the decrypted data is not an escrow bundle", "create one: drkit keys export")
+    if document.get("format") != FORMAT:
         raise VerificationFailed(
-            f"the bundle has format {found.get('format')!r:.20}; this drkit reads {FORMAT}", "install a newer drkit"
+            f"the bundle has format {document.get('format')!r:.20}; this drkit reads {FORMAT}", "install a newer drkit"
         )
-    return Bundle(found, files)
+    return Bundle(document, files)
 
 
 def _decompressed(packed: bytes) -> bytes:
-    reading = zlib.decompressobj(wbits=31)  # gzip's frame
+    decompressor = zlib.decompressobj(wbits=31)  # gzip's frame
     try:
-        plain = reading.decompress(packed, _LARGEST_BYTES)
+        plain = decompressor.decompress(packed, _LARGEST_BYTES)
     except zlib.error as error:
-        raise VerificationFailed(f"what was decrypted is no escrow bundle: {error}") from None
-    if not reading.eof:
-        raise VerificationFailed(f"the bundle is cut short, or larger than {_LARGEST_BYTES} bytes")
+        raise VerificationFailed(f"the decrypted data is not an escrow bundle: {error}") from error
+    if not decompressor.eof:
+        raise VerificationFailed(f"the bundle is truncated or larger than {_LARGEST_BYTES} bytes")
     return plain

@@ -1,4 +1,7 @@
-"""Makes an escrow: what is gathered, encrypted before any of it reaches a file."""
+"""Export of escrow bundles, and the local record that shows whether the last export is current.
+
+Secrets are encrypted before anything is written to disk. The record contains only fingerprints.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ if TYPE_CHECKING:
     from drkit.keys.bundle import Item, Material, Missing
 
 MOST_LINES = 240
-"""Of a printed bundle: some four pages. Larger ones are printed without what can be done without."""
+"""About four pages. A larger bundle is printed with its essential items only."""
 
 
 @dataclass(frozen=True)
 class Exported:
-    """What an export wrote: the files, the SHA-256 of the bundle (else of the one on the page), and what is in it."""
+    """The result of an export. ``sha256`` is that of the bundle file, or else of the printed bundle."""
 
     bundle: Path | None
     printable: Path | None
@@ -39,14 +42,13 @@ class Exported:
     missing: tuple[Missing, ...]
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return {
             "bundle": None if self.bundle is None else str(self.bundle),
             "printable": None if self.printable is None else str(self.printable),
             "sha256": self.sha256,
             "recipients": list(self.recipients),
-            "items": [{"name": each.name, "file": each.file, "what": each.what} for each in self.items],
-            "missing": [{"name": each.name, "why": each.why} for each in self.missing],
+            "items": [{"name": item.name, "file": item.file, "what": item.what} for item in self.items],
+            "missing": [{"name": item.name, "why": item.why} for item in self.missing],
         }
 
 
@@ -61,13 +63,7 @@ class _Sealed:
 
 
 def export(file: Path, bundle_file: Path | None, printable: Path | None, now: datetime) -> Exported:
-    """Write an escrow bundle, a page for the drawer, or both, and remember their fingerprints on this machine.
-
-    Args:
-        file: ``drkit.yaml``.
-        bundle_file: where the bundle goes; replaced when the new one is whole.
-        printable: where the page goes; likewise.
-        now: the time.
+    """Atomically write an escrow bundle, a printable page or both, and record their fingerprints.
 
     Raises:
         ConfigurationError: there is no recipient, a passphrase is missing, or a file cannot be written.
@@ -77,22 +73,22 @@ def export(file: Path, bundle_file: Path | None, printable: Path | None, now: da
     config = load.load(file)
     _see_place(bundle_file, "--to")
     _see_place(printable, "--printable")
-    age.encrypt(b"", config.escrow.recipients)  # complains before vaults are asked
-    material, made = gather(config, text), to_text(now)
-    sealed = _seal(config, material, made, bundle_file)
+    age.encrypt(b"", config.escrow.recipients)  # validate the recipients before contacting the vaults
+    material, created = gather(config, text), to_text(now)
+    encrypted = _seal(config, material, created, bundle_file)
     if bundle_file is not None:
-        _write(bundle_file, sealed.armored, "--to")
+        _write(bundle_file, encrypted.armored, "--to")
     if printable is not None:
         printed = (
-            sealed if len(paper.lines(sealed.armored)) <= MOST_LINES else _seal(config, material.essentials(), made)
+            encrypted if len(paper.lines(encrypted.armored)) <= MOST_LINES else _seal(config, material.essentials(), created)
         )
-        _write(printable, page.html(printed.material, config.escrow.recipients, made, printed.armored), "--printable")
-        sealed = printed if bundle_file is None else sealed
+        _write(printable, page.html(printed.material, config.escrow.recipients, created, printed.armored), "--printable")
+        encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
-    items = bundle.fingerprints(config.cluster.name, sealed.material.items)
-    record.remember(config.cluster.name, Record(made, str(written), sealed.sha256, items))
-    recipients, missing = tuple(config.escrow.recipients), sealed.material.missing
-    return Exported(bundle_file, printable, sealed.sha256, recipients, sealed.material.items, missing)
+    items = bundle.fingerprints(config.cluster.name, encrypted.material.items)
+    record.remember(config.cluster.name, Record(created, str(written), encrypted.sha256, items))
+    recipients, missing = tuple(config.escrow.recipients), encrypted.material.missing
+    return Exported(bundle_file, printable, encrypted.sha256, recipients, encrypted.material.items, missing)
 
 
 def _seal(config: Config, material: Material, made: str, file: Path | None = None) -> _Sealed:
@@ -103,7 +99,7 @@ def _seal(config: Config, material: Material, made: str, file: Path | None = Non
 
 
 def _see_place(file: Path | None, option: str) -> None:
-    """A stick that is not plugged in must not become a directory of this machine."""
+    """Refuse to create the directory, which may be the mount point of an unplugged USB drive."""
     if file is not None and not file.resolve().parent.is_dir():
         raise ConfigurationError(f"{option} {file}: there is no directory {file.parent}", "is it mounted?")
 
@@ -112,9 +108,9 @@ def _write(file: Path, text: str, option: str) -> None:
     try:
         state.write_durably(file.resolve(), text)
     except OSError as error:
-        raise ConfigurationError(f"{option} {file}: cannot be written: {error.strerror}") from None
+        raise ConfigurationError(f"{option} {file}: cannot be written: {error.strerror}") from error
 
 
 def default_name(config: Config) -> Path:
-    """Where a bundle goes that nobody named a file for: into the directory that drkit was started in."""
+    """Return the default bundle path, relative to the working directory."""
     return Path(f"{names.slug(config.cluster.name)}.escrow.age")

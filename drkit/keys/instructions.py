@@ -17,53 +17,43 @@ OPEN = "drkit keys open --bundle {bundle} --identity IDENTITY --into /dev/shm/es
 
 
 def steps(bundle: str) -> list[tuple[str, str]]:
-    """What is done, each with its command, which may be none.
-
-    Args:
-        bundle: the file of the bundle, as a command names it.
-    """
+    """Return the recovery steps as (instruction, command) pairs. The command may be empty."""
     return [
-        ("Take a machine with Linux that you trust, and install drkit on it.", ""),
+        ("Install drkit on a Linux machine that you trust.", ""),
         (
-            "Fetch the identity: the private key of one of the recipients. It is kept apart from this bundle.",
+            "Fetch the identity: the private key of one of the recipients. It is stored separately from this bundle.",
             "",
         ),
         (
-            "Open it into memory: /dev/shm is on no disk. (Without drkit: age -d -i IDENTITY BUNDLE | tar -xz)",
+            "Open the bundle in /dev/shm, which is in memory. (Without drkit: age -d -i IDENTITY BUNDLE | tar -xz)",
             OPEN.format(bundle=bundle),
         ),
-        ("See that everything is reached, and what there is.", "cd /dev/shm/escrow && drkit check && drkit points"),
-        ("See what a restore would do, then do it.", "drkit restore --to TARGET --plan && drkit restore --to TARGET"),
+        ("Test the connections and list the recovery points.", "cd /dev/shm/escrow && drkit check && drkit points"),
+        ("Review the restore plan, then restore.", "drkit restore --to TARGET --plan && drkit restore --to TARGET"),
         (
-            "Where no target of drkit.yaml can be used: have the databases and files as files.",
+            "If no target in drkit.yaml is usable, extract the dumps and files into a directory.",
             "drkit restore --into DIRECTORY",
         ),
         (
-            "At the end change what lay open: passphrase, signing key, tokens, keys of SSH; then make a new escrow.",
+            "Finally, rotate the exposed passphrases, signing key, tokens and SSH keys, and export a new bundle.",
             "drkit keys rotate passphrase VAULT && drkit keys rotate signing-key && drkit keys export",
         ),
     ]
 
 
 def readme(material: Material, made: str, bundle: str) -> str:
-    """The text in the bundle.
-
-    Args:
-        material: what is kept.
-        made: when, UTC.
-        bundle: how its file was called.
-    """
+    """Return the instructions that are included in the bundle. ``created`` is in UTC."""
     return "\n".join(_lines(material, made, bundle)) + "\n"
 
 
 def _lines(material: Material, made: str, bundle: str) -> Iterator[str]:
-    yield f"Escrow of the cluster {material.cluster}, made {made}"
+    yield f"Escrow of the cluster {material.cluster}, exported {made}"
     yield ""
-    yield "This is everything that opens the backups. Whoever has it can read and delete them."
-    yield "drkit.yaml works where it lies: the files that it names are beside it, in keys/."
+    yield "This bundle contains all keys to the backups. Anyone who has it can read and delete them."
+    yield "Use drkit.yaml from this directory: it refers to the files in keys/."
     yield ""
-    for number, (what, command) in enumerate(steps(bundle), 1):
-        yield f"{number}. {what}"
+    for number, (instruction, command) in enumerate(steps(bundle), 1):
+        yield f"{number}. {instruction}"
         if command:
             yield f"       {command}"
     yield ""
@@ -78,28 +68,28 @@ def _lines(material: Material, made: str, bundle: str) -> Iterator[str]:
 
 
 def vault_lines(vault: VaultFacts) -> Iterator[str]:
-    """A vault, and what to do where its repository has lost its key."""
-    known = (
+    """Yield a vault's description and the command that restores its Borg key."""
+    repository = (
         f" ({vault.encryption}, repository {vault.repository_id})" if vault.repository_id else " (no repository yet)"
     )
-    yield f"  {vault.name}: {vault.url}{known}"
+    yield f"  {vault.name}: {vault.url}{repository}"
     if vault.newest_point:
         yield f"    Newest recovery point at export: {vault.newest_point}"
     if vault.encryption.startswith("repokey"):
-        yield "    Its key is in the repository. Where that is damaged, put back the one that is here:"
+        yield "    The key is stored in the repository. If it is damaged, import the copy from this bundle:"
         yield f"       {_ssh(vault)}borg key import {shlex.quote(vault.url)} {KEYS}/vaults.{vault.name}.borg-key"
 
 
 def _ssh(vault: VaultFacts) -> str:
     if urlsplit(vault.url).scheme != "ssh":
         return ""
-    own = f"{KEYS}/vaults.{vault.name}.ssh"
-    return f"BORG_RSH='ssh -i {own}.key -o UserKnownHostsFile={own}.known_hosts' "
+    prefix = f"{KEYS}/vaults.{vault.name}.ssh"
+    return f"BORG_RSH='ssh -i {prefix}.key -o UserKnownHostsFile={prefix}.known_hosts' "
 
 
 def _missing(missing: tuple[Missing, ...]) -> Iterator[str]:
     if missing:
         yield ""
-        yield "Not here"
-        for each in missing:
-            yield f"  {each.name}: {each.why}"
+        yield "Not included"
+        for item in missing:
+            yield f"  {item.name}: {item.why}"

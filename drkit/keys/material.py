@@ -1,4 +1,4 @@
-"""Gathers what an escrow keeps, from wherever this machine has it. It stays in memory."""
+"""In-memory collection of the secrets and files that go into an escrow bundle."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _SERVER_FILES = "server-files"
 
 @dataclass(frozen=True)
 class _Found:
-    """One thing: its place in ``drkit.yaml`` (empty where it has none), and what an ``Item`` of it gets."""
+    """An item that has no file name yet. ``config_path`` is empty if ``drkit.yaml`` does not mention it."""
 
     where: Where
     name: str
@@ -54,84 +54,74 @@ class _Found:
 
 
 def gather(config: Config, text: str) -> Material:
-    """Everything that a blank machine needs.
-
-    Args:
-        config: what ``drkit.yaml`` says.
-        text: how it says it.
+    """Collect everything that a new machine needs to restore the backups.
 
     Raises:
-        ConfigurationError: a vault's passphrase is not where the configuration says.
-        DrkitError: a vault cannot be reached, or its passphrase does not open it; an escrow of that would be none.
+        ConfigurationError: a vault's passphrase cannot be read.
+        DrkitError: a vault cannot be reached or opened, so the escrow might be useless.
     """
-    opened = configured(config)
-    gathering = _Gathering(config)
-    facts = [gathering.vault(str(name), vault, opened[str(name)]) for name, vault in config.vaults.items()]
-    for place in places(config):
-        gathering.place(place)
-    public = gathering.signing_key()
-    gathering.token(opened)
-    return _material(config, text, facts, public, gathering)
+    vaults = configured(config)
+    collector = _Gathering(config)
+    facts = [collector.vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()]
+    for reference in places(config):
+        collector.place(reference)
+    public = collector.signing_key()
+    collector.token(vaults)
+    return _material(config, text, facts, public, collector)
 
 
 def at_hand(config: Config, text: str) -> Material:
-    """What of it can be had without asking a vault, a server or a command; what those have is missing.
-
-    Args:
-        config: what ``drkit.yaml`` says.
-        text: how it says it.
+    """Collect only the items that need no vault, server or command. Report the others as missing.
 
     Raises:
-        ConfigurationError: a key that is here is none.
+        ConfigurationError: a local key is invalid.
     """
-    gathering = _Gathering(config)
+    collector = _Gathering(config)
     for name, vault in config.vaults.items():
         if vault.is_remote and name not in config.shares:
-            gathering.way(str(name), vault)
-        gathering.missing.append(Missing(f"vaults.{name}.borg-key", _NOT_ASKED))
-    for place in places(config):
-        if place.where[-1] == "key_file" or (isinstance(place.value, Secret) and place.value.command is not None):
-            gathering.missing.append(Missing(place.name, _NOT_ASKED))
+            collector.way(str(name), vault)
+        collector.missing.append(Missing(f"vaults.{name}.borg-key", _NOT_ASKED))
+    for reference in places(config):
+        if reference.where[-1] == "key_file" or (isinstance(reference.value, Secret) and reference.value.command is not None):
+            collector.missing.append(Missing(reference.name, _NOT_ASKED))
         else:
-            gathering.place(place)
+            collector.place(reference)
     public: tuple[str, ...] = ()
     if config.signing_key.command is None:
-        public = gathering.signing_key()
-    gathering.missing += [Missing(each, _NOT_ASKED) for each in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)]
-    return _material(config, text, [], public, gathering)
+        public = collector.signing_key()
+    collector.missing += [Missing(item_name, _NOT_ASKED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)]
+    return _material(config, text, [], public, collector)
 
 
 def _material(
     config: Config, text: str, facts: list[VaultFacts], public: tuple[str, ...], gathering: _Gathering
 ) -> Material:
-    names = file_names(each.name for each in gathering.found)
-    files = {each.where: names[each.name] for each in gathering.found if each.where}
-    # Without the key too: the public ones are looked for beside its place.
-    written = rewritten(text, config, {(SIGNING_KEY,): f"{KEYS}/{SIGNING_KEY}", **files})
+    names = file_names(item.name for item in gathering.found)
+    files = {item.where: names[item.name] for item in gathering.found if item.where}
+    # Set even if the signing key is missing: the public keys are looked up next to its path.
+    bundled_config = rewritten(text, config, {(SIGNING_KEY,): f"{KEYS}/{SIGNING_KEY}", **files})
     items = [
-        Item(CONFIG, "the configuration, its secrets named as files", CONFIG, written.encode(), judged=_said(config))
+        Item(CONFIG, "the configuration, with secrets as file paths", CONFIG, bundled_config.encode(), judged=_said(config))
     ]
     items += [
         Item(
-            each.name,
-            each.what,
-            names[each.name],
-            each.content,
-            each.essential,
-            each.content if each.is_judged else b"",
+            item.name,
+            item.what,
+            names[item.name],
+            item.content,
+            item.essential,
+            item.content if item.is_judged else b"",
         )
-        for each in gathering.found
+        for item in gathering.found
     ]
     return Material(config.cluster.name, tuple(facts), public, tuple(items), tuple(gathering.missing))
 
 
 def _said(config: Config) -> bytes:
-    """What the configuration says, however it is written."""
     return json.dumps(config.model_dump(mode="json"), sort_keys=True).encode()
 
 
 class _Gathering:
-    """What was found so far, and what was not."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -139,38 +129,37 @@ class _Gathering:
         self.missing: list[Missing] = []
 
     def vault(self, name: str, config: VaultConfig, vault: BorgVault) -> VaultFacts:
-        """A vault's own key, and its host's."""
+        """Add a vault's Borg key and host keys."""
         if config.is_remote and name not in self._config.shares:
             self.way(name, config)
         try:
-            seen = vault.opened()
+            info = vault.opened()
         except NoRepository:
             self.missing.append(Missing(f"vaults.{name}.borg-key", "there is no repository yet"))
             return VaultFacts(name, config.url)
         key = register(vault.export_key())
-        where: Where = () if seen.holds_its_key or name in self._config.shares else ("vaults", name, "key_file")
+        config_path: Where = () if info.holds_its_key or name in self._config.shares else ("vaults", name, "key_file")
         self._add(
-            f"vaults.{name}.borg-key", f"Borg's key of the vault {name}, under its passphrase", key.encode(), where
+            f"vaults.{name}.borg-key", f"the passphrase-protected Borg key of vault {name}", key.encode(), config_path
         )
         points = sealed(slug(self._config.cluster.name), (archive.name for archive in vault.archives()))
-        return VaultFacts(name, config.url, seen.repository_id, seen.encryption, max(points, default=""))
+        return VaultFacts(name, config.url, info.repository_id, info.encryption, max(points, default=""))
 
     def way(self, name: str, config: VaultConfig) -> None:
-        """The host keys of a box alone: what else this machine knows changes every day, and is of no use there."""
-        where = ("vaults", name, "ssh", "known_hosts")
+        """Add only this vault's host keys: the rest of known_hosts is irrelevant and changes often."""
+        config_path = ("vaults", name, "ssh", "known_hosts")
         lines = "".join(f"{key.line}\n" for key in hostkeys.pinned(config.url, config.ssh))
         if lines:
-            self._add(".".join(where), f"the host keys of the vault {name}", lines.encode(), where)
+            self._add(".".join(config_path), f"the host keys of the vault {name}", lines.encode(), config_path)
         elif config.ssh.known_hosts is None:
-            self.missing.append(Missing(".".join(where), "the box's host key is not in known_hosts"))
+            self.missing.append(Missing(".".join(config_path), "the vault's host key is not in known_hosts"))
         if config.ssh.key is None:
             self.missing.append(Missing(f"vaults.{name}.ssh.key", _CHOSEN))
 
     def place(self, place: Place) -> None:
-        """A secret or a file that ``drkit.yaml`` names."""
-        if place.where[0] == SIGNING_KEY or any(each.where == place.where for each in self.found):
+        if place.where[0] == SIGNING_KEY or any(item.where == place.where for item in self.found):
             return
-        last = str(place.where[-1])
+        key = str(place.where[-1])
         if isinstance(place.value, Secret):
             read = partial(_secret, place.value, place.name)
         else:
@@ -182,31 +171,31 @@ class _Gathering:
             return
         self._add(
             place.name,
-            _WHAT.get(last, "a secret"),
+            _WHAT.get(key, "a secret"),
             content,
             place.where,
-            essential=place.where[0] == "vaults" or last == "token",
-            is_judged=last not in _CHANGING,
+            essential=place.where[0] == "vaults" or key == "token",
+            is_judged=key not in _CHANGING,
         )
 
     def signing_key(self) -> tuple[str, ...]:
-        """The signing key, and all that is believed; the public keys."""
+        """Add the signing key and the trusted public keys, and return the public keys."""
         public = tuple(sorted(verifier(self._config).keys))
         signer = signing.existing_signer(self._config)
         if signer is None:
             self.missing.append(
-                Missing(SIGNING_KEY, "it is not on this machine; where there is none yet, backup makes it")
+                Missing(SIGNING_KEY, "not found on this machine; the first backup creates it")
             )
         else:
             private = secrets.fetch(self._config.signing_key, SIGNING_KEY)
             self._add(SIGNING_KEY, "the key that signs recovery points", f"{private}\n".encode(), (SIGNING_KEY,))
         if public:
             lines = "".join(f"{key}\n" for key in public).encode()
-            self._add(f"{SIGNING_KEY}.pub", "the public keys by which recovery points are believed", lines)
+            self._add(f"{SIGNING_KEY}.pub", "the public keys that verify recovery points", lines)
         return public
 
     def token(self, vaults: Mapping[str, BorgVault]) -> None:
-        """K3s's token, of the newest recovery point that has it, else of a server."""
+        """Add the token from the newest recovery point that has one, or else from a server."""
         cluster = self._config.cluster
         if cluster.kubeconfig is None and not cluster.servers:
             return
@@ -218,11 +207,11 @@ class _Gathering:
             self.missing.append(Missing(TOKEN, str(error)))
             return
         if not token:
-            self.missing.append(Missing(TOKEN, "no recovery point and no server has it"))
+            self.missing.append(Missing(TOKEN, "not found in any recovery point or on any server"))
             return
         register(token)
         register(k3s.token_password(token))
-        self._add(TOKEN, "k3s's token, without which its datastore is not opened", f"{token}\n".encode())
+        self._add(TOKEN, "the k3s token, required to restore the datastore", f"{token}\n".encode())
 
     def _add(
         self,
@@ -237,18 +226,18 @@ class _Gathering:
         self.found.append(_Found(where, name, what, content, essential, is_judged))
 
 
-_NOT_ASKED = "it was not asked for"
-_CHOSEN = "OpenSSH chooses the key; name it in drkit.yaml, and it goes along"
+_NOT_ASKED = "not requested"
+_CHOSEN = "OpenSSH chooses the key; set it in drkit.yaml to include it"
 _CHANGING = ("known_hosts", "kubeconfig")
-"""What changes by itself, and is not missed when it is old."""
+"""Files that change often without making the escrow outdated."""
 _WHAT = {
     "passphrase": "the passphrase of a vault",
-    "key": "a private key of SSH",
-    "key_file": "a key of Borg",
-    "token": "a token of a provider",
+    "key": "an SSH private key",
+    "key_file": "a Borg key",
+    "token": "a provider API token",
     "dsn": "the address of a database, with its password",
     "known_hosts": "host keys",
-    "kubeconfig": "the way to the cluster's API",
+    "kubeconfig": "the cluster's kubeconfig",
 }
 
 
@@ -258,26 +247,26 @@ def _secret(secret: Secret, name: str) -> bytes:
 
 def _file(file: Path, name: str) -> bytes:
     try:
-        with file.open("rb") as opened:
-            content = opened.read(LARGEST_FILE_BYTES + 1)
+        with file.open("rb") as stream:
+            content = stream.read(LARGEST_FILE_BYTES + 1)
     except OSError as error:
-        raise ConfigurationError(f"{name}: {file} cannot be read: {error.strerror}") from None
+        raise ConfigurationError(f"{name}: {file} cannot be read: {error.strerror}") from error
     if len(content) > LARGEST_FILE_BYTES:
         raise ConfigurationError(f"{name}: {file} is larger than {LARGEST_FILE_BYTES} bytes")
     return content
 
 
 def sealed_token(config: Config, vaults: Mapping[str, Vault]) -> str:
-    """The token in the newest point that has files of a server; empty where none has.
+    """Return the k3s token from the newest point with server files, or an empty string.
 
     Raises:
-        VerificationFailed: these files are not what was sealed.
+        VerificationFailed: the server files do not match their descriptor.
     """
     try:
-        known = catalogue.read(config.cluster.name, vaults, verifier(config))
+        contents = catalogue.read(config.cluster.name, vaults, verifier(config))
     except NoRepository:
         return ""
-    for point in known.points:
+    for point in contents.points:
         copies = Copies(point.usable(point.summary.whole_sources))
         if token := copies.with_fallback(partial(_token_in, copies, vaults), lambda _: None):
             return token
@@ -290,19 +279,18 @@ def _token_in(copies: Copies, vaults: Mapping[str, Vault]) -> str:
             continue
         with open_checked(vaults[source.vault], source) as reader:
             files = {path: file.content for path, file in read_files(reader).items()}
-        told = k3s.settings(files)
-        token = files.get(f"{told.server_directory}/token", b"").decode(errors="replace").strip() or told.token
+        settings = k3s.settings(files)
+        token = files.get(f"{settings.server_directory}/token", b"").decode(errors="replace").strip() or settings.token
         if token:
             return token
     return ""
 
 
 def _living_token(config: Config) -> str:
-    """The token of the first server that says it."""
-    connected = clusters.connect(config.cluster)
-    for machine in clusters.machines_of(config.cluster, connected):
+    api = clusters.connect(config.cluster)
+    for machine in clusters.machines_of(config.cluster, api):
         if machine.is_server:
-            seen = look(clusters.host(config.cluster, machine))
-            if seen.token or seen.settings.token:
-                return seen.token or seen.settings.token
+            server = look(clusters.host(config.cluster, machine))
+            if server.token or server.settings.token:
+                return server.token or server.settings.token
     return ""

@@ -1,6 +1,8 @@
-"""An escrow for the drawer, as one HTML page that needs nothing else: no script, no font, nothing from elsewhere. Pure.
+"""The printable copy of an escrow bundle, and the recovery instructions that it shares with the README.
 
-What is on it is encrypted, all but what names no secret: where the vaults are, what is kept, how it is opened.
+The page is self-contained HTML and shows secrets only in encrypted form. The bundle is printed as lines such as
+``12/85: YWdl LWVu Y3J5 … - 9f3c``: line number, line count, groups of age's armor, and the CRC-16 (CCITT) of all three
+in hex. The armor contains no hyphen, so the checksum is unambiguous.
 """
 
 from __future__ import annotations
@@ -18,20 +20,13 @@ if TYPE_CHECKING:
 
     from drkit.keys.bundle import Material
 
-_STYLE = Path(__file__).with_name("page.css")
+_STYLE = Path(__file__).with_name("paper_copy.css")
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _LINES = "LINES.txt"
 
 
 def html(material: Material, recipients: Sequence[str], made: str, armored: str) -> str:
-    """The page.
-
-    Args:
-        material: what was encrypted; its names are shown, and nothing of its contents.
-        recipients: who can open it.
-        made: when, UTC.
-        armored: the encrypted bundle as text.
-    """
+    """Return the HTML page for an armored bundle. Only the names in ``material`` are shown."""
     return "\n".join(_page(material, recipients, made, armored)) + "\n"
 
 
@@ -41,42 +36,40 @@ def _page(material: Material, recipients: Sequence[str], made: str, armored: str
     yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
     yield f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">'
     yield f"<style>\n{_STYLE.read_text(encoding='utf-8')}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>"
-    yield f"<p>Made {markup(made)}. With this page <b>and</b> one of its identities the backups are opened.</p>"
+    yield f"<p>Exported {markup(made)}. To open the backups, you need this page <b>and</b> a recipient's identity.</p>"
     yield '<p>The identity is kept at: <span class="write">&nbsp;</span></p>'
     printed = paper.lines(armored)
     yield from _steps(len(printed))
     yield from _table(
-        "The vaults",
-        ("vault", "address", "Borg's repository"),
+        "Vaults",
+        ("vault", "address", "Borg repository"),
         (
-            (each.name, each.url, f"{each.repository_id} {each.encryption}".strip() or "none yet")
-            for each in material.vaults
+            (vault.name, vault.url, f"{vault.repository_id} {vault.encryption}".strip() or "none yet")
+            for vault in material.vaults
         ),
     )
-    yield from _list("The identities that open it are those of", recipients)
-    yield from _list("In it", (f"{each.name}: {each.what}" for each in material.items))
-    yield from _list("Not in it", (f"{each.name}: {each.why}" for each in material.missing))
+    yield from _list("Recipients", recipients)
+    yield from _list("Included", (f"{item.name}: {item.what}" for item in material.items))
+    yield from _list("Not included", (f"{item.name}: {item.why}" for item in material.missing))
     yield f"<h2>The bundle, {len(printed)} lines</h2>"
     sha256 = hashlib.sha256(armored.encode()).hexdigest()
-    yield f"<p>SHA-256 of the whole, as drkit keeps it in its record: <code>{sha256}</code></p>"
+    yield f"<p>SHA-256 of the bundle, as recorded by drkit: <code>{sha256}</code></p>"
     yield '<pre class="lines">'
     yield from printed
     yield "</pre>\n</main>\n</body>\n</html>"
 
 
 def _steps(count: int) -> Iterator[str]:
-    """What a person can do with paper: have it read, correct what was misread, and only at the worst type it."""
     yield "<h2>What to do with this page</h2>\n<ol>"
     yield (
-        "<li>Get the lines at its end into a text file, "
-        f"<code>{_LINES}</code> Photograph or scan them and have the text recognised; every telephone does that. "
-        "Each line ends with a checksum, and the next command but one names every line that was misread, so that only "
-        f"those have to be compared. Typing works too: {count} lines, about a minute each. Spaces do not matter, "
-        "capitals do.</li>"
+        f"<li>Copy the lines at the end of this page into a text file: <code>{_LINES}</code> "
+        "Use the text recognition of a phone or scanner. Each line ends with a checksum, and drkit keys open lists "
+        f"the misread lines, so you only need to correct those. Typing works too: {count} lines, about a minute each. "
+        "Spaces are ignored; case matters.</li>"
     )
-    for what, command in steps(_LINES):
-        shown = f"<code>{markup(command)}</code>" if command else ""
-        yield f"<li>{markup(what)}{shown}</li>"
+    for instruction, command in steps(_LINES):
+        code = f"<code>{markup(command)}</code>" if command else ""
+        yield f"<li>{markup(instruction)}{code}</li>"
     yield "</ol>"
 
 

@@ -22,13 +22,13 @@ _SHOWN = 20
 
 
 def lines(armored: str) -> list[str]:
-    """The lines of a bundle's text, without age's own first and last one."""
+    """Return the numbered, checksummed lines for an armored bundle."""
     body = armored.removeprefix(age.BEGIN).strip().removesuffix(age.END).split()
-    found = []
+    encoded = []
     for number, text in enumerate(body, 1):
         groups = " ".join(text[begin : begin + _GROUP] for begin in range(0, len(text), _GROUP))
-        found.append(f"{number:3}/{len(body)}: {groups} - {_checksum(number, len(body), text)}")
-    return found
+        encoded.append(f"{number:3}/{len(body)}: {groups} - {_checksum(number, len(body), text)}")
+    return encoded
 
 
 def _checksum(number: int, count: int, text: str) -> str:
@@ -36,33 +36,33 @@ def _checksum(number: int, count: int, text: str) -> str:
 
 
 def is_paper(text: str) -> bool:
-    """Whether there are such lines in it."""
+    """Return whether the text contains a line of a paper copy."""
     return _LINE.search(text) is not None
 
 
 def read(text: str) -> str:
-    """The bundle's text again, from lines that were typed or scanned; what stands around them does not matter.
+    """Rebuild the armored bundle from typed or scanned lines, ignoring any other text.
 
     Raises:
-        VerificationFailed: lines are missing, or not as they were printed; all of them are named.
+        VerificationFailed: lines are missing or misread. The message lists them.
     """
-    found: dict[int, str] = {}
+    valid: dict[int, str] = {}
     counts: set[int] = set()
     for number, count, groups, checksum in _LINE.findall(text):
         plain = "".join(groups.split())
         if _checksum(int(number), int(count), plain) == checksum.lower():
-            found[int(number)] = plain
+            valid[int(number)] = plain
             counts.add(int(count))
     if len(counts) != 1:
         raise VerificationFailed(
-            "these are the lines of several pages" if counts else "not one line is as it was printed",
-            "give the lines of one page, and mind 0 and O, 1 and l and I",
+            "the lines come from several pages" if counts else "no line has a valid checksum",
+            "use the lines of one page, and watch for 0/O and 1/l/I",
         )
     count = counts.pop()
-    wrong = sorted(set(range(1, count + 1)) - found.keys())
-    if wrong:
+    missing = sorted(set(range(1, count + 1)) - valid.keys())
+    if missing:
         raise VerificationFailed(
-            f"of {count} lines are missing or misread: {few([str(line) for line in wrong], _SHOWN)}",
-            "compare these with the page, and mind 0 and O, 1 and l and I",
+            f"missing or misread lines (of {count}): {few([str(line) for line in missing], _SHOWN)}",
+            "compare these lines with the page, and watch for 0/O and 1/l/I",
         )
-    return "\n".join([age.BEGIN, *(found[number] for number in range(1, count + 1)), age.END, ""])
+    return "\n".join([age.BEGIN, *(valid[number] for number in range(1, count + 1)), age.END, ""])

@@ -1,7 +1,10 @@
-"""Gives vaults another passphrase, such that at every moment one of two files opens each of them.
+"""Crash-safe rotation of vault passphrases and of the signing key.
 
-The new one is written beside the old before anything changes, and takes its place only after it was seen to open every
-vault that the old one opened. What was cut short is gone on with by the next call, with the same new passphrase.
+The new secret is first written next to the old one, and replaces it last. An interrupted rotation continues with the
+same new secret when it is run again.
+
+A passphrase is replaced only after the new one has opened every vault, so one of the two files always works. The old
+public signing key is added to ``trusted_keys`` before the new one is pinned, so all signatures stay valid.
 """
 
 from __future__ import annotations
@@ -26,106 +29,94 @@ if TYPE_CHECKING:
 
 _BYTES = 32
 NEXT, FORMER = ".next", ".before"
-"""End the names of the files beside the passphrase's: with the one to come, and with those that it had, a line each."""
+"""Suffixes of the files with the pending secret and with earlier passphrases (one per line)."""
 
 
 def rotate(config: Config, name: str, reporter: Reporter) -> list[str]:
-    """Change the passphrase of a vault, and of every other one whose passphrase is in the same file.
-
-    Args:
-        config: names the file.
-        name: of the vault.
-        reporter: told each step before it is done.
+    """Change the passphrase of all vaults that share the named vault's passphrase file.
 
     Returns:
-        The vaults that were changed, by their names.
+        The names of the changed vaults.
 
     Raises:
         UsageError: there is no such vault.
-        ConfigurationError: the passphrase comes from elsewhere than a file, or that cannot be written.
-        WrongKey: a vault is opened by neither passphrase; nothing was changed.
-        VaultLocked: another process uses one.
+        ConfigurationError: the passphrase is not in a file, or the file cannot be written.
+        WrongKey: neither passphrase opens a vault; nothing was changed.
+        VaultLocked: another process is using a vault.
     """
     file = _file(config, name)
     sharing = [
-        str(each)
-        for each, vault in config.vaults.items()
+        str(vault_name)
+        for vault_name, vault in config.vaults.items()
         if vault.passphrase.file and vault.passphrase.file.resolve() == file
     ]
-    beside = file.with_name(file.name + NEXT)
-    what = f"vaults.{name}.passphrase"
+    pending = file.with_name(file.name + NEXT)
+    setting = f"vaults.{name}.passphrase"
     with ExitStack() as stack:
-        for each in sharing:
-            held = _opened(config, each, "")
-            stack.enter_context(lock.hold(held, "changing its passphrase", held.repository.lock_wait, reporter))
-        old = secrets.fetch(Secret(file=file), what)
-        new = secrets.fetch(Secret(file=beside), what) if beside.exists() else ""
-        changed = {each: is_changed for each in sharing if (is_changed := _seen(config, each, old, new)) is not None}
+        for vault_name in sharing:
+            locked_vault = _opened(config, vault_name, "")
+            stack.enter_context(lock.hold(locked_vault, "changing its passphrase", locked_vault.repository.lock_wait, reporter))
+        old = secrets.fetch(Secret(file=file), setting)
+        new = secrets.fetch(Secret(file=pending), setting) if pending.exists() else ""
+        changed = {vault_name: is_changed for vault_name in sharing if (is_changed := _seen(config, vault_name, old, new)) is not None}
         if new:
-            reporter.note(f"going on with the rotation that left {beside}")
+            reporter.note(f"resuming the interrupted rotation with {pending}")
         else:
-            reporter.note(f"writing the new passphrase into {beside}")
-            new = _written(file, beside, what)
-        for each in (each for each, is_changed in changed.items() if not is_changed):
-            reporter.note(f"vault {each}: changing the passphrase")
-            _opened(config, each, old).change_passphrase(new)
-        for each in changed:
-            reporter.note(f"vault {each}: opening it with the new one")
-            _opened(config, each, new).opened()
-        former = file.with_name(file.name + FORMER)
-        _keep(file, former, old)
-        reporter.note(f"{beside} takes the place of {file}; {former} has what it held, for what else was opened by it")
-        beside.replace(file)
+            reporter.note(f"writing the new passphrase into {pending}")
+            new = _written(file, pending, setting)
+        for vault_name in (vault_name for vault_name, is_changed in changed.items() if not is_changed):
+            reporter.note(f"vault {vault_name}: changing the passphrase")
+            _opened(config, vault_name, old).change_passphrase(new)
+        for vault_name in changed:
+            reporter.note(f"vault {vault_name}: testing the new passphrase")
+            _opened(config, vault_name, new).opened()
+        previous = file.with_name(file.name + FORMER)
+        _keep(file, previous, old)
+        reporter.note(f"replacing {file} with {pending}; the old passphrase is saved in {previous}")
+        pending.replace(file)
         state.sync_directory(file.parent)
     return list(changed)
 
 
 def _file(config: Config, name: str) -> Path:
-    found = next((vault for each, vault in config.vaults.items() if each == name), None)
-    if found is None:
-        raise UsageError(f"there is no vault {name}", f"there are: {', '.join(map(str, config.vaults))}")
-    if found.passphrase.file is None:
+    vault_config = next((vault for vault_name, vault in config.vaults.items() if vault_name == name), None)
+    if vault_config is None:
+        raise UsageError(f"there is no vault {name}", f"configured vaults: {', '.join(map(str, config.vaults))}")
+    if vault_config.passphrase.file is None:
         raise ConfigurationError(
             f"vaults.{name}.passphrase comes from an environment variable or a command, which drkit cannot change",
-            "name a file for the time of the rotation, then put what is in it to where it comes from",
+            "configure a file for the rotation, then copy the new passphrase to your secret store",
         )
-    return found.passphrase.file.resolve()
+    return vault_config.passphrase.file.resolve()
 
 
 def _keep(file: Path, former: Path, old: str) -> None:
-    """Note a passphrase before it is replaced.
-
-    Another drkit.yaml, or a vault that was taken out of this one, may have shared the file: then this alone opens it.
-    """
-    known = former.read_text(encoding="utf-8").splitlines() if former.exists() else []
-    state.write_durably(former, "\n".join([*(each for each in known if each != old), old, ""]), like=file)
+    """Save the passphrase: a vault that is not in this drkit.yaml may have shared the file."""
+    lines = former.read_text(encoding="utf-8").splitlines() if former.exists() else []
+    state.write_durably(former, "\n".join([*(line for line in lines if line != old), old, ""]), like=file)
 
 
 def _written(file: Path, beside: Path, what: str) -> str:
-    """Make a new passphrase, and see it on disk before anything is changed to it."""
+    """Write a new passphrase to disk and read it back, before any vault depends on it."""
     try:
         state.write_durably(beside, random.token_urlsafe(_BYTES) + "\n", like=file)
     except OSError as error:
-        raise ConfigurationError(f"{beside}: cannot be written: {error.strerror}; nothing was changed") from None
+        raise ConfigurationError(f"{beside}: cannot be written: {error.strerror}; nothing was changed") from error
     return secrets.fetch(Secret(file=beside), what)
 
 
 def _opened(config: Config, name: str, passphrase: str) -> BorgVault:
-    vault = next(vault for each, vault in config.vaults.items() if each == name)
+    vault = next(vault for vault_name, vault in config.vaults.items() if vault_name == name)
     return BorgVault(name, repository(vault), passphrase)
 
 
 def _seen(config: Config, name: str, old: str, new: str) -> bool | None:
-    """Whether a vault has the new passphrase already, before any is changed; nothing where it has no repository yet.
+    """Return whether a vault already uses ``new``, or None if it has no repository yet.
 
-    Args:
-        config: names the vault.
-        name: of it.
-        old: the passphrase in the file.
-        new: the one that a rotation left that was cut short; empty where none did.
+    ``new`` is empty unless an earlier rotation was interrupted.
 
     Raises:
-        WrongKey: it has neither.
+        WrongKey: neither passphrase opens the vault.
     """
     try:
         _opened(config, name, old).opened()

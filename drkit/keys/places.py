@@ -28,32 +28,32 @@ _FILES: tuple[tuple[type[BaseModel], str], ...] = (
     (VaultConfig, "key_file"),
     (Cluster, "kubeconfig"),
 )
-"""The values that name a file which goes along; others name places of this machine."""
+"""All other paths in the configuration are specific to this machine."""
 _NO_NAME = re.compile(r"[^A-Za-z0-9_-]+")
 
 
 @dataclass(frozen=True)
 class Place:
-    """A secret, or a file that the configuration names."""
+    """A setting in ``drkit.yaml`` that refers to a secret or a file."""
 
     where: Where
     value: Secret | Path
 
     @property
     def name(self) -> str:
-        """As people write it: ``vaults.cluster.passphrase``."""
+        """The dotted key, such as ``vaults.cluster.passphrase``."""
         return dotted(self.where)
 
 
 def dotted(where: Where) -> str:
-    """A place as people write it."""
+    """Join a configuration path with dots."""
     return ".".join(map(str, where))
 
 
 def places(config: Config) -> list[Place]:
-    """All of them; those that stand nowhere in the file and have a default too."""
-    # What pods share out is reached and opened as the vault that it is a share of.
-    return [each for each in _below(config, ()) if each.where[0] != "vaults" or each.where[1] not in config.shares]
+    """Return all settings that refer to a secret or a bundled file, including defaults."""
+    # A share of a vault uses the credentials of that vault.
+    return [reference for reference in _below(config, ()) if reference.where[0] != "vaults" or reference.where[1] not in config.shares]
 
 
 def _below(value: Any, where: Where) -> Iterator[Place]:
@@ -61,45 +61,39 @@ def _below(value: Any, where: Where) -> Iterator[Place]:
         yield Place(where, value)
     elif isinstance(value, BaseModel):
         for name in type(value).model_fields:
-            below = getattr(value, name)
-            if isinstance(below, Path):
+            child = getattr(value, name)
+            if isinstance(child, Path):
                 if any(isinstance(value, kind) and name == field for kind, field in _FILES):
-                    yield Place((*where, name), below)
+                    yield Place((*where, name), child)
             else:
-                yield from _below(below, (*where, name))
+                yield from _below(child, (*where, name))
     elif isinstance(value, dict):
-        for key, below in value.items():
-            yield from _below(below, (*where, str(key)))
+        for key, child in value.items():
+            yield from _below(child, (*where, str(key)))
     elif isinstance(value, list):
-        for number, below in enumerate(value):
-            yield from _below(below, (*where, number))
+        for index, child in enumerate(value):
+            yield from _below(child, (*where, index))
 
 
 def file_names(names: Iterable[str]) -> dict[str, str]:
-    """The path in the bundle for each item, each another one."""
-    found: dict[str, str] = {}
+    """Return a unique path in the bundle for each item name."""
+    paths: dict[str, str] = {}
     for name in names:
-        plain = ".".join(_NO_NAME.sub("-", part).strip("-") or "x" for part in name.split("."))[:150]
-        taken, number = set(found.values()), 1
-        path = f"{KEYS}/{plain}"
+        safe_name = ".".join(_NO_NAME.sub("-", part).strip("-") or "x" for part in name.split("."))[:150]
+        taken, number = set(paths.values()), 1
+        path = f"{KEYS}/{safe_name}"
         while path in taken:
             number += 1
-            path = f"{KEYS}/{plain}-{number}"
-        found[name] = path
-    return found
+            path = f"{KEYS}/{safe_name}-{number}"
+        paths[name] = path
+    return paths
 
 
 def rewritten(text: str, config: Config, files: Mapping[Where, str]) -> str:
-    """The text of ``drkit.yaml`` as it stands in a bundle.
-
-    Args:
-        text: as this machine has it.
-        config: what it says, with its paths anchored.
-        files: for the secrets and files that go along, their paths in the bundle.
-    """
-    secret = {place.where for place in places(config) if isinstance(place.value, Secret)}
-    changes: dict[Where, Any] = {where: {"file": file} if where in secret else file for where, file in files.items()}
-    # A path beside this machine's file says nothing elsewhere.
+    """Return the text of ``drkit.yaml`` with each setting in ``files`` pointing into the bundle."""
+    secret_paths = {reference.where for reference in places(config) if isinstance(reference.value, Secret)}
+    changes: dict[Where, Any] = {path: {"file": file} if path in secret_paths else file for path, file in files.items()}
+    # A relative vault path would resolve differently in the bundle.
     changes |= {
         ("vaults", str(name), "url"): vault.url
         for name, vault in config.vaults.items()

@@ -20,7 +20,7 @@ _NOTHING = "there is no repository yet"
 
 @dataclass(frozen=True)
 class Proof:
-    """One vault: what opened it, and the recovery point whose descriptor was read and believed, if there is one."""
+    """The result of opening one vault with a bundle, and the point whose descriptor was verified."""
 
     vault: str
     url: str
@@ -28,53 +28,52 @@ class Proof:
     point: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return asdict(self)
 
 
 def prove(opened: Bundle) -> list[Proof]:
-    """Open every vault of the bundle's ``drkit.yaml`` with what is in the bundle alone.
+    """Open every vault and verify its newest descriptor, using only the keys in the bundle.
 
     Raises:
-        WrongKey: a passphrase, a key or the public keys are not those of the vault any more.
-        VerificationFailed: a descriptor is not what was signed, or a vault is older than the bundle.
-        DrkitError: a vault cannot be reached, with the bundle's own SSH key and host keys.
+        WrongKey: a passphrase, Borg key or public key no longer matches a vault.
+        VerificationFailed: a descriptor has a bad signature, or a vault is older than the bundle.
+        DrkitError: a vault cannot be reached with the bundle's SSH key and host keys.
     """
     with in_memory(opened) as config:
         cluster = names.slug(config.cluster.name)
-        believed = Verifier(frozenset(config.trusted_keys) | opened.public_keys)
-        proofs = [
-            _proof(vault, opened.borg_keys.get(name, ""), cluster, believed) for name, vault in vaults(config).items()
+        verifier = Verifier(frozenset(config.trusted_keys) | opened.public_keys)
+        checks = [
+            _proof(vault, opened.borg_keys.get(name, ""), cluster, verifier) for name, vault in vaults(config).items()
         ]
-    for proof in proofs:
-        expected = opened.newest_points.get(proof.vault, "")
-        if proof.point < expected:
+    for check in checks:
+        expected = opened.newest_points.get(check.vault, "")
+        if check.point < expected:
             raise VerificationFailed(
-                f"vault {proof.vault} had recovery point {expected} when the bundle was exported;"
-                f" its newest one is now {proof.point or 'none'}",
+                f"vault {check.vault} had recovery point {expected} when the bundle was exported;"
+                f" its newest one is now {check.point or 'none'}",
                 "if you rolled it back or dropped the point: drkit keys export; else: drkit runbook vault-rolled-back",
             )
-    return proofs
+    return checks
 
 
 def _proof(vault: BorgVault, key: str, cluster: str, believed: Verifier) -> Proof:
     url = vault.repository.url
     try:
-        found = vault.opened()
+        info = vault.opened()
     except NoRepository:
         return Proof(vault.name, url, _NOTHING)
     if vault.export_key().split() != key.split():
         raise WrongKey(
-            f"vault {vault.name} ({url}): Borg's key in the bundle is not the one that the vault has now",
-            "the passphrase was changed since: drkit keys export",
+            f"vault {vault.name} ({url}): the Borg key in the bundle differs from the vault's current key",
+            "the passphrase was changed after the export; run: drkit keys export",
         )
     point = _descriptor(vault, cluster, believed)
-    read = "its newest descriptor is whole and signed" if point else "it holds no recovery point yet"
-    return Proof(vault.name, url, f"opened by the bundle's passphrase and key ({found.encryption}); {read}", point)
+    result = "its newest descriptor is intact and signed" if point else "it holds no recovery point yet"
+    return Proof(vault.name, url, f"opened by the bundle's passphrase and key ({info.encryption}); {result}", point)
 
 
 def _descriptor(vault: BorgVault, cluster: str, believed: Verifier) -> str:
-    """Read the newest descriptor out of the vault, past this machine's cache; the point's id, if there is one."""
+    """Verify the newest descriptor, bypassing the cache, and return its point id or an empty string."""
     sealed = {
         archive.name: parts.point
         for archive in vault.archives()

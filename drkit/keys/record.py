@@ -1,4 +1,4 @@
-"""What the last export kept, as this machine remembers it: fingerprints alone; and whether that is still so."""
+"""The local record of the last escrow export (fingerprints only), and whether that export is current."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Record:
-    """The last export: when (UTC), its file and that file's SHA-256, and the fingerprint of each item by its name."""
+    """The last export: its time (UTC), file, SHA-256 and item fingerprints by name."""
 
     made: str
     file: str
@@ -32,38 +32,38 @@ def _file(cluster: str) -> Path:
 
 
 def remember(cluster: str, record: Record) -> None:
-    """Keep it on this machine, in place of the one before."""
+    """Replace this machine's record of the last export."""
     state.write_durably(_file(cluster), json.dumps(asdict(record), indent=2))
 
 
 def last(cluster: str) -> Record | None:
-    """The last one; none where this machine knows of none, or not any more."""
+    """Return the record of the last export, or None if it is missing or unreadable."""
     try:
-        found: Any = json.loads(_file(cluster).read_text(encoding="utf-8"))
-        items = {str(name): str(mark) for name, mark in found["items"].items()}
-        return Record(str(found["made"]), str(found["file"]), str(found["sha256"]), items)
+        document: Any = json.loads(_file(cluster).read_text(encoding="utf-8"))
+        items = {str(name): str(fingerprint) for name, fingerprint in document["items"].items()}
+        return Record(str(document["made"]), str(document["file"]), str(document["sha256"]), items)
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
 
 
 def newer(record: Record, now: Material) -> list[str]:
-    """The names of the items that are not in it as they are now."""
+    """Return the names of the items that were added or changed since the export."""
     return _newer(record, fingerprints(now.cluster, now.items))
 
 
 def _newer(record: Record, marks: Mapping[str, str]) -> list[str]:
-    return [name for name, mark in marks.items() if record.items.get(name) != mark]
+    return [name for name, fingerprint in marks.items() if record.items.get(name) != fingerprint]
 
 
 def differences(record: Record, now: Material) -> list[str]:
-    """What is not any more as it was kept, as sentences; nothing where the escrow is up to date.
+    """Return a message for each item that changed since the export.
 
-    What cannot be read now counts for nothing: there is something else that complains of it.
+    Items that cannot be read now are ignored, because other checks report them.
     """
-    marks = fingerprints(now.cluster, now.items)
-    said = [
-        f"{name} is not in it" if name not in record.items else f"{name} has changed since"
-        for name in _newer(record, marks)
+    hashes = fingerprints(now.cluster, now.items)
+    messages = [
+        f"{name} is not in the bundle" if name not in record.items else f"{name} has changed since"
+        for name in _newer(record, hashes)
     ]
-    unread = {each.name for each in now.missing}
-    return said + [f"{name} is not used any more" for name in record.items if name not in marks and name not in unread]
+    unreadable = {item.name for item in now.missing}
+    return messages + [f"{name} is no longer used" for name in record.items if name not in hashes and name not in unreadable]

@@ -24,74 +24,70 @@ if TYPE_CHECKING:
 
 
 class Rotated(NamedTuple):
-    """The public keys, before and now."""
+    """The public keys before and after a rotation."""
 
     old: str
     new: str
 
 
 def rotate(file: Path, reporter: Reporter) -> Rotated:
-    """Change the signing key.
-
-    Args:
-        file: ``drkit.yaml``; one line comes to it, all others stay as they are.
-        reporter: told each step before it is done.
+    """Replace the signing key and add the old public key to ``trusted_keys`` in ``drkit.yaml``.
 
     Raises:
-        ConfigurationError: the key comes from elsewhere than a file, or a file cannot be written.
+        ConfigurationError: the key is not in a file, or a file cannot be written.
         WrongKey: there is no key yet.
     """
     config = load.load(file)
     if config.signing_key.file is None:
         raise ConfigurationError(
             "signing_key comes from an environment variable or a command, which drkit cannot change",
-            "put another key there by hand, and the old public key into trusted_keys",
+            "replace the key by hand and add the old public key to trusted_keys",
         )
     key = config.signing_key.file.resolve()
     if not key.exists():
-        raise WrongKey(f"{key} is not there, so there is nothing to change", "the first backup makes it")
-    beside = key.with_name(key.name + NEXT)
+        raise WrongKey(f"cannot rotate the signing key: {key} not found", "the first backup creates it")
+    pending = key.with_name(key.name + NEXT)
     old = _public(config, key)
     try:
-        if beside.exists():
-            reporter.note(f"going on with the rotation that left {beside}")
+        if pending.exists():
+            reporter.note(f"resuming the interrupted rotation with {pending}")
         else:
-            reporter.note(f"writing the new key into {beside}")
-            state.write_durably(beside, signing.generated(), like=key)
-        new = _public(config, beside)
+            reporter.note(f"writing the new key into {pending}")
+            state.write_durably(pending, signing.generated(), like=key)
+        new = _public(config, pending)
         _trust(file, config, (signing.verifier(config).keys | {old}) - {new}, reporter)
-        pinned = signing.public_file(config.signing_key.file)
-        reporter.note(f"{pinned} gets the new public key")
-        state.write_durably(pinned, f"{new}\n", like=pinned if pinned.exists() else key)
-        reporter.note(f"{beside} takes the place of {key}")
-        beside.replace(key)
+        public_path = signing.public_file(config.signing_key.file)
+        reporter.note(f"writing the new public key into {public_path}")
+        state.write_durably(public_path, f"{new}\n", like=public_path if public_path.exists() else key)
+        reporter.note(f"replacing {key} with {pending}")
+        pending.replace(key)
         state.sync_directory(key.parent)
     except OSError as error:
         raise ConfigurationError(
-            f"signing_key: {error.filename} cannot be written: {error.strerror}", "then give the command again"
-        ) from None
+            f"signing_key: {error.filename} cannot be written: {error.strerror}", "fix that and run the command again"
+        ) from error
     return Rotated(old, new)
 
 
 def _public(config: Config, key: Path) -> str:
-    found = signing.existing_signer(config.model_copy(update={"signing_key": Secret(file=key)}))
-    assert found is not None  # noqa: S101 - the file is there
-    return found.public
+    signer = signing.existing_signer(config.model_copy(update={"signing_key": Secret(file=key)}))
+    assert signer is not None  # noqa: S101 - the file exists
+    return signer.public
 
 
 def _trust(file: Path, config: Config, keys: frozenset[str], reporter: Reporter) -> None:
-    """Have ``drkit.yaml`` trust these public keys too, and mean the same as before in everything else."""
+    """Add the keys to ``drkit.yaml``, checking that the edit changes no other setting."""
     new = sorted(keys - set(config.trusted_keys))
     if not new:
         return
-    reporter.note(f"{file}: the old public key goes into trusted_keys")
-    place = file.resolve()
-    directory = place.parent
-    text = load.read_text(place)
+    reporter.note(f"{file}: adding the old public key to trusted_keys")
+    path = file.resolve()
+    directory = path.parent
+    text = load.read_text(path)
     for key in new:
         text = with_trusted_key(text, key)
-    read = load.parse(file, text, lambda named: directory / named.expanduser())
-    wanted = set(config.trusted_keys) | keys
-    if read != config.model_copy(update={"trusted_keys": read.trusted_keys}) or set(read.trusted_keys) != wanted:
-        raise ConfigurationError(f"{file}: trusted_keys cannot be added to here", f"add by hand: {', '.join(new)}")
-    state.write_durably(place, text, like=place)
+    updated = load.parse(file, text, lambda relative: directory / relative.expanduser())
+    expected = set(config.trusted_keys) | keys
+    if updated != config.model_copy(update={"trusted_keys": updated.trusted_keys}) or set(updated.trusted_keys) != expected:
+        raise ConfigurationError(f"{file}: cannot edit trusted_keys safely", f"add by hand: {', '.join(new)}")
+    state.write_durably(path, text, like=path)

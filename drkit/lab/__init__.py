@@ -1,1 +1,1 @@
-"""Stand-ins for what a rehearsal cannot have: a PostgreSQL server and a Storage Box on loopback, real parts both."""
+"""A k3s cluster in containers for rehearsals, with stand-ins for Hetzner Cloud and a Storage Box."""

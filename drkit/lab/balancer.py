@@ -1,7 +1,7 @@
-"""The load balancer's configuration: HAProxy, checking its targets as a Hetzner load balancer does. Pure.
+"""An HAProxy configuration that checks its targets the way a Hetzner load balancer does.
 
-Hetzner's rules (its API's documentation): ``interval`` from 3 s, ``timeout`` from 1 s and no longer than the interval;
-a target is out after ``retries`` failed checks in a row, and back after as many that succeeded.
+Hetzner's API requires an ``interval`` of at least 3 s and a ``timeout`` between 1 s and the interval. A target is
+removed after ``retries`` consecutive failed checks and restored after as many successful ones.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SOCKET = "/run/haproxy.sock"
-"""Where it answers questions about its targets' health."""
 
 FILE = "/etc/haproxy/haproxy.cfg"
 _SAID = "# drkit: "
-"""Before what the configuration was made from: whoever changes it begins there."""
+"""Marks the comment that stores the ``HaproxyState`` as JSON."""
 
 STATISTICS = "# pxname,"
-"""What HAProxy's answer to ``show stat`` begins with."""
+"""The start of HAProxy's response to ``show stat``."""
 
 SHORTEST_INTERVAL = 3
 SHORTEST_TIMEOUT = 1
@@ -35,7 +34,7 @@ class Check:
     """A TCP health check; times in seconds. The defaults are the reference cluster's.
 
     Raises:
-        ValueError: Hetzner would refuse it.
+        ValueError: Hetzner would reject these values.
     """
 
     interval: int = 15
@@ -51,11 +50,11 @@ class Check:
 
 @dataclass(frozen=True)
 class Service:
-    """A port of the load balancer, and the port of its targets.
+    """A listening port of the load balancer and the target port that it forwards to.
 
     Attributes:
-        proxy: whether targets are told of the client in PROXY protocol.
-        checked: the port that is checked; the targets' own where it is 0.
+        proxy: whether to use the PROXY protocol.
+        checked: the health check port, or 0 for the destination port.
     """
 
     listen: int
@@ -70,12 +69,11 @@ INGRESS = (Service(80, 80), Service(443, 443))
 
 @dataclass(frozen=True)
 class Setting:
-    """What a load balancer does.
+    """The services and targets of a load balancer.
 
     Attributes:
-        services: what it forwards.
-        targets: name and address of each target, the same for all services.
-        before: the targets that it had before a restore changed them, by the restore's id.
+        targets: the address of each target by name. All services share the targets.
+        before: by restore ID, the targets before that restore changed them.
     """
 
     services: tuple[Service, ...]
@@ -86,11 +84,11 @@ class Setting:
 def configuration(
     services: Sequence[Service], targets: Mapping[str, str], before: Mapping[str, Mapping[str, str]] | None = None
 ) -> str:
-    """HAProxy's configuration file; see ``Setting``, which comes back from it."""
-    made_from = asdict(Setting(tuple(services), dict(targets), dict(before or {})))
+    """Return HAProxy's configuration file, which ``parse_config`` can read back."""
+    state = asdict(Setting(tuple(services), dict(targets), dict(before or {})))
     lines = [
         "# drkit lab: a stand-in for a Hetzner load balancer",
-        _SAID + json.dumps(made_from, sort_keys=True),
+        _SAID + json.dumps(state, sort_keys=True),
         "global",
         "    log stdout format raw local0 notice",
         f"    stats socket {SOCKET} mode 600 level admin",
@@ -104,45 +102,45 @@ def configuration(
     ]
     for service in services:
         check = service.check
-        more = f" port {service.checked}" if service.checked else ""
-        more += " send-proxy-v2" if service.proxy else ""
+        options = f" port {service.checked}" if service.checked else ""
+        options += " send-proxy-v2" if service.proxy else ""
         lines += [
             f"listen port-{service.listen}",
             f"    bind :{service.listen}",
             "    balance roundrobin",
-            # A TCP check has failed when no connection stands within this time.
+            # A TCP check fails if it cannot connect within this time.
             f"    timeout connect {check.timeout}s",
             f"    timeout check {check.timeout}s",
-            # "fastinter" and "downinter" default to "inter": Hetzner does not ask a failing target more often.
-            f"    default-server check inter {check.interval}s fall {check.retries} rise {check.retries}{more}",
+            # "fastinter" and "downinter" default to "inter": Hetzner does not check a failing target more often.
+            f"    default-server check inter {check.interval}s fall {check.retries} rise {check.retries}{options}",
         ]
         lines += [f"    server {name} {address}:{service.destination}" for name, address in sorted(targets.items())]
     return "\n".join([*lines, ""])
 
 
 def setting(configured: str) -> Setting:
-    """What a configuration file was made from.
+    """Return the state stored in a configuration file.
 
     Raises:
-        DrkitError: it is none that ``configuration`` wrote.
+        DrkitError: the file was not written by ``render_config``.
     """
-    said = next((line for line in configured.splitlines() if line.startswith(_SAID)), None)
-    if said is None:
+    comment = next((line for line in configured.splitlines() if line.startswith(_SAID)), None)
+    if comment is None:
         raise DrkitError("the lab's load balancer was set up by another version of drkit", "drkit lab down, then up")
-    read = json.loads(said.removeprefix(_SAID))
-    services = (Service(**{**each, "check": Check(**each["check"])}) for each in read["services"])
-    return Setting(tuple(services), read["targets"], read["before"])
+    state = json.loads(comment.removeprefix(_SAID))
+    services = (Service(**{**service, "check": Check(**service["check"])}) for service in state["services"])
+    return Setting(tuple(services), state["targets"], state["before"])
 
 
 def health(statistics: str) -> dict[tuple[str, int], bool]:
-    """Whether the checks of each target succeed, for each port that it listens on; those not checked yet lack.
+    """Return the health of each target by name and listening port. Unchecked targets are omitted.
 
     Args:
-        statistics: what HAProxy answers to ``show stat`` (its management guide, 9.1: CSV).
+        statistics: the CSV output of ``show stat`` (HAProxy management guide, 9.1).
     """
-    found = {}
+    healthy = {}
     for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
         section, name, status = row["pxname"], row["svname"], row["status"]
         if section.startswith("port-") and name not in {"FRONTEND", "BACKEND"} and row["check_status"] != "INI":
-            found[name, int(section.removeprefix("port-"))] = status.startswith("UP")
-    return found
+            healthy[name, int(section.removeprefix("port-"))] = status.startswith("UP")
+    return healthy

@@ -1,6 +1,6 @@
-"""Stand-ins for a Storage Box: a real sshd on loopback.
+"""Stand-ins for a Storage Box: a real sshd on loopback, and the accounts of the lab's container.
 
-``box`` serves Borg and nothing else. ``storage_box`` adds what the lab's image has: the SFTP port, the restricted
+``run_borg_server`` serves only Borg. ``run_storage_box`` adds what the lab's image has: the SFTP port, the restricted
 shell, the connection limit and snapshots.
 """
 
@@ -33,12 +33,12 @@ _START_SECONDS = 15.0
 _PAM = Path("/etc/pam.d/sshd")
 _SSHD = "/usr/sbin/sshd"
 _PRIVILEGE_SEPARATION = Path("/run/sshd")
-"""sshd of root does not start without it; a machine where it never ran as a service lacks it."""
+"""Required by sshd when it runs as root, and missing on hosts where the service has never run."""
 
 
 @dataclass
 class LabBox:
-    """A running box: where its sshd listens, its files, and the client's key and known_hosts."""
+    """A running sshd that serves Borg repositories, and the client's files for connecting to it."""
 
     port: int
     directory: Path
@@ -46,7 +46,7 @@ class LabBox:
 
     @property
     def storage(self) -> Path:
-        """Where the repositories are."""
+        """The directory with the repositories."""
         return self.directory / "storage"
 
     @property
@@ -56,34 +56,32 @@ class LabBox:
 
     @property
     def full_key(self) -> Path:
-        """Where ``key`` only appends: a private key with full access."""
+        """A private key with full access, for servers on which ``key`` is append-only."""
         return self.directory / "full_key"
 
     @property
     def known_hosts(self) -> Path:
-        """The host's key, pinned."""
         return self.directory / "known_hosts"
 
     def url(self, repository: str, port: int | None = None) -> str:
-        """The address of a repository; ``port`` for a way through a proxy."""
+        """Return a repository's URL. Pass ``port`` to connect through a proxy."""
         user = pwd.getpwuid(os.geteuid()).pw_name
         return f"ssh://{user}@127.0.0.1:{port or self.port}{self.storage}/{repository}"
 
     def new_host_key(self) -> None:
-        """Give the host another key, as a machine in the middle would have; known_hosts keeps the old one."""
+        """Change the host key but not known_hosts, to simulate a man-in-the-middle attack."""
         for file in self.directory.glob("host_key*"):
             file.unlink()
         _generate(self.directory / "host_key")
         self.restart()
 
     def stop(self) -> None:
-        """Make the box unreachable."""
         if self._sshd is not None:
             process.stop(self._sshd)
             self._sshd = None
 
     def restart(self) -> None:
-        """Start sshd, again or for the first time."""
+        """Start or restart sshd."""
         self.stop()
         if os.geteuid() == 0:
             _PRIVILEGE_SEPARATION.mkdir(mode=0o755, exist_ok=True)
@@ -99,32 +97,32 @@ class LabBox:
 
 @contextmanager
 def box(directory: Path, *, quota: str = "", append_only: bool = False) -> Iterator[LabBox]:
-    """A box with its files in ``directory``, for the time of the body.
+    """Serve Borg over SSH for the duration of the context.
 
     Args:
         directory: an existing directory; the caller removes it.
-        quota: the most that a repository may take, as ``borg serve --storage-quota`` reads it; unlimited when empty.
-        append_only: whether the key is one that only appends; there is another one then, with full access.
+        quota: the limit for each repository (``borg serve --storage-quota``), or empty for no limit.
+        append_only: whether to make ``key`` append-only and add ``full_key``.
     """
-    made = LabBox(free_port(), directory / "box")
-    _prepare(made)
-    serve = [find_borg(), "serve", "--restrict-to-path", str(made.storage)]
+    server = LabBox(free_port(), directory / "box")
+    _prepare(server)
+    serve = [find_borg(), "serve", "--restrict-to-path", str(server.storage)]
     serve += ["--storage-quota", quota] if quota else []
-    allowed = [(made.key, [*serve, "--append-only"] if append_only else serve)]
+    allowed = [(server.key, [*serve, "--append-only"] if append_only else serve)]
     if append_only:
-        _generate(made.full_key)
-        allowed += [(made.full_key, serve)]
+        _generate(server.full_key)
+        allowed += [(server.full_key, serve)]
     lines = [
         f'restrict,command="{shlex.join(command)}" {key.with_suffix(".pub").read_text().strip()}\n'
         for key, command in allowed
     ]
-    (made.directory / "authorized_keys").write_text("".join(lines))
-    (made.directory / "sshd_config").write_text(_configuration(made))
+    (server.directory / "authorized_keys").write_text("".join(lines))
+    (server.directory / "sshd_config").write_text(_configuration(server))
     try:
-        made.restart()
-        yield made
+        server.restart()
+        yield server
     finally:
-        made.stop()
+        server.stop()
 
 
 @dataclass(kw_only=True)
@@ -140,9 +138,9 @@ class StorageBox(LabBox):
 
     def snapshot(self, name: str) -> Path:
         """Take a read-only snapshot and return its directory."""
-        done = process.run([*_SCRIPT, "snapshot", str(self.storage), name], deadline=60)
-        if done.status != 0:
-            raise DrkitError(f"cannot take snapshot {name}: {process.tail(done.stderr)}")
+        result = process.run([*_SCRIPT, "snapshot", str(self.storage), name], deadline=60)
+        if result.status != 0:
+            raise DrkitError(f"cannot take snapshot {name}: {process.tail(result.stderr)}")
         return self.storage / ".zfs/snapshot" / name
 
 
@@ -177,7 +175,7 @@ def storage_box(directory: Path) -> Iterator[StorageBox]:
 
 def _prepare(made: LabBox) -> None:
     if not Path(_SSHD).exists():
-        raise PreflightFailed("sshd is not here", "install it (Debian: openssh-server), or run: make setup")
+        raise PreflightFailed("sshd not found", "install it (Debian: openssh-server), or run: make setup")
     made.storage.mkdir(parents=True)
     _generate(made.directory / "host_key")
     _generate(made.key)
@@ -198,12 +196,12 @@ def _configuration(made: LabBox) -> str:
             "PasswordAuthentication no",
             "KbdInteractiveAuthentication no",
             "PermitRootLogin prohibit-password",
-            # Without PAM, sshd takes an account without a password ("!" in shadow) for one that is locked.
+            # Without PAM, sshd treats an account without a password ("!" in shadow) as locked.
             f"UsePAM {'yes' if os.geteuid() == 0 and _PAM.exists() else 'no'}",
-            # The directory may lie below one that others can write to, such as /tmp.
+            # The directory may be below a world-writable one, such as /tmp.
             "StrictModes no",
             "PrintMotd no",
-            # A storage box has no start files; those of the user who runs the lab can take as long as Borg.
+            # Skip the user's shell startup files, which can be slow. A Storage Box has none.
             f"SetEnv HOME={made.directory}",
             "MaxStartups 50",
             "",
@@ -213,19 +211,19 @@ def _configuration(made: LabBox) -> str:
 
 def _generate(key: Path) -> None:
     argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "drkit-lab", "-f", str(key)]
-    done = process.run(argv, deadline=30, env=process.clean_environment())
-    if done.status != 0:
-        raise DrkitError(f"ssh-keygen failed\n{process.tail(done.stderr)}")
+    result = process.run(argv, deadline=30, env=process.clean_environment())
+    if result.status != 0:
+        raise DrkitError(f"ssh-keygen failed\n{process.tail(result.stderr)}")
 
 
 def _wait(port: int, sshd: subprocess.Popen[bytes], log: Path) -> None:
-    until = time.monotonic() + _START_SECONDS
+    deadline = time.monotonic() + _START_SECONDS
     while True:
         try:
             with socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
                 if connection.recv(4) == b"SSH-":
                     return
-        except OSError:
-            if sshd.poll() is not None or time.monotonic() > until:
-                raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}") from None
-        time.sleep(0.02)  # sshd says nowhere when it is ready, other than by answering
+        except OSError as error:
+            if sshd.poll() is not None or time.monotonic() > deadline:
+                raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}") from error
+        time.sleep(0.02)

@@ -1,4 +1,8 @@
-"""Making the lab's images: pulled where a registry answers, else built from Debian's packages."""
+"""Building the lab's Docker images.
+
+The base image is pulled if a registry is reachable, and built from Debian's packages otherwise. The node image adds
+k3s: a pulled release, a binary that the user supplies, or the stand-in.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,11 @@ if TYPE_CHECKING:
 
 _PULLED = f"debian:{SUITE}-slim"
 _BUILD_SECONDS = 3600.0
-"""The longest that another process may take to build an image that is wanted here too."""
+"""Also the limit for waiting for another process that builds the same image."""
 
 
 def ensure(engine: DockerClient, recipe: Recipe, reporter: Reporter) -> str:
-    """See that the image of ``recipe`` is there, and return its tag.
+    """Build a recipe's image if it is missing, and return its tag.
 
     Raises:
         DrkitError: the build failed; the last lines of its output are in the message.
@@ -48,7 +52,7 @@ def ensure(engine: DockerClient, recipe: Recipe, reporter: Reporter) -> str:
 
 
 def ensure_layer(engine: DockerClient, layer: Layer, reporter: Reporter) -> str:
-    """See that the image of ``layer`` is there, and return its tag; raises what ``ensure`` does."""
+    """Build a layer's image if it is missing, and return its tag. Errors are as for ``ensure_image``."""
     if is_here(engine, layer.tag):
         return layer.tag
     with _one_at_a_time(layer.name, reporter), workspace(cache_dir() / "lab") as directory:
@@ -76,7 +80,7 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
     """Pull or build the base image of all others if it is missing, and return its tag.
 
     Raises:
-        PreflightFailed: it can neither be pulled nor built here; the text names what is missing for both.
+        PreflightFailed: the image can neither be pulled nor built on this host.
     """
     with _one_at_a_time("base", reporter):
         if is_here(engine, BASE):
@@ -85,13 +89,13 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
             with reporter.task(f"pulling {_PULLED}"):
                 engine.images.pull(_PULLED).tag(BASE)
         except DockerException as error:
-            reporter.note(f"{_PULLED} cannot be pulled ({error}); it is built from Debian's packages instead")
+            reporter.note(f"{_PULLED} cannot be pulled ({error}); building it from Debian's packages instead")
             _bootstrap(engine, reporter)
     return BASE
 
 
 def is_here(engine: DockerClient, tag: str) -> bool:
-    """Whether the engine has an image of that name."""
+    """Return whether the engine has an image with this tag."""
     try:
         engine.images.get(tag)
     except ImageNotFound:
@@ -111,9 +115,9 @@ def _one_at_a_time(name: str, reporter: Reporter) -> Any:
 
 
 def _build(engine: DockerClient, name: str, tag: str, base: str, context: BinaryIO, reporter: Reporter) -> None:
-    # The classic builder on purpose: it is in every engine, while BuildKit's client is a package of its own.
+    # Every engine has the classic builder, whereas BuildKit's client is a separate package.
     lines: list[str] = []
-    answer = engine.api.build(
+    events = engine.api.build(
         fileobj=context,
         custom_context=True,
         tag=tag,
@@ -125,15 +129,15 @@ def _build(engine: DockerClient, name: str, tag: str, base: str, context: Binary
         use_config_proxy=True,
     )
     try:
-        for message in answer:
+        for message in events:
             text = str(message.get("stream", "")).strip()
             lines.append(text)
             if text.startswith("Step "):
                 reporter.note(f"{name}: {text.split(' : ', 1)[0].lower()}")
             if "error" in message:
-                said = process.tail("\n".join([*lines, message["error"]]))
+                output = process.tail("\n".join([*lines, message["error"]]))
                 raise DrkitError(
-                    f"the image {name} could not be built\n{said}",
+                    f"the image {name} could not be built\n{output}",
                     "Debian's package mirror must be reachable from containers",
                 )
     except APIError as error:
@@ -143,14 +147,14 @@ def _build(engine: DockerClient, name: str, tag: str, base: str, context: Binary
 def _bootstrap(engine: DockerClient, reporter: Reporter) -> None:
     missing = [program for program in ("debootstrap", "tar") if shutil.which(program) is None]
     if missing or os.geteuid() != 0:
-        lacks = " and ".join([*missing, *(["root's rights"] if os.geteuid() != 0 else [])])
+        requirements = " and ".join([*missing, *(["root privileges"] if os.geteuid() != 0 else [])])
         raise PreflightFailed(
-            f"{_PULLED} cannot be pulled, and to build it from Debian's packages this machine lacks {lacks}",
+            f"cannot pull {_PULLED}, and building it from Debian's packages requires {requirements}",
             "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install debootstrap",
         )
     with workspace(cache_dir() / "lab") as directory, reporter.task(f"debootstrap of Debian {SUITE}"):
         root = directory / "root"
-        # Mounts of its own: what it mounts is gone with it, also when it is killed, and no removal reaches into it.
+        # In a private mount namespace, mounts vanish even after a kill, so cleanup cannot descend into them.
         argv = [
             "unshare",
             "--mount",
@@ -160,10 +164,10 @@ def _bootstrap(engine: DockerClient, reporter: Reporter) -> None:
             str(root),
             *filter(None, [debian_mirror()]),
         ]
-        done = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
-        if done.status != 0:
-            said = done.stdout.decode(errors="replace") + done.stderr
-            raise DrkitError(f"debootstrap failed\n{process.tail(said)}", "Debian's package mirror must be reachable")
+        result = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
+        if result.status != 0:
+            output = result.stdout.decode(errors="replace") + result.stderr
+            raise DrkitError(f"debootstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
         for package in (root / "var/cache/apt/archives").glob("*.deb"):
             package.unlink()
         _import(engine, root)
@@ -174,7 +178,7 @@ def _import(engine: DockerClient, root: Path) -> None:
     try:
         engine.api.import_image(src=tar.stdout, stream_src=True, repository=f"{REPOSITORY}/importing", tag=SUITE)
         if tar.wait() != 0:
-            raise DrkitError("tar could not read the new Debian to its end", "is there room on the disk?")
+            raise DrkitError("tar failed to archive the Debian root filesystem", "check the free disk space")
         engine.images.get(f"{REPOSITORY}/importing:{SUITE}").tag(BASE)
     finally:
         process.stop(tar)

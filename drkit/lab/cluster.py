@@ -21,56 +21,49 @@ DATABASE = "k3s"
 
 
 def unit(node: Container) -> str:
-    """The systemd unit that runs k3s on this node."""
+    """Return the systemd unit that runs k3s on this node."""
     return "k3s" if node.role is Role.SERVER else "k3s-agent"
 
 
 def settings(topology: Topology, node: Container, token: str, database_password: str = "") -> dict[str, Any]:
-    """What k3s on ``node`` is told.
-
-    Args:
-        topology: the lab.
-        node: one of its servers or agents.
-        token: the cluster's secret.
-        database_password: of the lab's PostgreSQL, where that is the datastore.
-    """
-    founder = topology.the(Role.SERVER)
-    told: dict[str, Any] = {
+    """Return a node's k3s configuration. ``database_password`` is for the PostgreSQL datastore."""
+    first_server = topology.the(Role.SERVER)
+    config: dict[str, Any] = {
         "token": token,
         "node-name": node.member,
         "node-ip": node.address,
         "resolv-conf": RESOLVER,
-        # In a container some of the kernel's settings are the host's: the kubelet leaves them alone with this.
+        # Makes the kubelet tolerate host-wide sysctls that it cannot set in a container.
         "kubelet-arg": ["feature-gates=KubeletInUserNamespace=true"],
     }
     if node.role is Role.AGENT:
-        return {"server": _api(founder), **told}
-    # The real k3s would give the load balancer's ports to these; the sample workload brings an ingress of its own.
-    told["disable"] = ["traefik", "servicelb"]
-    told["tls-san"] = [server.address for server in topology.by_role(Role.SERVER)]
+        return {"server": _api(first_server), **config}
+    # These would occupy the ports that the sample workload's own ingress needs.
+    config["disable"] = ["traefik", "servicelb"]
+    config["tls-san"] = [server.address for server in topology.by_role(Role.SERVER)]
     match topology.spec.datastore:
         case Datastore.POSTGRES:
             address = topology.the(Role.DATABASE).address
-            told["datastore-endpoint"] = f"postgres://postgres:{database_password}@{address}:{DATABASE_PORT}/{DATABASE}"
-        case Datastore.ETCD if node == founder:
-            told["cluster-init"] = True
+            config["datastore-endpoint"] = f"postgres://postgres:{database_password}@{address}:{DATABASE_PORT}/{DATABASE}"
+        case Datastore.ETCD if node == first_server:
+            config["cluster-init"] = True
         case Datastore.ETCD:
-            told["server"] = _api(founder)
-    return told
+            config["server"] = _api(first_server)
+    return config
 
 
 def render(told: Mapping[str, Any]) -> str:
-    """The file: YAML, each value as JSON, which YAML takes as it is."""
+    """Return ``config.yaml``. Values are written as JSON, which is valid YAML."""
     return "".join(f"{key}: {json.dumps(value)}\n" for key, value in told.items())
 
 
 def resolver(topology: Topology) -> str:
-    """The pods' resolver: Docker's own, 127.0.0.11, answers only in the node itself."""
+    """Return the pods' resolv.conf. Pods cannot reach Docker's resolver at 127.0.0.11."""
     return f"nameserver {topology.the(Role.DNS).address}\nsearch {topology.zone}\n"
 
 
 def reachable(kubeconfig: str, topology: Topology) -> str:
-    """A server's own kubeconfig, which names loopback, for use from elsewhere."""
+    """Replace the loopback address in a server's kubeconfig with the first server's address."""
     api = _api(topology.the(Role.SERVER))
     return kubeconfig.replace(f"https://127.0.0.1:{API_PORT}", api)
 

@@ -1,4 +1,4 @@
-"""Making, asking and removing a lab's containers, through the engine."""
+"""Creation, inspection and removal of a lab's containers, network and volumes."""
 
 from __future__ import annotations
 
@@ -41,50 +41,50 @@ _POLL_SECONDS = 0.1
 _BLOCK = 1024 * 1024
 _REMOVAL_SECONDS = 120.0
 ASK_SECONDS = 0.5
-"""The pause between two questions to a cluster: each costs it, and the machine, a good part of a second of work."""
+"""Interval for polling a cluster. Each query costs a large fraction of a CPU second."""
 
 
 def labs(engine: DockerClient, label: str = LABEL) -> list[str]:
-    """The names of all labs, by their label, of which anything is left on this machine."""
-    found = [each.labels for each in engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)]
-    found += [each.attrs["Labels"] for each in engine.networks.list(filters={"label": label})]
-    found += [each.attrs["Labels"] for each in engine.volumes.list(filters={"label": label})]
-    return sorted({labels[label] for labels in found})
+    """Return the names of all labs that have a container, network or volume on this host."""
+    label_sets = [item.labels for item in engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)]
+    label_sets += [item.attrs["Labels"] for item in engine.networks.list(filters={"label": label})]
+    label_sets += [item.attrs["Labels"] for item in engine.volumes.list(filters={"label": label})]
+    return sorted({labels[label] for labels in label_sets})
 
 
 def find(engine: DockerClient, lab: str) -> Topology | None:
-    """The lab of that name as it was asked for, however much of it is there; None where its network is not."""
+    """Return the topology recorded on a lab's network, or None. Its containers may be missing."""
     network = find_network(engine, lab)
     if network is None:
         return None
-    wanted = json.loads(network.attrs["Labels"][SPEC_LABEL])
+    recorded = json.loads(network.attrs["Labels"][SPEC_LABEL])
     spec = LabSpec(
         lab,
-        wanted["servers"],
-        wanted["agents"],
-        Datastore(wanted["datastore"]),
-        wanted.get("k3s", ""),
-        wanted.get("memory", 0),
-        wanted.get("disk", 0),
+        recorded["servers"],
+        recorded["agents"],
+        Datastore(recorded["datastore"]),
+        recorded.get("k3s", ""),
+        recorded.get("memory", 0),
+        recorded.get("disk", 0),
     )
     return topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
 
 
 def find_network(engine: DockerClient, lab: str) -> docker.models.networks.Network | None:
-    """The lab's network."""
-    found = engine.networks.list(names=[full_name(lab)], filters={"label": f"{LABEL}={lab}"})
-    return next((network for network in found if network.name == full_name(lab)), None)
+    """Return a lab's Docker network, or None."""
+    networks = engine.networks.list(names=[full_name(lab)], filters={"label": f"{LABEL}={lab}"})
+    return next((network for network in networks if network.name == full_name(lab)), None)
 
 
 def directory_of(engine: DockerClient, lab: str) -> Path | None:
-    """Where the files of the lab of that name are, as whoever made it has said."""
+    """Return the state directory recorded on a lab's network, or None."""
     network = find_network(engine, lab)
     return None if network is None else Path(network.attrs["Labels"][DIRECTORY_LABEL])
 
 
 def make_network(engine: DockerClient, spec: LabSpec, directory: Path) -> Topology:
-    """Give the lab a network of its own. It carries what the lab shall be, so that any later run can go on."""
-    wanted = {
+    """Create a lab's network, and record the spec in its labels so that a later run can continue."""
+    recorded = {
         "servers": spec.servers,
         "agents": spec.agents,
         "datastore": str(spec.datastore),
@@ -92,15 +92,15 @@ def make_network(engine: DockerClient, spec: LabSpec, directory: Path) -> Topolo
         "memory": spec.memory,
         "disk": spec.disk,
     }
-    labels = {LABEL: spec.name, SPEC_LABEL: json.dumps(wanted), DIRECTORY_LABEL: str(directory)}
+    labels = {LABEL: spec.name, SPEC_LABEL: json.dumps(recorded), DIRECTORY_LABEL: str(directory)}
     return topology(spec, create_network(engine, full_name(spec.name), labels))
 
 
 def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -> IPv4Network:
-    """Create a network with addresses that nobody on this machine uses, and return its range."""
-    refused: list[IPv4Network] = []
+    """Create a network in an unused address range, and return the range."""
+    conflicts: list[IPv4Network] = []
     while True:
-        subnet = choose([*_taken(engine), *refused])
+        subnet = choose([*_taken(engine), *conflicts])
         try:
             engine.networks.create(
                 name,
@@ -111,35 +111,35 @@ def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -
         except APIError as error:
             if "overlaps" not in str(error):
                 raise
-            refused.append(subnet)  # another lab has taken it in this moment
+            conflicts.append(subnet)  # another lab has just taken it
         else:
             return subnet
 
 
 def _taken(engine: DockerClient) -> list[IPv4Network]:
     pools = [pool for network in engine.networks.list() for pool in (network.attrs["IPAM"]["Config"] or [])]
-    docker = [IPv4Network(pool["Subnet"]) for pool in pools if ":" not in pool.get("Subnet", ":")]
-    return [*docker, *routes(_ROUTES.read_text())]
+    docker_subnets = [IPv4Network(pool["Subnet"]) for pool in pools if ":" not in pool.get("Subnet", ":")]
+    return [*docker_subnets, *routes(_ROUTES.read_text())]
 
 
 def routes(table: str) -> list[IPv4Network]:
-    """The networks in a ``/proc/net/route``, the default route apart. Pure.
+    """Return the networks in ``/proc/net/route``, except the default route.
 
-    Its numbers are hexadecimal, in the machine's own byte order (proc_net_route, Linux); little-endian here.
+    The file has hexadecimal numbers in host byte order, which is assumed to be little-endian.
     """
-    found = []
+    networks = []
     for line in table.splitlines()[1:]:
         fields = line.split()
         destination, mask = (int.from_bytes(bytes.fromhex(fields[index]), "little") for index in (1, 7))
         if mask:
-            found.append(IPv4Network((destination, mask.bit_count())))
-    return found
+            networks.append(IPv4Network((destination, mask.bit_count())))
+    return networks
 
 
 def make(
     engine: DockerClient, lab: Topology, wanted: Container, image: str, more_capabilities: Iterable[str] = ()
 ) -> docker.models.containers.Container:
-    """Make a container that does not run yet; its volumes come into being with it."""
+    """Create a container and its volumes without starting it."""
     for name in wanted.volumes:
         engine.volumes.create(name, labels=dict(wanted.labels))
     dns = lab.the(Role.DNS)
@@ -151,25 +151,25 @@ def make(
         labels=dict(wanted.labels),
         network=lab.network,
         networking_config={lab.network: endpoint},
-        # The DNS server itself asks the machine's.
+        # The DNS server itself uses the host's resolver.
         dns=None if wanted == dns else [dns.address],
         dns_search=None if wanted == dns else [lab.zone],
         volumes={name: {"bind": path, "mode": "rw"} for name, path in wanted.volumes.items()},
         tmpfs=dict(wanted.tmpfs),
         cap_add=[*wanted.capabilities, *more_capabilities],
         security_opt=list(wanted.security_options),
-        # A node sees its own cgroups alone, as a machine does.
+        # Like a real server, a node sees only its own cgroups.
         cgroupns="private" if wanted.role.is_node else None,
         environment={DISK_VARIABLE: str(wanted.disk)} if wanted.disk else None,
         device_cgroup_rules=list(wanted.devices),
-        # Neither more in swap.
+        # Equal limits disable swap.
         mem_limit=wanted.memory or None,
         memswap_limit=wanted.memory or None,
     )
 
 
 def get(engine: DockerClient, name: str) -> docker.models.containers.Container | None:
-    """The container of that name."""
+    """Return a container by name, or None."""
     try:
         return engine.containers.get(name)
     except NotFound:
@@ -177,14 +177,14 @@ def get(engine: DockerClient, name: str) -> docker.models.containers.Container |
 
 
 def states(engine: DockerClient, lab: str) -> dict[str, str]:
-    """What the engine says of each container of the lab, by its name."""
-    mine: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab}"}
-    found = engine.containers.list(all=True, filters=mine, ignore_removed=True)
-    return {str(container.name): container.status for container in found}
+    """Return the Docker state of each of a lab's containers, by name."""
+    filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab}"}
+    members = engine.containers.list(all=True, filters=filters, ignore_removed=True)
+    return {str(container.name): container.status for container in members}
 
 
 def place(container: docker.models.containers.Container, files: Iterable[Placed]) -> None:
-    """Put files into a container, which need not run."""
+    """Write files into a running or stopped container."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for file in files:
@@ -196,7 +196,7 @@ def place(container: docker.models.containers.Container, files: Iterable[Placed]
 
 
 def place_file(container: docker.models.containers.Container, path: str, source: Path) -> None:
-    """Put one file, which may be larger than memory, into a container, which need not run."""
+    """Stream a large file into a running or stopped container."""
 
     def blocks() -> Iterator[bytes]:
         entry = tarfile.TarInfo(path.lstrip("/"))
@@ -205,29 +205,29 @@ def place_file(container: docker.models.containers.Container, path: str, source:
         with source.open("rb") as file:
             while block := file.read(_BLOCK):
                 yield block
-        # Up to the next block's end, and two empty blocks as the archive's end.
+        # Pad the last block. Two empty blocks end the archive.
         yield bytes(-entry.size % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
 
     container.put_archive("/", blocks())
 
 
 def fetch(container: docker.models.containers.Container, path: str) -> str:
-    """The text of a file in a container.
+    """Return the text of a file in a container.
 
     Raises:
-        DrkitError: it is not there.
+        DrkitError: the file does not exist.
     """
     try:
         chunks, _ = container.get_archive(path)
-    except NotFound:
-        raise DrkitError(f"{container.name} has no file {path}") from None
+    except NotFound as error:
+        raise DrkitError(f"{container.name} has no file {path}") from error
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
         file = archive.extractfile(archive.getmembers()[0])
         return "" if file is None else file.read().decode()
 
 
 def answers(address: str, port: int, greeting: bytes = b"") -> bool:
-    """Whether somebody answers there, with that greeting."""
+    """Return whether a TCP port accepts a connection and sends ``greeting``."""
     try:
         with socket.create_connection((address, port), timeout=1) as connection:
             return not greeting or connection.recv(len(greeting)) == greeting
@@ -242,40 +242,33 @@ def wait(
     explain: Callable[[], str] = lambda: "",
     every: float = _POLL_SECONDS,
 ) -> None:
-    """Wait for a condition.
-
-    Args:
-        what: is said where it does not come true.
-        holds: whether it does.
-        seconds: the longest to wait.
-        explain: what is known then.
-        every: the pause between two questions, in seconds.
+    """Poll a condition every ``interval`` seconds until it is true.
 
     Raises:
-        DrkitError: it did not hold in time.
+        DrkitError: ``timeout`` seconds have passed. The error contains ``message`` and the result of ``explain``.
     """
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while not holds():
         process.see_interrupt()
-        if time.monotonic() > until:
-            raise DrkitError(f"{what}: not within {seconds:.0f} s\n{explain()}".rstrip())
+        if time.monotonic() > deadline:
+            raise DrkitError(f"{what}: timed out after {seconds:.0f} s\n{explain()}".rstrip())
         time.sleep(every)
 
 
 def remove(engine: DockerClient, lab: str, label: str = LABEL) -> int:
-    """Remove everything that carries the lab's label, and return how many things that were."""
-    mine: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
-    containers = engine.containers.list(all=True, filters=mine, ignore_removed=True)
+    """Remove a lab's containers, networks and volumes, and return their number."""
+    filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
+    containers = engine.containers.list(all=True, filters=filters, ignore_removed=True)
     for container in containers:
         with _removed_by_another():
             container.remove(force=True, v=True)
-    gone = "the lab's containers did not go"
-    wait(gone, lambda: not engine.containers.list(all=True, filters=mine, ignore_removed=True), _REMOVAL_SECONDS)
-    networks = engine.networks.list(filters=mine)
+    message = "cannot remove the lab's containers"
+    wait(message, lambda: not engine.containers.list(all=True, filters=filters, ignore_removed=True), _REMOVAL_SECONDS)
+    networks = engine.networks.list(filters=filters)
     for network in networks:
         with _removed_by_another():
             network.remove()
-    volumes = engine.volumes.list(filters=mine)
+    volumes = engine.volumes.list(filters=filters)
     for volume in volumes:
         with _removed_by_another():
             volume.remove(force=True)
@@ -284,7 +277,6 @@ def remove(engine: DockerClient, lab: str, label: str = LABEL) -> int:
 
 @contextmanager
 def _removed_by_another() -> Iterator[None]:
-    """What is gone, or going because somebody else removes it too, is what was wanted."""
     try:
         yield
     except APIError as error:

@@ -1,6 +1,7 @@
-"""A control plane without nodes: etcd, API server and controller manager as processes on loopback, no container.
+"""A Kubernetes control plane without nodes or containers.
 
-It is upstream Kubernetes, the same as in the lab (``drkit.lab.packages``), and takes every object; nothing runs.
+etcd, the API server and the controller manager run as processes on loopback. They are the same upstream programs as in
+the lab (``drkit.lab.packages``). The cluster accepts every object but runs no pods.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 _API: Final = "kube-apiserver"
 _CERTIFICATE: Final = "tls/apiserver.crt"
-"""Made by the API server for itself."""
+"""The API server generates this certificate at startup."""
 SERVICES: Final = "10.43.0.0/16"
 _START_SECONDS: Final = 120.0
 _GLANCE_SECONDS: Final = 0.05
@@ -43,11 +44,11 @@ _ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
 @dataclass(frozen=True)
 class ControlPlane:
-    """A running one.
+    """A running control plane.
 
     Attributes:
-        kubeconfig: of its administrator.
-        access: the same, as a value.
+        kubeconfig: the administrator's kubeconfig file.
+        access: the address and credentials in that file.
         programs: a directory with ``kubectl`` and the components.
     """
 
@@ -58,21 +59,20 @@ class ControlPlane:
 
     @property
     def pids(self) -> dict[str, int]:
-        """The process of each component."""
+        """The process ID of each component."""
         return self._processes.pids()
 
     def stop_api(self) -> None:
-        """Kill the API server, as a crash does."""
+        """Kill the API server to simulate a crash."""
         self._processes.kill(_API)
 
     def start_api(self) -> None:
-        """Start it again, and return when it answers."""
+        """Restart the API server and wait until it is ready."""
         self._processes.start(_API)
         _wait(self)
 
 
 class _Processes:
-    """The components, each by its name."""
 
     def __init__(self, directory: Path, arguments: dict[str, list[str]]) -> None:
         self._directory, self._arguments = directory, arguments
@@ -96,11 +96,11 @@ class _Processes:
         return {name: child.pid for name, child in self._running.items()}
 
     def ended(self) -> str:
-        """The name and last words of one that ended; empty while all run."""
+        """Return the name and log tail of a component that has exited, or an empty string."""
         for name, child in self._running.items():
             if child.poll() is not None:
-                said = (self._directory / f"{name}.log").read_text(encoding="utf-8", errors="replace")
-                return f"{name} ended\n{process.tail(said)}"
+                log = (self._directory / f"{name}.log").read_text(encoding="utf-8", errors="replace")
+                return f"{name} exited\n{process.tail(log)}"
         return ""
 
     def stop(self) -> None:
@@ -110,10 +110,10 @@ class _Processes:
 
 @contextmanager
 def control_plane(directory: Path) -> Iterator[ControlPlane]:
-    """One of its own, for the time of the body; about three seconds once its programs are cached.
+    """Run a temporary control plane. Startup takes about three seconds once the programs are cached.
 
     Args:
-        directory: an existing one for its files, which hold its keys; the caller removes it.
+        directory: an existing directory for its data and private keys. The caller removes it.
 
     Raises:
         PreflightFailed: the programs cannot be downloaded.
@@ -135,15 +135,15 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         authority = (directory / _CERTIFICATE).read_bytes()
         access = Access(f"https://127.0.0.1:{ports[2]}", authority, "", Credentials(token=token))
         _write_kubeconfig(directory, access.server, authority, token)
-        made = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
-        _wait(made)
+        plane = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
+        _wait(plane)
         processes.start("kube-controller-manager")
-        _wait(made, "/api/v1/namespaces/default/serviceaccounts/default")
-        yield made
+        _wait(plane, "/api/v1/namespaces/default/serviceaccounts/default")
+        yield plane
 
 
 def _write_credentials(directory: Path) -> str:
-    """The administrator's token, which is returned, and the key of service accounts."""
+    """Write the token file and the service account key, and return the administrator's token."""
     token = secrets.token_urlsafe(24)
     _private(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n'.encode())
     key = rsa.generate_private_key(65537, 2048)
@@ -153,7 +153,7 @@ def _write_credentials(directory: Path) -> str:
 
 
 def _write_kubeconfig(directory: Path, server: str, authority: bytes, token: str) -> None:
-    """As k3s writes one: with all that it needs inside."""
+    """Write a kubeconfig with embedded credentials, as k3s does."""
     named = {"name": "lab"}
     cluster = {"server": server, "certificate-authority-data": base64.b64encode(authority).decode()}
     kubeconfig = {
@@ -197,7 +197,7 @@ def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, l
             f"--service-account-issuer={_ISSUER}",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
-            # The service kubernetes may not lead to loopback.
+            # The endpoints of the kubernetes Service may not be loopback addresses.
             "--endpoint-reconciler-type=none",
             "--allow-privileged=true",
             "--profiling=false",
@@ -214,16 +214,16 @@ def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, l
 
 
 def _wait_for(path: Path, processes: _Processes) -> None:
-    until = time.monotonic() + _START_SECONDS
+    deadline = time.monotonic() + _START_SECONDS
     while not path.exists():
-        _go_on(processes, until)
+        _go_on(processes, deadline)
 
 
 def _wait(plane: ControlPlane, path: str = "/readyz") -> None:
     transport = Transport(plane.access, SystemClock())
-    until = time.monotonic() + _START_SECONDS
+    deadline = time.monotonic() + _START_SECONDS
     while not _answers(transport, path):
-        _go_on(plane._processes, until)  # noqa: SLF001 - of this module
+        _go_on(plane._processes, deadline)  # noqa: SLF001 - same module
     transport.close()
 
 
@@ -235,7 +235,7 @@ def _answers(transport: Transport, path: str) -> bool:
 
 
 def _go_on(processes: _Processes, until: float) -> None:
-    ended = processes.ended()
-    if ended or time.monotonic() > until:
-        raise DrkitError(f"the lab's control plane did not start: {ended or 'it does not answer'}")
-    time.sleep(_GLANCE_SECONDS)  # nobody is told when a server is ready, other than by its answer
+    failure = processes.ended()
+    if failure or time.monotonic() > until:
+        raise DrkitError(f"the lab's control plane did not start: {failure or 'timed out'}")
+    time.sleep(_GLANCE_SECONDS)

@@ -1,4 +1,4 @@
-"""A lab's files on this machine: its keys, its secrets, and the ``drkit.yaml`` that is ready to use."""
+"""A lab's files on the host: keys, secrets and a ready-to-use ``drkit.yaml``."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY)
 NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
-"""Where the lab's configuration restores its cluster to."""
+"""The restore target in the lab's configuration."""
 SERVER_TYPE, IMAGE, LOCATION = "cax11", "debian-13", "nbg1"
-"""What the lab's nodes are said to be in Hetzner's terms; the reference cluster's servers are of this type."""
+"""What the Hetzner API stand-in reports for the nodes. The type is the reference cluster's."""
 
 
 @dataclass(frozen=True)
@@ -41,22 +41,21 @@ class LabFiles:
 
     @property
     def config(self) -> Path:
-        """The ``drkit.yaml`` for this lab."""
         return self.directory / "drkit.yaml"
 
     @property
     def kubeconfig(self) -> Path:
-        """The cluster administrator's access."""
+        """The administrator's kubeconfig."""
         return self.directory / "kubeconfig"
 
     @property
     def next_k3s(self) -> Path:
-        """The program of the stand-in's next release."""
+        """The launcher of the stand-in's next release."""
         return self.directory / NEXT_K3S
 
     @property
     def known_hosts(self) -> Path:
-        """The host keys of the nodes and of the box."""
+        """The host keys of the nodes and of the Storage Box."""
         return self.directory / "known_hosts"
 
     @property
@@ -65,19 +64,17 @@ class LabFiles:
         return self.kubeconfig.exists() or self.config.exists()
 
     def key(self, name: str) -> Path:
-        """A private key: of the nodes' root, or of the box's accounts."""
+        """Return the path of a private SSH key."""
         return self.directory / name
 
     def public_key(self, name: str) -> str:
-        """The public part of a key."""
         return (self.directory / f"{name}.pub").read_text().strip()
 
     def secret(self, name: str) -> str:
-        """A secret's value."""
         return (self.directory / name).read_text().strip()
 
     def make(self) -> None:
-        """Make keys and secrets that are not there yet. They stay as they are for the lab's whole life."""
+        """Create the keys and secrets that do not exist yet. Existing ones are never changed."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for name in _SECRETS:
             if not (self.directory / name).exists():
@@ -87,25 +84,24 @@ class LabFiles:
                 self._generate(name)
 
     def remove(self) -> None:
-        """Remove everything."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _generate(self, name: str) -> None:
-        # The public part appears last; a private key without one is left over from a run that was killed.
+        # ssh-keygen writes the public key last, so a lone private key is left over from an interrupted run.
         self.key(name).unlink(missing_ok=True)
         argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-lab-{name}", "-f", str(self.key(name))]
-        done = process.run(argv, deadline=30, env=process.clean_environment())
-        if done.status != 0:
-            raise DrkitError(f"ssh-keygen failed\n{process.tail(done.stderr)}")
+        result = process.run(argv, deadline=30, env=process.clean_environment())
+        if result.status != 0:
+            raise DrkitError(f"ssh-keygen failed\n{process.tail(result.stderr)}")
 
 
 def files_of(lab: str) -> LabFiles:
-    """The files of the lab of that name, which need not be there."""
+    """Return the paths of a lab's files, which may not exist yet."""
     return LabFiles(state_dir() / "labs" / lab)
 
 
 def drkit_yaml(topology: Topology) -> str:
-    """The configuration for a lab; its paths are relative to it. Pure."""
+    """Return a lab's ``drkit.yaml``. Its paths are relative to the lab's directory."""
     box = topology.the(Role.BOX).address
 
     def vault(repository: str, schedule: str) -> str:
@@ -114,7 +110,7 @@ def drkit_yaml(topology: Topology) -> str:
         return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
 
     lines = [
-        f"# The lab {topology.spec.name}, made by `drkit lab up`; `drkit lab down` removes it.",
+        f"# The lab {topology.spec.name}, created by `drkit lab up`; `drkit lab down` removes it.",
         "cluster:",
         f"  name: {topology.spec.name}",
         "  kubeconfig: kubeconfig",
@@ -125,10 +121,10 @@ def drkit_yaml(topology: Topology) -> str:
         f"  cluster: {vault('k3s-cluster', '0 3 * * *')}",
         f"  databases: {vault('k3s-db', '0 */6 * * *')}",
         "signing_key: {file: signing.key}",
-        "# What verify --deep restores the workload's databases into; `drkit lab up --workload` makes the image.",
+        "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
         f"postgresql: {{scratch_image: {json.dumps(read(POSTGRES).tag)}}}",
         *_new_cluster(topology),
-        "# The lab takes every drill. Its names lead nowhere outside of it, so pages are asked at its load balancer.",
+        "# The lab allows every drill. Its names do not resolve on the host, so probes use the load balancer.",
         "drills:",
         "  provider: lab",
         "  watchdog: local",
@@ -139,11 +135,10 @@ def drkit_yaml(topology: Topology) -> str:
 
 
 def _new_cluster(topology: Topology) -> list[str]:
-    """Where it is restored to, and what then has to answer."""
     hosts = [site.host(topology.zone) for site in SITES]
     servers, agents = ([node.member for node in topology.by_role(role)] for role in (Role.SERVER, Role.AGENT))
     return [
-        "# `drkit lab rehearse` restores the cluster to servers of Hetzner's API, whose stand-in makes containers.",
+        "# `drkit lab rehearse` restores to this target. A stand-in for Hetzner's API creates containers as servers.",
         "health:",
         *(f"  - {{url: {json.dumps(f'http://{host}/health')}}}" for host in hosts),
         "clusters:",

@@ -28,22 +28,22 @@ _DNS_SECONDS = 180.0
 _MOST_RESTARTS = 2
 _KUBELET_PORT = 10250
 RUNNING = "running"
-"""What the engine says of a container that runs."""
+"""Docker's state of a running container."""
 
 
 def join(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Reporter) -> None:
-    """See that k3s runs on all nodes now and after each boot, and that the cluster counts all of them as Ready.
+    """Enable and start k3s on all nodes, and wait until they are Ready.
 
     Raises:
-        DrkitError: it did not come to that; the message has what the cluster said last.
+        DrkitError: a node did not become Ready. The message includes the node list and logs.
     """
     first = engine.containers.get(lab.the(Role.SERVER).name)
-    on_trial = lab.spec.k3s_image is not None and not files.was_ready
+    untested_release = lab.spec.k3s_image is not None and not files.was_ready
     with reporter.task("starting the cluster"):
-        # One server after the other: etcd takes in one new member at a time (its learner limit).
+        # Start servers one at a time, because etcd allows only one learner.
         for nodes in (*([server] for server in lab.by_role(Role.SERVER)), lab.by_role(Role.AGENT)):
-            _start_nodes(engine, first, nodes, fail_fast=on_trial)
-        if on_trial:
+            _start_nodes(engine, first, nodes, fail_fast=untested_release)
+        if untested_release:
             _wait_for_dns(first)
     write_durably(files.kubeconfig, cluster.reachable(containers.fetch(first, cluster.KUBECONFIG), lab))
 
@@ -63,12 +63,12 @@ def _start_nodes(
         return names <= set(_ready_nodes(engine, server, nodes))
 
     def explain() -> str:
-        listed = process.tail(_kubectl(server, "get", "nodes", "-o", "wide")[1])
-        return "\n".join([listed, *(_log(engine, node) for node in nodes)])
+        node_table = process.tail(_kubectl(server, "get", "nodes", "-o", "wide")[1])
+        return "\n".join([node_table, *(_log(engine, node) for node in nodes)])
 
     for node in nodes:
         _enable(engine, node)
-    containers.wait(f"{', '.join(sorted(names))} Ready", are_ready, _READY_SECONDS, explain, containers.ASK_SECONDS)
+    containers.wait(f"{', '.join(sorted(names))} did not become Ready", are_ready, _READY_SECONDS, explain, containers.ASK_SECONDS)
 
 
 def _check_restarts(engine: DockerClient, node: Container) -> None:
@@ -84,7 +84,7 @@ def _log(engine: DockerClient, node: Container) -> str:
 
 
 def _wait_for_dns(server: docker.models.containers.Container) -> None:
-    """Prove that pods run: nodes also become Ready if they cannot pull images or create containers."""
+    """Verify that pods run: nodes also become Ready if they cannot pull images or create containers."""
     available = ("wait", "-n", "kube-system", "deployment/coredns", "--for=condition=Available", "--timeout=5s")
     containers.wait(
         "CoreDNS did not start",
@@ -96,7 +96,7 @@ def _wait_for_dns(server: docker.models.containers.Container) -> None:
 
 
 def _enable(engine: DockerClient, node: Container) -> None:
-    # Not waited for: a server of several is ready only when others are.
+    # Do not block: a server may need the other servers to become ready.
     inside.run_in(engine.containers.get(node.name), "systemctl", "enable", "--now", "--no-block", cluster.unit(node))
 
 
@@ -105,24 +105,24 @@ def _kubectl(server: docker.models.containers.Container, *words: str) -> tuple[i
 
 
 def ready(engine: DockerClient, lab: Topology) -> list[str]:
-    """The names of the nodes that the cluster counts as Ready; none where no server answers."""
+    """Return the names of the Ready nodes, or an empty list if no server responds."""
     for server in lab.by_role(Role.SERVER):
         container = containers.get(engine, server.name)
         if container is not None and container.status == RUNNING:
-            found = _ready_nodes(engine, container, lab.nodes)
-            if found:
-                return found
+            names = _ready_nodes(engine, container, lab.nodes)
+            if names:
+                return names
     return []
 
 
 def _ready_nodes(
     engine: DockerClient, server: docker.models.containers.Container, nodes: Iterable[Container]
 ) -> list[str]:
-    status, said = _kubectl(server, "get", "nodes", "-o", "json", "--request-timeout=5s")
+    status, output = _kubectl(server, "get", "nodes", "-o", "json", "--request-timeout=5s")
     if status != 0:
         return []
-    heard = last_heard(said)
-    return [node.member for node in nodes if node.member in heard and heard[node.member] > _started(engine, node)]
+    heartbeats = last_heard(output)
+    return [node.member for node in nodes if node.member in heartbeats and heartbeats[node.member] > _started(engine, node)]
 
 
 def _started(engine: DockerClient, node: Container) -> float:
@@ -134,24 +134,17 @@ def _started(engine: DockerClient, node: Container) -> float:
 
 
 def running_since(shown: str) -> float:
-    """When a unit's program was started, in seconds since 1970, from ``systemctl show``. Pure.
-
-    Returns:
-        Later than anything where it does not run.
-    """
+    """Return a unit's start in Unix seconds from ``systemctl show``, or infinity if it is not running."""
     properties = dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
     started = properties.get("ExecMainStartTimestamp", "").removeprefix("@")
     return float(started) if properties.get("MainPID", "0") != "0" and started else math.inf
 
 
 def last_heard(listed: str) -> dict[str, float]:
-    """The nodes that are Ready, and when each said so last, from ``kubectl get nodes -o json``. Pure.
+    """Return each Ready node's last heartbeat in Unix seconds, from ``kubectl get nodes -o json``.
 
-    The API server goes on counting a node as Ready until its grace period ends, also while it is off: what was said
-    before a start says nothing of it. A kubelet reports as soon as it is there, at changes, and every five minutes.
-
-    Returns:
-        For each name the second, since 1970.
+    A stopped node stays Ready until its grace period ends, so only a heartbeat after its start counts. A kubelet
+    reports at startup, on changes, and every five minutes.
     """
     return {
         node["metadata"]["name"]: datetime.fromisoformat(condition["lastHeartbeatTime"]).timestamp()

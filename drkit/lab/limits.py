@@ -16,32 +16,34 @@ ENOUGH = 1024
 _PROC = Path("/proc")
 
 _SERVER, _AGENT, _REST = 32, 16, 4
-"""A server takes 21 at rest (API server, kubelet, controllers, systemd), an agent 11; the rest is for pods."""
+"""An idle server uses 21 inotify instances and an idle agent 11. The remainder is for pods."""
 
 
 def check_inotify(spec: LabSpec) -> None:
-    """See that the nodes of ``spec`` can watch their files. Without that systemd ends in silence, kubelets with errors.
+    """Check that the host has enough inotify instances for a lab.
+
+    Linux allows 128 per user by default. When they run out, systemd exits silently and kubelets fail.
 
     Raises:
-        PreflightFailed: there is not enough left, with the command that changes it.
+        PreflightFailed: the limit is too low. The hint shows how to raise it.
     """
     limit, used = int(LIMIT.read_text()), inotify_in_use()
     if used + inotify_needed(spec) > limit:
         raise PreflightFailed(
-            f"a user may have {limit} inotify instances on this machine; root has {used}, and this lab needs about"
+            f"too few inotify instances: the limit is {limit}, root uses {used}, and this lab needs about"
             f" {inotify_needed(spec)} more",
             f"raise it until the next boot: sudo sysctl fs.inotify.max_user_instances={max(ENOUGH, 2 * limit)}",
         )
 
 
 def inotify_needed(spec: LabSpec) -> int:
-    """How many instances a lab takes, its pods included. Pure."""
+    """Return the number of inotify instances that a lab needs, including its pods."""
     return spec.servers * _SERVER + spec.agents * _AGENT + _REST
 
 
 def inotify_in_use() -> int:
-    """How many root has now, those of other labs included; what another user cannot see counts as none."""
-    return sum(_instances(process) for process in _PROC.iterdir() if process.name.isdigit())
+    """Count root's inotify instances, skipping processes that this user cannot inspect."""
+    return sum(_instances(entry) for entry in _PROC.iterdir() if entry.name.isdigit())
 
 
 def _instances(process: Path) -> int:

@@ -1,6 +1,6 @@
-"""Machines that come to a lab later, and go again: fresh nodes without k3s, beside those that it was asked for.
+"""Nodes added to a running lab, for example as restore targets. k3s is not started on them.
 
-They carry the lab's label, so that ``drkit lab down`` removes them too.
+They carry the lab's label, so ``drkit lab down`` removes them too.
 """
 
 from __future__ import annotations
@@ -39,15 +39,14 @@ _threads = threading.Lock()
 
 @dataclass(frozen=True)
 class Fresh:
-    """A machine that is to be made.
+    """A node to add to a lab.
 
     Attributes:
-        member: its name in the lab.
-        address: from ``free_address``; it is found where this is empty.
-        key: tells its disks from those of another one that had its name.
-        authorized_keys: who may log in as root.
-        labels: what it carries beside the lab's own.
-        host_key: what it shall prove to be, private half and public half; it makes its own where this is None.
+        member: the node's name within the lab.
+        volume_id: distinguishes the node's volumes from those of an earlier node with the same name.
+        authorized_keys: the public keys that may log in as root.
+        address: the IP address, or empty to choose a free one.
+        host_key: the private and public SSH host key, or None to generate them at boot.
     """
 
     member: str
@@ -59,42 +58,42 @@ class Fresh:
 
 
 def lab_of(engine: DockerClient, name: str) -> Topology:
-    """The lab of that name.
+    """Return a lab's topology.
 
     Raises:
-        PreflightFailed: there is none.
+        PreflightFailed: the lab does not exist.
     """
-    found = containers.find(engine, name)
-    if found is None:
-        raise PreflightFailed(f"there is no lab {name}", f"make it: drkit lab up --name {name}")
-    return found
+    lab = containers.find(engine, name)
+    if lab is None:
+        raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
+    return lab
 
 
 def find(engine: DockerClient, lab: Topology, member: str) -> docker.models.containers.Container | None:
-    """The container of that name in the lab."""
+    """Return a container by its name within the lab, or None."""
     return containers.get(engine, full_name(lab.spec.name, member))
 
 
 def make(engine: DockerClient, lab: Topology, fresh: Fresh, reporter: Reporter) -> docker.models.containers.Container:
-    """Make a machine that does not run yet.
+    """Create a node without starting it.
 
     Raises:
-        PreflightFailed: there is no room for it on this machine, or nothing that says which image it has.
-        DrkitError: the lab has no address left.
+        PreflightFailed: the host has too few inotify instances, or the node image cannot be determined.
+        DrkitError: the lab has no free address.
     """
     check_inotify(LabSpec(lab.spec.name, servers=1, agents=0))
-    image, more = _like_the_others(engine, lab, reporter)
-    # Between finding an address and having it nobody else may find the same one.
+    image, capabilities = _like_the_others(engine, lab, reporter)
+    # Keep other threads and processes from choosing the same address.
     with _threads, _held(lab):
         address = fresh.address or free_address(engine, lab)
-        wanted = beside(lab, Role.SERVER, fresh.member, address, fresh.key, fresh.labels)
-        made = containers.make(engine, lab, wanted, image, more)
-    place(made, lab, fresh)
-    return made
+        spec = beside(lab, Role.SERVER, fresh.member, address, fresh.key, fresh.labels)
+        container = containers.make(engine, lab, spec, image, capabilities)
+    place(container, lab, fresh)
+    return container
 
 
 def place(container: docker.models.containers.Container, lab: Topology, fresh: Fresh) -> None:
-    """Give a machine what its provider gives it before its first start."""
+    """Write a node's SSH keys and resolver configuration before its first start."""
     files = [
         Placed(AUTHORIZED_KEYS, "".join(f"{key}\n" for key in fresh.authorized_keys), 0o600),
         Placed(cluster.RESOLVER, cluster.resolver(lab)),
@@ -108,73 +107,67 @@ def place(container: docker.models.containers.Container, lab: Topology, fresh: F
 def _held(lab: Topology) -> AbstractContextManager[None]:
     return exclusive(
         f"lab-{lab.spec.name}-addresses",
-        "making a machine",
+        "creating a node",
         _LOCK_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab.spec.name} is still held by {holder}"),
+        lambda holder: DrkitError(f"the lab {lab.spec.name} is still locked by {holder}"),
         lambda _: None,
     )
 
 
 def _like_the_others(engine: DockerClient, lab: Topology, reporter: Reporter) -> tuple[str, list[str]]:
-    """The image of the lab's nodes, and what rights they have beyond those of all nodes."""
     for node in lab.nodes:
         container = containers.get(engine, node.name)
         if container is not None:
-            added = {each.removeprefix("CAP_") for each in container.attrs["HostConfig"]["CapAdd"] or ()}
+            added = {capability.removeprefix("CAP_") for capability in container.attrs["HostConfig"]["CapAdd"] or ()}
             return container.attrs["Config"]["Image"], sorted(added - set(node.capabilities))
     if lab.spec.k3s and lab.spec.k3s_image is None:
         raise PreflightFailed(
-            f"none of the nodes of the lab {lab.spec.name} is left, and nothing else has the k3s that they were given",
-            "keep one of them, powered off",
+            f"cannot find the custom k3s binary of lab {lab.spec.name}: all of its nodes were removed",
+            "keep at least one node; it may be powered off",
         )
     return ensure_lab_node(engine, lab.spec, None, reporter), list(more_capabilities(lab.spec.k3s_image))
 
 
 def free_address(engine: DockerClient, lab: Topology, *promised: str) -> str:
-    """An address of the lab's network that no container has, running or not.
-
-    Args:
-        engine: where the lab is.
-        lab: whose network.
-        promised: others that somebody was told.
+    """Return an address that is not reserved and not assigned to any container, running or stopped.
 
     Raises:
-        DrkitError: there is none left.
+        DrkitError: the lab has no free address.
     """
-    mine: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab.spec.name}"}
-    found = engine.containers.list(all=True, filters=mine, ignore_removed=True)
-    used = {address_of(container, lab) for container in found} | set(promised)
+    filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab.spec.name}"}
+    members = engine.containers.list(all=True, filters=filters, ignore_removed=True)
+    used = {address_of(container, lab) for container in members} | set(promised)
     for number in SPARE:
         if str(lab.subnet[number]) not in used:
             return str(lab.subnet[number])
-    raise DrkitError(f"the lab {lab.spec.name} has no address left", "remove machines that nobody needs")
+    raise DrkitError(f"the lab {lab.spec.name} has no address left", "remove unused nodes")
 
 
 def address_of(container: docker.models.containers.Container, lab: Topology) -> str:
-    """The address that it was given, whether or not it runs."""
+    """Return a container's assigned address, even if it is stopped."""
     network = container.attrs["NetworkSettings"]["Networks"].get(lab.network) or {}
     return str((network.get("IPAMConfig") or {}).get("IPv4Address") or "")
 
 
 def power_on(container: docker.models.containers.Container) -> None:
-    """Start it; one that runs goes on."""
+    """Start a container unless it is running."""
     container.reload()
     if container.status != RUNNING:
         container.start()
 
 
 def cut_power(container: docker.models.containers.Container) -> None:
-    """End it as if the cord were pulled; its disks stay."""
+    """Kill a container to simulate a power cut. Its volumes are kept."""
     container.reload()
     if container.status == RUNNING:
         container.kill()
 
 
 def booted(container: docker.models.containers.Container, address: str) -> str:
-    """Wait until one can log in, and return its host key.
+    """Wait until a node accepts SSH connections, and return its host key.
 
     Raises:
-        DrkitError: it did not come up.
+        DrkitError: the node did not boot in time.
     """
     containers.wait(
         f"{container.name} did not come up",

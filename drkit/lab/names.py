@@ -1,4 +1,4 @@
-"""The lab's DNS: dnsmasq answers for the lab's zone and passes everything else on. Pure."""
+"""The lab's DNS: dnsmasq's configuration and hosts files, and a minimal client to query it."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ HOSTS = "/etc/lab/hosts"
 """A directory of hosts files. dnsmasq watches it: a record that changes is served at once, without a restart."""
 
 RECORDS = f"{HOSTS}/records"
-"""The hosts file of what was set since the lab came up; the members' own names are in another."""
+"""Records added after the lab was created. The containers' own names are in a separate file."""
 _SAID = "# drkit: "
-"""Before what a file was made from: whoever changes it begins there."""
+"""Marks the comment that stores the ``LabDnsState`` as JSON."""
 
 TTL_SECONDS = 10
 """Short, so that a rehearsed move to another load balancer is seen within seconds."""
 
 
 def configuration(topology: Topology) -> str:
-    """Dnsmasq's configuration file."""
+    """Return a dnsmasq configuration that serves the lab's zone and forwards all other queries."""
     lines = [
         "# drkit lab: the lab's DNS server",
         "no-hosts",
@@ -33,31 +33,31 @@ def configuration(topology: Topology) -> str:
         f"hostsdir={HOSTS}",
         f"local=/{topology.zone}/",
         f"local-ttl={TTL_SECONDS}",
-        # Docker's own resolver, which asks the machine's: names outside the lab.
+        # Docker's resolver forwards to the host's.
         "server=127.0.0.11",
     ]
     return "\n".join([*lines, ""])
 
 
 def hosts(topology: Topology) -> str:
-    """The hosts file of the lab's members: ``server-1.<lab>.test`` and so on."""
+    """Return the hosts file of the lab's containers, with names such as ``server-1.<lab>.test``."""
     members = {container.member: container.address for container in topology.containers}
     return records({f"{member}.{topology.zone}": address for member, address in members.items()})
 
 
 def records(addresses: Mapping[str, str]) -> str:
-    """A hosts file: an address and a name a line."""
+    """Return a hosts file for a mapping of names to addresses."""
     return "".join(f"{address} {name}\n" for name, address in addresses.items())
 
 
 @dataclass(frozen=True)
 class Answers:
-    """What the DNS server answers beside its members' names.
+    """The records that the DNS server serves in addition to the containers' names.
 
     Attributes:
         records: the addresses of each name.
-        ttls: what was wished for each, in seconds; all are answered with the lab's own.
-        before: of each restore's id, the names that it changed and what each was, as ``[addresses, ttl]``.
+        ttls: the requested TTL of each name, in seconds. The server always uses ``TTL_SECONDS``.
+        before: by restore ID, the previous ``[addresses, ttl]`` of each name that the restore changed.
     """
 
     records: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -66,10 +66,10 @@ class Answers:
 
 
 def hosts_file(answers: Answers) -> str:
-    """The hosts file of what was set.
+    """Return the hosts file for a DNS state.
 
     Raises:
-        ValueError: one of the addresses is none.
+        ValueError: a record's value is not an IP address.
     """
     lines = [_SAID + json.dumps(asdict(answers), sort_keys=True)]
     for name, addresses in answers.records.items():
@@ -78,6 +78,6 @@ def hosts_file(answers: Answers) -> str:
 
 
 def answers(file: str) -> Answers:
-    """What a hosts file was made from; nothing where there is none yet."""
-    said = next((line for line in file.splitlines() if line.startswith(_SAID)), None)
-    return Answers() if said is None else Answers(**json.loads(said.removeprefix(_SAID)))
+    """Return the state stored in a hosts file, or an empty state."""
+    comment = next((line for line in file.splitlines() if line.startswith(_SAID)), None)
+    return Answers() if comment is None else Answers(**json.loads(comment.removeprefix(_SAID)))

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 _INIT = Path("/proc/1/status")
 _SYS_RESOURCE_BIT = 24
-"""Of the capabilities' mask (capabilities(7), linux/capability.h)."""
+"""The bit in a capability mask (capabilities(7), linux/capability.h)."""
 
 
 def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: GivenK3s | None, reporter: Reporter) -> str:
-    """Return the node image of a lab, building it if it is missing. Raise what ``ensure_node`` does."""
+    """Return the node image of a lab, building it if it is missing. Errors are as for ``ensure_node``."""
     if spec.k3s_image is not None:
         return _ensure_released(engine, spec.k3s_image, reporter)
     return ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
@@ -45,16 +45,14 @@ def _ensure_released(engine: DockerClient, image: str, reporter: Reporter) -> st
 
 
 def ensure_node(engine: DockerClient, k3s: GivenK3s | None, reporter: Reporter, *, kine: bool = False) -> str:
-    """See that the image of a node is there, and return its tag.
+    """Build a node image if it is missing, and return its tag.
 
     Args:
-        engine: where it shall be.
-        k3s: the real one; None for the stand-in.
-        reporter: whom the build tells how it goes.
-        kine: whether the stand-in must support the datastores SQLite and PostgreSQL.
+        k3s: a user-supplied binary, or None for the stand-in.
+        kine: whether the stand-in must support the SQLite and PostgreSQL datastores.
 
     Raises:
-        PreflightFailed: what was given is no k3s that runs here, or the image cannot be had.
+        PreflightFailed: the binary is not a k3s for this host, or the base image is unavailable.
         DrkitError: the build failed.
     """
     if k3s is None:
@@ -68,14 +66,14 @@ def ensure_node(engine: DockerClient, k3s: GivenK3s | None, reporter: Reporter, 
 def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) -> str:
     """Build in layers, so that a change to the stand-in's code does not copy Kubernetes again."""
 
-    def compiled(module: recipe.Module) -> dict[str, Path]:
+    def compile_programs(module: recipe.Module) -> dict[str, Path]:
         return build.build(module, reporter.note, partial(ensure_base, engine, reporter))
 
     def write_addons(root: Path) -> None:
-        build.write_addons(compiled(recipe.ADDONS_MODULE), root)
+        build.write_addons(compile_programs(recipe.ADDONS_MODULE), root)
 
     def write_kine(root: Path) -> None:
-        build.write_programs(compiled(recipe.KINE_MODULE), root)
+        build.write_programs(compile_programs(recipe.KINE_MODULE), root)
 
     def ensure_kubernetes() -> None:
         ensure(engine, machine, reporter)
@@ -85,7 +83,7 @@ def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) ->
     kubernetes = Layer("kubernetes", machine.tag, recipe.KUBERNETES, build.write_kubernetes)
     addons = Layer("addons", kubernetes.tag, recipe.digest(recipe.ADDONS_MODULE), write_addons)
     if not is_here(engine, addons.tag):
-        concurrently(ensure_kubernetes, partial(compiled, recipe.ADDONS_MODULE))
+        concurrently(ensure_kubernetes, partial(compile_programs, recipe.ADDONS_MODULE))
     tag = ensure_layer(engine, addons, reporter)
     if kine:
         tag = ensure_layer(engine, Layer("kine", tag, recipe.digest(recipe.KINE_MODULE), write_kine), reporter)
@@ -93,38 +91,38 @@ def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) ->
 
 
 def _given(machine: str, k3s: GivenK3s) -> Layer:
-    def lay_out(root: Path) -> None:
+    def write_files(root: Path) -> None:
         given.write_node_files(k3s, build.UNITS, root)
 
-    return Layer("given-k3s-node", machine, given.files_digest(k3s, build.UNITS), lay_out)
+    return Layer("given-k3s-node", machine, given.files_digest(k3s, build.UNITS), write_files)
 
 
 def _check(engine: DockerClient, tag: str, k3s: GivenK3s) -> None:
-    """Ask it for its version where it shall run: in a node, and without a network."""
+    """Run ``k3s --version`` in the node image, without network access."""
     try:
-        answer = engine.containers.run(
+        stdout = engine.containers.run(
             tag, [f"/{given.BINARY}", "--version"], network_mode="none", remove=True, labels={f"{LABEL}.check": tag}
         )
-        said = answer.decode(errors="replace")
+        output = stdout.decode(errors="replace")
     except (APIError, ContainerError) as error:
-        said = str(error)
-    if given.version_line(said) is None:
+        output = str(error)
+    if given.version_line(output) is None:
         engine.images.remove(tag, force=True)
         raise PreflightFailed(
-            f"{k3s.binary} is not k3s, or not for this machine: asked for its version it said\n{process.tail(said)}",
-            "give the binary of a release: github.com/k3s-io/k3s/releases, k3s or k3s-arm64",
+            f"{k3s.binary} is not k3s, or is for another architecture; --version printed:\n{process.tail(output)}",
+            "download k3s or k3s-arm64 from github.com/k3s-io/k3s/releases",
         )
 
 
 def more_capabilities(k3s: GivenK3s | str | None) -> tuple[str, ...]:
-    """What a node needs beyond a topology's: the real k3s sets scores of its own for the kernel's out-of-memory killer.
+    """Return the additional capabilities that the real k3s needs to set OOM scores.
 
-    The stand-in tells its containerd not to; k3s before March 2026 cannot be told.
+    The stand-in disables this in containerd. k3s releases before March 2026 have no such setting.
     """
     return ("SYS_RESOURCE",) if k3s is not None and may_grant_sys_resource(_INIT.read_text()) else ()
 
 
 def may_grant_sys_resource(status: str) -> bool:
-    """Whether a machine's processes may have SYS_RESOURCE at all, by the ``/proc/1/status`` of it. Pure."""
+    """Return whether SYS_RESOURCE is in the bounding set shown by ``/proc/1/status``."""
     bounding = next(line.split()[1] for line in status.splitlines() if line.startswith("CapBnd:"))
     return bool(int(bounding, 16) >> _SYS_RESOURCE_BIT & 1)

@@ -43,7 +43,7 @@ def kubernetes() -> dict[str, Path]:
 
 
 def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
-    """Return self-contained programs of conda-forge's packages, cached as ``name``. Raise what ``kubernetes`` does."""
+    """Return self-contained programs from conda-forge packages, cached as ``name``."""
     return _cached(name, programs, lambda scratch: _download_conda(name, specs, scratch))
 
 
@@ -51,7 +51,7 @@ def etcd() -> Path:
     """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
 
     Raises:
-        PreflightFailed: it is neither installed nor can it be downloaded.
+        PreflightFailed: etcd is not installed and cannot be downloaded.
     """
     if debian_mirror() is not None:
         return _cached(f"etcd-{ETCD}", ["etcd"], _download_etcd)["etcd"]
@@ -67,10 +67,10 @@ def debian_mirror() -> str | None:
     """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
     argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
     try:
-        done = process.run(argv, deadline=30)
+        result = process.run(argv, deadline=30)
     except FileNotFoundError:
         return None
-    return next((line for line in done.stdout.decode().splitlines() if "security" not in line), None)
+    return next((line for line in result.stdout.decode().splitlines() if "security" not in line), None)
 
 
 def _cached(name: str, programs: Sequence[str], download: Callable[[Path], Path]) -> dict[str, Path]:
@@ -143,9 +143,9 @@ def _download_etcd(scratch: Path) -> Path:
 
 def _run_for_etcd(argv: list[str]) -> None:
     proxies = {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
-    done = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
-    if done.status != 0:
+    result = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
+    if result.status != 0:
         raise PreflightFailed(
-            f"cannot download etcd {ETCD} from Debian {SUITE}: {process.tail(done.stderr)}",
+            f"cannot download etcd {ETCD} from Debian {SUITE}: {process.tail(result.stderr)}",
             "check that apt-get update works and that debian-archive-keyring is up to date",
         )

@@ -1,4 +1,4 @@
-"""Which files each container of a lab is given before its first start. Pure."""
+"""The files copied into each container before its first start, including k3s's ``config.yaml``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Placed:
-    """A file in a container, root's."""
+    """A root-owned file to copy into a container."""
 
     path: str
     content: str
@@ -24,7 +24,7 @@ class Placed:
 
 @dataclass(frozen=True)
 class Access:
-    """Who is let in where: public keys and shared secrets."""
+    """The public keys and shared secrets of a lab."""
 
     node_key: str
     append_only_key: str
@@ -34,13 +34,13 @@ class Access:
 
 
 def files(topology: Topology, container: Container, access: Access) -> tuple[Placed, ...]:
-    """The files of ``container``."""
+    """Return the files that a container needs before its first start."""
     match container.role:
         case Role.SERVER | Role.AGENT:
-            told = cluster.settings(topology, container, access.token, access.database_password)
+            k3s_config = cluster.settings(topology, container, access.token, access.database_password)
             return (
                 Placed("/var/lib/lab/authorized_keys", access.node_key + "\n", 0o600),
-                Placed(cluster.CONFIG, cluster.render(told), 0o600),
+                Placed(cluster.CONFIG, cluster.render(k3s_config), 0o600),
                 Placed(cluster.RESOLVER, cluster.resolver(topology)),
             )
         case Role.BOX:

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of the lab's own: real, on loopback, with a password, gone after use."""
+"""A temporary PostgreSQL server on loopback with password authentication."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ class LabPostgres:
     password: str
 
     def dsn(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> Dsn:
-        """How one of its databases is reached, for code."""
+        """Return the connection parameters for a database."""
         parameters = {"host": "127.0.0.1", "port": str(self.port), "user": user, "dbname": database}
         return Dsn(parameters, self.password if password is None else password, trust_settings=True)
 
     def address(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> str:
-        """The same, as a connection string for a configuration."""
+        """Return the connection URI for a database, including the password."""
         secret = quote(self.password if password is None else password, safe="")
         return f"postgresql://{quote(user, safe='')}:{secret}@127.0.0.1:{self.port}/{quote(database, safe='')}"
 
 
 def newest_major() -> int:
-    """The newest major version whose server programs are here.
+    """Return the newest installed major version of the PostgreSQL server.
 
     Raises:
-        PreflightFailed: there is none.
+        PreflightFailed: no server is installed.
     """
     for major in range(30, 12, -1):
         if programs.server(major) is not None:
             return major
     raise PreflightFailed(
-        "no PostgreSQL server programs are here", "install them (Debian: postgresql), or run: make setup"
+        "PostgreSQL server programs not found", "install them (Debian: postgresql), or run: make setup"
     )
 
 
@@ -62,26 +62,26 @@ def newest_major() -> int:
 def server(
     directory: Path, major: int | None = None, settings: Mapping[str, str] | None = None
 ) -> Iterator[LabPostgres]:
-    """A fresh server with its data in ``directory``, for the time of the body.
+    """Run a new server for the duration of the context.
 
     Args:
-        directory: an existing directory; the caller removes it.
-        major: the version; the newest that is here when left out.
-        settings: more settings for ``postgresql.conf``.
+        directory: an existing directory for the data. The caller removes it.
+        major: the major version. Defaults to the newest installed one.
+        settings: additional settings for ``postgresql.conf``.
     """
     version = newest_major() if major is None else major
     bin_dir = programs.server(version)
     if bin_dir is None:
-        raise PreflightFailed(f"PostgreSQL {version} is not here", f"install it (Debian: postgresql-{version})")
+        raise PreflightFailed(f"PostgreSQL {version} is not installed", f"install it (Debian: postgresql-{version})")
     user = unprivileged()
     home = directory / "postgres"
     home.mkdir()
     if user is not None:
         shutil.chown(home, user)
-    made = LabPostgres(version, bin_dir, free_port(), secrets.token_urlsafe(12))
-    _initialise(made, home, user)
+    instance = LabPostgres(version, bin_dir, free_port(), secrets.token_urlsafe(12))
+    _initialise(instance, home, user)
     log = home / "log"
-    settings = {**_SETTINGS, **(settings or {}), "listen_addresses": "127.0.0.1", "port": str(made.port)}
+    settings = {**_SETTINGS, **(settings or {}), "listen_addresses": "127.0.0.1", "port": str(instance.port)}
     options = [argument for name, value in settings.items() for argument in ("-c", f"{name}={value}")]
     with log.open("wb") as output:
         postgres = process.spawn(
@@ -93,21 +93,21 @@ def server(
             cwd=str(home),
         )
     try:
-        wait_until_ready(made.dsn("postgres"), postgres, log)
-        yield made
+        wait_until_ready(instance.dsn("postgres"), postgres, log)
+        yield instance
     finally:
         process.stop(postgres, patience=5.0)
 
 
 def _initialise(made: LabPostgres, home: Path, user: str | None) -> None:
-    words = home / "password"
-    words.write_text(made.password)
-    words.chmod(0o600)
+    password_file = home / "password"
+    password_file.write_text(made.password)
+    password_file.chmod(0o600)
     if user is not None:
-        shutil.chown(words, user)
+        shutil.chown(password_file, user)
     argv = [str(made.bin_dir / "initdb"), "-D", str(home / "data"), "-U", _SUPERUSER, "-A", "scram-sha-256"]
-    argv += ["--pwfile", str(words), "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
-    done = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
-    words.unlink()
-    if done.status != 0:
-        raise DrkitError(f"the lab's PostgreSQL could not be made\n{process.tail(done.stderr)}")
+    argv += ["--pwfile", str(password_file), "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
+    result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
+    password_file.unlink()
+    if result.status != 0:
+        raise DrkitError(f"initdb failed for the lab's PostgreSQL\n{process.tail(result.stderr)}")

@@ -1,4 +1,7 @@
-"""What the lab's images are made from. An image is named by a hash of its recipe, so that each is built once."""
+"""Image definitions that need no Docker engine: build recipes, file layers and image archives.
+
+An image's tag is a hash of its inputs, so each image is built only once.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ if TYPE_CHECKING:
 
 REPOSITORY = "drkit-lab"
 IMAGES = Path(__file__).parent / "images"
-"""One directory an image: a Dockerfile and the files that it copies."""
+"""Has one directory per image, with a Dockerfile and the files that it copies."""
 
 SUITE = "trixie"
 BASE = f"{REPOSITORY}/base:{SUITE}"
-"""The same packages from two sources, a registry's image or debootstrap: so one name for both."""
+"""The pulled and the debootstrapped image have the same packages, so they share one tag."""
 
 POSTGRES = "postgresql"
-"""The image with PostgreSQL of the workload's version, which the lab's scratch servers use too."""
+"""The workload's PostgreSQL image, which scratch servers use too."""
 _HASH_DIGITS = 12
 
 
@@ -35,7 +38,7 @@ class File:
 
 @dataclass(frozen=True)
 class Recipe:
-    """A build context, and the image that it stands on."""
+    """A build context and its base image."""
 
     name: str
     base: str
@@ -43,7 +46,7 @@ class Recipe:
 
     @property
     def tag(self) -> str:
-        """The image's name: the same for the same recipe, on every machine."""
+        """The image's tag, which depends only on the recipe's content."""
         digest = hashlib.sha256(self.base.encode())
         for file in sorted(self.files, key=lambda file: file.name):
             for part in (file.name.encode(), file.content):
@@ -52,7 +55,7 @@ class Recipe:
         return f"{REPOSITORY}/{self.name}:{digest.hexdigest()[:_HASH_DIGITS]}"
 
     def context(self) -> bytes:
-        """The build context as a tar archive, the same bytes each time."""
+        """Return the build context as a reproducible tar archive."""
         buffer = io.BytesIO()
         with tarfile.open(fileobj=buffer, mode="w") as archive:
             for file in sorted(self.files, key=lambda file: file.name):
@@ -64,13 +67,11 @@ class Recipe:
 
 @dataclass(frozen=True)
 class Layer:
-    """Files laid over another image: what is too large for a recipe.
+    """Files to add to a base image that are too large to hold in a recipe.
 
-    Args:
-        name: of the image.
-        base: the tag of the image that it stands on.
-        digest: names what ``lay_out`` lays out: the same files, the same digest.
-        lay_out: writes the files below a directory, as they shall be below ``/``.
+    Attributes:
+        digest: identifies the content of the files.
+        write_files: writes the files below a directory that becomes ``/``.
     """
 
     name: str
@@ -80,7 +81,6 @@ class Layer:
 
     @property
     def tag(self) -> str:
-        """The image's name, as for a recipe."""
         return f"{REPOSITORY}/{self.name}:{_short(f'{self.base} {self.digest}')}"
 
 
@@ -89,7 +89,7 @@ def _short(text: str) -> str:
 
 
 def read(name: str, base: str = BASE) -> Recipe:
-    """The recipe in the directory ``name`` of the lab's images."""
+    """Read the recipe in ``images/<name>``."""
     directory = IMAGES / name
     files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
     return Recipe(name, base, tuple(File(str(path.relative_to(directory)), path.read_bytes()) for path in files))

@@ -1,7 +1,7 @@
-"""``drkit lab rehearse``: a cluster is filled, backed up, lost, and brought back by the commands that a user has.
+"""``drkit lab rehearse``: write data to a cluster, back it up, destroy it and restore it.
 
-The lab is seen as a Hetzner Cloud project through the stand-in for its API, which runs in this process, and makes the
-new servers as containers.
+The rehearsal runs the same commands as a user would. An in-process stand-in for the Hetzner Cloud API creates the new
+servers as containers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Reporter
 
 DOCUMENTS = 50
-"""How many are written to each site before the backup, and have to be there afterwards."""
+"""The number of documents that are written to each site and must survive the restore."""
 _CALM_SECONDS = 120.0
 _ANSWER_SECONDS = 8.0
 _AGAIN_SECONDS = 0.5
@@ -47,53 +47,47 @@ _HTTP = 80
 
 
 def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter, *, keep: bool) -> dict[str, Any]:
-    """The whole rehearsal.
+    """Run a rehearsal and return its JSON report.
 
     Args:
-        engine: where the lab comes to be.
-        spec: what it consists of.
-        mode: of the restore: ``etcd`` or ``manifests``.
-        reporter: told of each act.
-        keep: whether the lab is left afterwards. It always is where the rehearsal failed.
-
-    Returns:
-        Whether the proofs are equal, the seconds of the restore, the point, the steps, and what the application said.
+        mode: the restore mode, ``etcd`` or ``manifests``.
+        keep: whether to keep the lab afterwards. It is always kept after a failure.
 
     Raises:
-        DrkitError: what a command ended with; or documents are missing, or health is not well.
+        DrkitError: a command failed, documents are missing, or a site is unhealthy.
     """
     lab = labs.up(engine, spec, reporter, workload=True)
     files = files_of(spec.name)
-    sites = [_Site(each.host(lab.zone), lab.the(Role.DNS).address) for each in SITES]
+    sites = [_Site(site.host(lab.zone), lab.the(Role.DNS).address) for site in SITES]
     with reporter.task("writing documents"):
         documents = {site.host: site.fill(DOCUMENTS) for site in sites}
     archive = images.archive(sorted(image_names(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
     with serving_lab(engine, spec.name, token, reporter, images=archive) as api:
         commands = _Commands(files, api)
-        sealed = commands.run("backup", "--json")
+        backup = commands.run("backup", "--json")
         with reporter.task("destroying every node"):
             _destroy(engine, lab, api)
         report = commands.run("restore", "--to", TARGET, "--mode", mode, "--json")
         with reporter.task("comparing documents"):
-            compared = {site.host: site.compare(documents[site.host]) for site in sites}
+            comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
     document = {
         "lab": spec.name,
         "mode": mode,
-        "proofs_equal": bool(report["proofs_equal"]) and all(each["equal"] for each in compared.values()),
+        "proofs_equal": bool(report["proofs_equal"]) and all(result["equal"] for result in comparisons.values()),
         "rto_seconds": report["rto_seconds"],
         "point": report["point"],
-        "sealed": sealed["point"]["id"],
+        "sealed": backup["point"]["id"],
         "report": report["report"],
-        "sites": compared,
+        "sites": comparisons,
         "critical_path": report["critical_path"],
         "warnings": report["warnings"],
         "steps": report["steps"],
     }
     if not document["proofs_equal"]:
         raise RestoreFailed(
-            f"the application does not answer as it did: {json.dumps(compared)}",
-            f"the lab is left as it is; its report: {report['report']}",
+            f"the restored application failed verification: {json.dumps(comparisons)}",
+            f"the lab was kept for inspection; restore report: {report['report']}",
         )
     if not keep:
         labs.down(engine, spec.name, reporter)
@@ -102,13 +96,13 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
 
 @dataclass(frozen=True)
 class _Commands:
-    """drkit's own commands, as a user of the lab's configuration would give them."""
+    """A runner for drkit commands with the lab's configuration."""
 
     files: LabFiles
     api: StandIn
 
     def run(self, *arguments: str) -> dict[str, Any]:
-        """The document that a command ends with; what it tells meanwhile goes where ours goes."""
+        """Run a command and return its JSON output. Its stderr is passed through."""
         child = process.spawn(
             [*process.DRKIT, *arguments, "--config", str(self.files.config)],
             env={**os.environ, "HCLOUD_ENDPOINT": self.api.endpoint},
@@ -125,40 +119,35 @@ class _Commands:
         except ValueError:
             document = {}
         if child.returncode != 0:
-            said = document.get("error") or {}
-            raise _failed(arguments[0], child.returncode, said)
+            error = document.get("error") or {}
+            raise _failed(arguments[0], child.returncode, error)
         return document
 
 
 def _failed(command: str, status: int, said: Mapping[str, Any]) -> DrkitError:
     return RestoreFailed(
-        f"drkit {command} ended with status {status}: {said.get('message') or 'see above'}",
-        "\n".join(filter(None, (said.get("hint"), "the lab is left as it is; drkit lab down removes it"))),
+        f"drkit {command} exited with status {status}: {said.get('message') or 'see above'}",
+        "\n".join(filter(None, (said.get("hint"), "the lab was kept for inspection; drkit lab down removes it"))),
     )
 
 
 def _destroy(engine: DockerClient, lab: Topology, api: StandIn) -> None:
-    """Lose every node with its disks, and its server in the project."""
-    import hcloud  # noqa: PLC0415 - a third of a second that only a rehearsal pays
+    """Delete every node and its disks through the API."""
+    import hcloud  # noqa: PLC0415 - the import takes 0.3 s
 
     client = hcloud.Client(api.token, api.endpoint, poll_interval=0.2)
     names = {node.member for node in lab.nodes}
     for server in client.servers.get_all():
         if server.name in names:
             server.delete().wait_until_finished()
-    left = [node.name for node in lab.nodes if containers.get(engine, node.name) is not None]
-    if left:
-        raise DrkitError(f"nodes of the lab are still there: {', '.join(left)}")
+    remaining = [node.name for node in lab.nodes if containers.get(engine, node.name) is not None]
+    if remaining:
+        raise DrkitError(f"failed to delete lab nodes: {', '.join(remaining)}")
 
 
 @dataclass(frozen=True)
 class _Site:
-    """The application under one of its names, found as its users find it.
-
-    Attributes:
-        host: the name.
-        dns: the address of the server that answers for it.
-    """
+    """A client for one site that resolves ``host`` through the DNS server at ``dns``."""
 
     host: str
     dns: str
@@ -167,32 +156,32 @@ class _Site:
         """Write documents, and return them by their keys."""
         documents = {uuid.uuid4().hex: f"document {number} of {self.host}" for number in range(count)}
         for key, text in documents.items():
-            status, said = self._ask("POST", "/documents", text, {"Key": key})
+            status, body = self._ask("POST", "/documents", text, {"Key": key})
             if status != http.client.CREATED:
-                raise DrkitError(f"{self.host} does not take documents: {status} {said}")
+                raise DrkitError(f"{self.host} rejected a document: {status} {body}")
         return documents
 
     def compare(self, documents: Mapping[str, str]) -> dict[str, Any]:
-        """Whether all of them are there, and health is well. Right after a restore a pod may still be starting."""
-        until = time.monotonic() + _CALM_SECONDS
+        """Check the site's health and documents, retrying while pods start after the restore."""
+        deadline = time.monotonic() + _CALM_SECONDS
         while True:
             health = self._ask("GET", "/health")[0]
-            there = sum(self._ask("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items())
-            found = {"health": health, "documents": len(documents), "there": there}
-            whole = health == http.client.OK and there == len(documents)
-            if whole or time.monotonic() > until:
-                return {**found, "equal": whole}
+            present = sum(self._ask("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items())
+            result = {"health": health, "documents": len(documents), "there": present}
+            intact = health == http.client.OK and present == len(documents)
+            if intact or time.monotonic() > deadline:
+                return {**result, "equal": intact}
             process.pause(_AGAIN_SECONDS)
 
     def _ask(self, method: str, path: str, body: str | None = None, more: Mapping[str, str] | None = None) -> Any:
-        """Status and text of an answer; 0 and what went wrong where there is none."""
+        """Return the response's status and body, or 0 and the error message."""
         try:
             address = resolve.address_of(self.host, self.dns)
             connection = http.client.HTTPConnection(address, _HTTP, timeout=_ANSWER_SECONDS)
             try:
                 connection.request(method, path, body, {"Host": self.host, **(more or {})})
-                answer = connection.getresponse()
-                return answer.status, answer.read().decode(errors="replace")
+                response = connection.getresponse()
+                return response.status, response.read().decode(errors="replace")
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:

@@ -1,4 +1,8 @@
-"""The releases of k3s, CloudNativePG and Traefik that a new lab runs if a container registry serves them."""
+"""The choice between real releases and stand-ins for k3s, CloudNativePG and Traefik.
+
+A new lab runs the releases if a container registry serves them. The choice is recorded, so that a later change in the
+registry's availability cannot add a second operator to the cluster.
+"""
 
 from __future__ import annotations
 

@@ -13,17 +13,19 @@ _MOST_BYTES = 512
 
 
 def address_of(name: str, server: str) -> str:
-    """The IPv4 address that ``server`` answers for a name; empty where it has none. RFC 1035, 4.1.
+    """Query ``server`` for a name's IPv4 address (RFC 1035, 4.1). Return an empty string if it has none.
+
+    This bypasses the host's resolver, which does not know the lab's zone.
 
     Raises:
-        OSError: it does not answer.
+        OSError: the server does not respond.
     """
-    question = b"".join(bytes([len(part)]) + part.encode() for part in name.split("."))
+    question = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     # One question, recursion desired.
-    asked = struct.pack(">6H", 1, 0x0100, 1, 0, 0, 0) + question + b"\0" + struct.pack(">2H", _TYPE_A, _CLASS_IN)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
-        line.settimeout(_SECONDS)
-        line.sendto(asked, (server, DNS_PORT))
-        answer = line.recv(_MOST_BYTES)
-    (answers,) = struct.unpack(">H", answer[6:8])
-    return socket.inet_ntoa(answer[-4:]) if answers else ""
+    query = struct.pack(">6H", 1, 0x0100, 1, 0, 0, 0) + question + b"\0" + struct.pack(">2H", _TYPE_A, _CLASS_IN)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(_SECONDS)
+        sock.sendto(query, (server, DNS_PORT))
+        response = sock.recv(_MOST_BYTES)
+    (answer_count,) = struct.unpack(">H", response[6:8])
+    return socket.inet_ntoa(response[-4:]) if answer_count else ""

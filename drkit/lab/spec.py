@@ -1,4 +1,4 @@
-"""What a user asks for when asking for a lab."""
+"""A lab's specification, and the containers, addresses and volumes derived from it. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MOST_GIB = 4096
 
 
 class Datastore(StrEnum):
-    """Where the cluster keeps its objects, as k3s knows them."""
+    """The k3s datastores that a lab supports."""
 
     ETCD = "etcd"
     SQLITE = "sqlite"
@@ -24,19 +24,15 @@ class Datastore(StrEnum):
 
 @dataclass(frozen=True)
 class LabSpec:
-    """A lab: its name, how large a cluster, and of what.
+    """The name, size and components of a lab.
 
     Attributes:
-        name: of the lab; several can be beside each other.
-        servers: how many nodes with the control plane.
-        agents: how many without it.
-        datastore: where the cluster keeps its objects.
-        k3s: the digest of a k3s binary that was given, or the name of a pulled image; empty for the stand-in.
-        memory: GiB that each node has; 0 for as much as this machine has.
-        disk: GiB that k3s's directory of each node has; 0 for as much as this machine has.
+        k3s: the digest of a user-supplied binary, the name of a pulled image, or empty for the stand-in.
+        memory: each node's memory limit in GiB, or 0 for no limit.
+        disk: the size of each node's k3s data directory in GiB, or 0 for no limit.
 
     Raises:
-        UsageError: there can be no such lab.
+        UsageError: a value is invalid.
     """
 
     name: str = "lab"
@@ -50,33 +46,33 @@ class LabSpec:
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
             raise UsageError(
-                f"{self.name!r} is no name for a lab",
-                "up to 32 lower-case letters, digits and hyphens, beginning with a letter",
+                f"invalid lab name {self.name!r}",
+                "use up to 32 lower-case letters, digits and hyphens, beginning with a letter",
             )
         if not 1 <= self.servers <= MOST_SERVERS or not 0 <= self.agents <= MOST_AGENTS:
             raise UsageError(
-                f"a lab of {self.servers} servers and {self.agents} agents cannot be made",
-                f"1 to {MOST_SERVERS} servers, 0 to {MOST_AGENTS} agents",
+                f"cannot create a lab with {self.servers} servers and {self.agents} agents",
+                f"use 1 to {MOST_SERVERS} servers and 0 to {MOST_AGENTS} agents",
             )
         if self.datastore is Datastore.SQLITE and self.servers > 1:
             raise UsageError(
-                "SQLite is one server's own file, and more than one server cannot share it",
-                "--servers 1, or --datastore etcd",
+                "the SQLite datastore supports only one server",
+                "use --servers 1 or --datastore etcd",
             )
         if not (0 <= self.memory <= MOST_GIB and 0 <= self.disk <= MOST_GIB):
             raise UsageError(
-                f"nodes with {self.memory} GiB of memory and a disk of {self.disk} GiB cannot be made",
-                f"1 to {MOST_GIB} GiB, or 0 for as much as this machine has",
+                f"cannot create nodes with {self.memory} GiB of memory and a disk of {self.disk} GiB",
+                f"use 1 to {MOST_GIB} GiB, or 0 for no limit",
             )
 
     def __str__(self) -> str:
-        k3s = f"the k3s {self.k3s} that was given" if self.k3s else "the stand-in for k3s"
+        k3s = f"the custom k3s {self.k3s}" if self.k3s else "the stand-in for k3s"
         if self.k3s_image:
             k3s = self.k3s_image
-        bounds = [f"{self.memory} GiB of memory"] if self.memory else []
-        bounds += [f"a disk of {self.disk} GiB"] if self.disk else []
-        each = f", each node with {' and '.join(bounds)}" if bounds else ""
-        return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{each}"
+        limits = [f"{self.memory} GiB of memory"] if self.memory else []
+        limits += [f"a disk of {self.disk} GiB"] if self.disk else []
+        per_node = f", each node with {' and '.join(limits)}" if limits else ""
+        return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{per_node}"
 
     @property
     def k3s_image(self) -> str | None:
@@ -89,9 +85,8 @@ class LabSpec:
         return self.datastore is not Datastore.ETCD
 
     def server_names(self) -> tuple[str, ...]:
-        """The names of the nodes that run the control plane; the first one founds the cluster."""
+        """Return the names of the control plane nodes. The first one initializes the cluster."""
         return tuple(f"server-{number}" for number in range(1, self.servers + 1))
 
     def agent_names(self) -> tuple[str, ...]:
-        """The names of the other nodes."""
         return tuple(f"agent-{number}" for number in range(1, self.agents + 1))

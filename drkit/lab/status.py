@@ -1,4 +1,4 @@
-"""What there is of a lab, for people and scripts."""
+"""The report of ``drkit lab status``."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ MISSING = "missing"
 
 
 def status(engine: DockerClient, lab: str) -> dict[str, Any]:
-    """What there is of the lab of that name, as ``drkit lab status --json`` shows it.
+    """Return the document for ``drkit lab status --json``.
 
     Raises:
-        PreflightFailed: nothing of it is there.
+        PreflightFailed: the lab does not exist.
     """
-    found = containers.find(engine, lab)
-    if found is None:
+    topology = containers.find(engine, lab)
+    if topology is None:
         others = ", ".join(containers.labs(engine))
         raise PreflightFailed(
             f"there is no lab {lab}",
-            f"make it: drkit lab up --name {lab}" + (f"; there are: {others}" if others else ""),
+            f"create it: drkit lab up --name {lab}" + (f"; existing labs: {others}" if others else ""),
         )
-    described = describe(
-        found, containers.states(engine, lab), ready(engine, found), version(engine, found), files_of(lab)
+    document = describe(
+        topology, containers.states(engine, lab), ready(engine, topology), version(engine, topology), files_of(lab)
     )
-    return {**described, "workload": workload_of(engine, found)}
+    return {**document, "workload": workload_of(engine, topology)}
 
 
 def version(engine: DockerClient, lab: Topology) -> str | None:
-    """What k3s on the lab's nodes calls itself; None where no node answers."""
+    """Return the k3s version line of the first running node, or None."""
     for node in lab.nodes:
         container = containers.get(engine, node.name)
         if container is not None and container.status == RUNNING:
@@ -56,22 +56,20 @@ def version(engine: DockerClient, lab: Topology) -> str | None:
 def describe(
     lab: Topology, states: Mapping[str, str], ready: Collection[str], k3s: str | None, files: LabFiles
 ) -> dict[str, Any]:
-    """The same from values.
+    """Build the status document from collected values.
 
     Args:
-        lab: what there shall be.
-        states: what the engine says of each container that is there, by the container's name.
-        ready: the nodes that the cluster counts as Ready.
-        k3s: its version line.
-        files: where its keys are.
+        states: the Docker state of each existing container, by name.
+        ready: the names of the Ready nodes.
+        k3s: the k3s version line.
     """
-    all_run = all(states.get(container.name) == RUNNING for container in lab.containers)
+    all_running = all(states.get(container.name) == RUNNING for container in lab.containers)
     all_ready = {node.member for node in lab.nodes} <= set(ready)
     box = lab.the(Role.BOX).address
     databases = lab.by_role(Role.DATABASE)
     return {
         "name": lab.spec.name,
-        "state": "up" if all_run and all_ready and files.config.exists() else "incomplete",
+        "state": "up" if all_running and all_ready and files.config.exists() else "incomplete",
         "datastore": str(lab.spec.datastore),
         "k3s": {"kind": _kind(k3s), "version": k3s},
         "network": str(lab.subnet),
@@ -103,7 +101,7 @@ def describe(
         },
         "dns": {"address": lab.the(Role.DNS).address, "zone": lab.zone},
         "database": databases[0].address if databases else None,
-        "services": {each.member: states.get(each.name, MISSING) for each in lab.containers if not each.role.is_node},
+        "services": {container.member: states.get(container.name, MISSING) for container in lab.containers if not container.role.is_node},
     }
 
 

@@ -23,16 +23,17 @@ CAPABILITIES = (
     *("LINUX_IMMUTABLE", "MAC_ADMIN", "MAC_OVERRIDE", "NET_ADMIN", "NET_BROADCAST", "SYSLOG", "SYS_ADMIN", "SYS_BOOT"),
     *("SYS_MODULE", "SYS_NICE", "SYS_PACCT", "SYS_PTRACE", "SYS_RAWIO", "SYS_TTY_CONFIG", "WAKE_ALARM"),
 )
-"""What a node needs beyond Docker's default. Named one by one: ``--privileged`` fails where root itself lacks one of
-them (SYS_RESOURCE in many virtual machines), Docker 20.10 refuses BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME
-would set the host's clock."""
+"""The capabilities that a node needs in addition to Docker's defaults.
+
+``--privileged`` fails if root itself is missing a capability (SYS_RESOURCE in many virtual machines). Docker 20.10
+rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting the host's clock.
+"""
 
 DISK_VARIABLE = "LAB_DISK_GIB"
-"""Tells a node's first process how large a disk is to lie below ``/var/lib/rancher``."""
+"""Passes the size of ``/var/lib/rancher`` to lab-init."""
 _TUN = ("c 10:200 rwm",)
 _LOOPS = ("c 10:237 rwm", "b 7:* rwm")
-"""What makes a network of a program, and a disk of a file: ``/dev/net/tun``; ``/dev/loop-control`` and ``/dev/loop*``.
-Source: devices.txt, Linux."""
+"""Device rules for ``/dev/net/tun``, ``/dev/loop-control`` and ``/dev/loop*`` (Linux: devices.txt)."""
 
 BOX_PORT = 23
 SSH_PORT = 22
@@ -43,7 +44,7 @@ NODE_IMAGE = "node"
 
 
 class Role(StrEnum):
-    """What a container is for."""
+    """The purpose of a container in a lab."""
 
     SERVER = "server"
     AGENT = "agent"
@@ -54,23 +55,22 @@ class Role(StrEnum):
 
     @property
     def is_node(self) -> bool:
-        """Whether it is a machine of the cluster."""
         return self in {Role.SERVER, Role.AGENT}
 
     @property
     def image(self) -> str:
-        """The name of the recipe that its image is made by."""
+        """The name of the role's image recipe."""
         return NODE_IMAGE if self.is_node else str(self)
 
 
 _HOST_PART = {Role.DNS: 2, Role.BOX: 3, Role.BALANCER: 4, Role.DATABASE: 5, Role.SERVER: 10, Role.AGENT: 100}
-"""The last number of an address; a node's own number is added."""
+"""A node's number is added to its role's value."""
 
 SPARE = range(200, 255)
-"""The last numbers of addresses that no lab is brought up with: for machines that come later."""
+"""Reserved for containers that are added to a running lab."""
 
 _STATE = {
-    # All that a machine's disk keeps. Images and pods' layers cannot lie on a container's own overlay.
+    # Persistent state. containerd's overlay mounts also cannot be nested in the container's own overlay.
     Role.SERVER: {"var": "/var", "rancher": "/etc/rancher"},
     Role.AGENT: {"var": "/var", "rancher": "/etc/rancher"},
     Role.BOX: {"home": "/home", "host": "/var/lib/lab"},
@@ -80,44 +80,43 @@ _STATE = {
 
 @dataclass(frozen=True)
 class Container:
-    """One container: what the engine is asked to make."""
+    """The specification of a container. ``name`` is its Docker name and ``member`` its hostname."""
 
     name: str
     member: str
     role: Role
     address: str
     volumes: Mapping[str, str]
-    """The name of each volume, and where it is mounted."""
+    """The mount point of each volume, by name."""
     labels: Mapping[str, str]
     memory: int = 0
-    """How many bytes of memory it has; 0 for as much as this machine has."""
+    """The memory limit in bytes, or 0 for no limit."""
     disk: int = 0
-    """How many GiB the disk of k3s's directory has; 0 for as much as this machine has."""
+    """The size of k3s's data directory in GiB, or 0 for no limit."""
 
     @property
     def tmpfs(self) -> Mapping[str, str]:
-        """What a machine keeps in memory, with mount options."""
+        """The tmpfs mount points and their options."""
         return {"/run": "exec", "/run/lock": "", "/tmp": ""} if self.role.is_node else {}  # noqa: S108 - in a container
 
     @property
     def capabilities(self) -> tuple[str, ...]:
-        """The rights it needs beyond Docker's default."""
         return CAPABILITIES if self.role.is_node else ()
 
     @property
     def devices(self) -> tuple[str, ...]:
-        """The devices that it may use beyond Docker's default; lab-init makes their files."""
+        """Additional device cgroup rules. lab-init creates the device files."""
         return (*_TUN, *(_LOOPS if self.disk else ())) if self.role.is_node else ()
 
     @property
     def security_options(self) -> tuple[str, ...]:
-        """Nodes mount, unshare and load rules, which Docker's profiles forbid."""
+        """Options that lift Docker's default profiles, which forbid mounts, namespaces and firewall rules."""
         return ("seccomp=unconfined", "apparmor=unconfined") if self.role.is_node else ()
 
 
 @dataclass(frozen=True)
 class Topology:
-    """A whole lab."""
+    """The network and containers of a lab."""
 
     spec: LabSpec
     subnet: IPv4Network
@@ -125,58 +124,53 @@ class Topology:
 
     @property
     def network(self) -> str:
-        """The name of its network."""
+        """The name of the Docker network."""
         return full_name(self.spec.name)
 
     def by_role(self, *roles: Role) -> tuple[Container, ...]:
-        """Its containers of these kinds, in order."""
         return tuple(container for container in self.containers if container.role in roles)
 
     def the(self, role: Role) -> Container:
-        """The only container of its kind, or the first."""
+        """Return the first container with a role."""
         return self.by_role(role)[0]
 
     @property
     def nodes(self) -> tuple[Container, ...]:
-        """The cluster's machines, servers first."""
+        """The cluster's nodes, servers first."""
         return self.by_role(Role.SERVER, Role.AGENT)
 
     @property
     def ingress(self) -> tuple[Container, ...]:
-        """The nodes that the load balancer sends traffic to: the agents, or the servers where there are none."""
+        """The load balancer's targets: the agents, or the servers if there are no agents."""
         return self.by_role(Role.AGENT) or self.by_role(Role.SERVER)
 
     @property
     def zone(self) -> str:
-        """The DNS zone of its members' names; ``test`` belongs to nobody (RFC 6761)."""
+        """The lab's DNS zone, below the reserved top-level domain ``test`` (RFC 6761)."""
         return f"{self.spec.name}.test"
 
 
 def full_name(lab: str, *more: str) -> str:
-    """The name that the engine knows something of a lab by."""
+    """Return the Docker name of a lab's network, container or volume."""
     return "-".join(["drkit-lab", lab, *more])
 
 
 def topology(spec: LabSpec, subnet: IPv4Network) -> Topology:
-    """The lab that ``spec`` asks for, on ``subnet`` (a /24)."""
+    """Return the topology for a spec in a /24 subnet."""
     return Topology(spec, subnet, tuple(_container(spec, subnet, *member) for member in _members(spec)))
 
 
 def images(spec: LabSpec) -> list[str]:
-    """The names of the recipes that the lab needs."""
+    """Return the names of the image recipes that a lab needs."""
     return sorted({role.image for role, _, _ in _members(spec)})
 
 
 def beside(lab: Topology, role: Role, member: str, address: str, key: str, labels: Mapping[str, str]) -> Container:
-    """A container beside those that the lab was asked for.
+    """Return the specification of a container to add to a running lab.
 
     Args:
-        lab: whose network it is in.
-        role: what it is for.
-        member: its name there.
-        address: one that nobody has, of ``SPARE``.
-        key: tells its disks from those of another one that had the name.
-        labels: what it carries beside the lab's own.
+        address: an unused address in ``SPARE_OCTETS``.
+        volume_id: distinguishes the volumes from those of an earlier container with the same name.
     """
     name = lab.spec.name
     return Container(

@@ -1,4 +1,4 @@
-"""What leads to a lab's machines, changed while it runs: its load balancers and its DNS server."""
+"""Reading and changing the load balancers and DNS records of a running lab."""
 
 from __future__ import annotations
 
@@ -22,88 +22,87 @@ if TYPE_CHECKING:
 _LOCK_SECONDS = 120.0
 _NEXT = f"{balancer.FILE}.next"
 _RELOAD = "SIGUSR2"
-"""HAProxy's master then reads its configuration again; connections that stand go on (management guide, chapter 4)."""
+"""Reloads the configuration and keeps open connections (HAProxy management guide, chapter 4)."""
 _READ_AGAIN = "SIGHUP"
-"""dnsmasq(8), notes on signals."""
 
 
 def alone(lab: str) -> AbstractContextManager[None]:
-    """For whoever changes what leads to a lab by what is there now: nobody else does meanwhile.
+    """Lock a lab's load balancers and DNS records for a read-modify-write cycle.
 
     Raises:
-        DrkitError: somebody else does, for too long.
+        DrkitError: another process did not release the lock in time.
     """
     return exclusive(
         f"lab-{lab}-traffic",
-        "changing what leads to the lab",
+        "changing the lab's traffic routing",
         _LOCK_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab} is still held by {holder}"),
+        lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}"),
         lambda _: None,
     )
 
 
 def setting(container: docker.models.containers.Container) -> Setting:
-    """What a load balancer does now."""
+    """Return a load balancer's current services and targets."""
     return balancer.setting(containers.fetch(container, balancer.FILE))
 
 
 def change(container: docker.models.containers.Container, wanted: Setting) -> None:
-    """Have a load balancer do something else.
+    """Validate and load a new load balancer configuration.
 
     Raises:
-        DrkitError: HAProxy does not take it; it goes on as before.
+        DrkitError: HAProxy rejected the configuration. The old one stays active.
     """
     text = balancer.configuration(wanted.services, wanted.targets, wanted.before)
     containers.place(container, [Placed(_NEXT, text)])
-    status, said = inside.run_in(container, "haproxy", "-c", "-f", _NEXT)
+    status, output = inside.run_in(container, "haproxy", "-c", "-f", _NEXT)
     if status != 0:
-        raise DrkitError(f"{container.name}: HAProxy does not take its configuration\n{tail(said)}")
+        raise DrkitError(f"{container.name}: HAProxy rejected the configuration\n{tail(output)}")
     containers.place(container, [Placed(balancer.FILE, text)])
     container.kill(signal=_RELOAD)
 
 
 def check_targets(container: docker.models.containers.Container, check: Check) -> None:
-    """Have a load balancer find out otherwise which targets of its services are well. Raises what ``change`` does."""
-    now = setting(container)
-    change(container, replace(now, services=tuple(replace(each, check=check) for each in now.services)))
+    """Set the health check of all services. Errors are as for ``update_balancer``."""
+    current = setting(container)
+    change(container, replace(current, services=tuple(replace(service, check=check) for service in current.services)))
 
 
 def health(container: docker.models.containers.Container) -> dict[tuple[str, int], bool]:
-    """For each target and port: whether its checks succeed. Those not checked yet lack."""
-    ask = f"echo 'show stat' | socat -t 5 stdio {balancer.SOCKET}"
-    status, said = inside.run_in(container, "sh", "-c", ask)
-    # It is being started, or reads its configuration.
-    return balancer.health(said) if status == 0 else {}
+    """Return the health of each target by name and listening port. Unchecked targets are omitted."""
+    command = f"echo 'show stat' | socat -t 5 stdio {balancer.SOCKET}"
+    status, output = inside.run_in(container, "sh", "-c", command)
+    # The socket is unavailable while HAProxy starts or reloads.
+    return balancer.health(output) if status == 0 else {}
 
 
 def checked(container: docker.models.containers.Container) -> tuple[Setting, dict[tuple[str, int], bool]]:
-    """What ``setting`` and ``health`` say, for who asks often: one program in the container instead of three.
+    """Combine ``read_balancer`` and ``read_health`` in one command, for frequent polling.
 
     Raises:
-        DrkitError: it has no configuration of drkit's.
+        DrkitError: the configuration was not written by drkit.
     """
-    ask = f"cat {balancer.FILE}; echo 'show stat' | socat -t 5 stdio {balancer.SOCKET}"
-    _, said = inside.run_in(container, "sh", "-c", ask)
-    configured, mark, statistics = said.partition(balancer.STATISTICS)
-    return balancer.setting(configured), balancer.health(mark + statistics)
+    command = f"cat {balancer.FILE}; echo 'show stat' | socat -t 5 stdio {balancer.SOCKET}"
+    _, output = inside.run_in(container, "sh", "-c", command)
+    config, header, statistics = output.partition(balancer.STATISTICS)
+    return balancer.setting(config), balancer.health(header + statistics)
 
 
 def answers(container: docker.models.containers.Container) -> Answers:
-    """What the DNS server answers beside its members' names."""
-    status, said = inside.run_in(container, "cat", names.RECORDS)
-    return names.answers(said if status == 0 else "")
+    """Return the DNS records, except the containers' own names."""
+    status, output = inside.run_in(container, "cat", names.RECORDS)
+    return names.answers(output if status == 0 else "")
 
 
 def answer(container: docker.models.containers.Container, wanted: Answers) -> None:
-    """Have the DNS server answer something else, from now on.
+    """Replace the DNS records.
 
     Raises:
-        DrkitError: it cannot answer that.
+        DrkitError: a record's value is not an IP address.
     """
     try:
         text = names.hosts_file(wanted)
     except ValueError as error:
-        raise DrkitError(f"the lab's DNS has addresses alone: {error}") from None
+        raise DrkitError(f"the lab's DNS supports only address records: {error}") from error
     containers.place(container, [Placed(names.RECORDS, text)])
-    # It watches its files too, but a change that follows another closely may pass it by.
+    # dnsmasq watches the file, but can miss changes in quick succession.
     container.kill(signal=_READ_AGAIN)

@@ -1,4 +1,4 @@
-"""``drkit lab up``: brings what is there to what was asked for, so that it can be interrupted and run again."""
+"""``drkit lab up`` and ``drkit lab down``. Both can be interrupted and run again."""
 
 from __future__ import annotations
 
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Reporter
 
 WAIT_SECONDS = 1800.0
-"""How long a command waits for another one that works on the same lab."""
 
 NEXT_RELEASE = "2"
 _BOOT_SECONDS = 120.0
@@ -61,39 +60,39 @@ HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key.pub"
 
 @contextmanager
 def held(lab: str, doing: str, reporter: Reporter) -> Iterator[None]:
-    """The lab for oneself: two commands do not change one lab at once.
+    """Lock a lab so that only one command changes it at a time.
 
     Raises:
-        DrkitError: another process still holds it; or the engine refused something in the body.
+        DrkitError: the lock timed out, or a Docker request failed inside the context.
     """
     lock = exclusive(
         f"lab-{lab}",
         doing,
         WAIT_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab} is still held by {holder}", "wait for it, or end it"),
-        lambda holder: reporter.note(f"the lab {lab} is held by {holder}: waiting for it"),
+        lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}", "wait for that process, or stop it"),
+        lambda holder: reporter.note(f"the lab {lab} is locked by {holder}: waiting for it"),
     )
     try:
         with lock:
             yield
     except DockerException as error:
-        raise DrkitError(f"the Docker engine refused: {error}", "its own log says more") from error
+        raise DrkitError(f"Docker request failed: {error}", "see the Docker daemon's log") from error
 
 
 def up(
     engine: DockerClient, spec: LabSpec, reporter: Reporter, *, k3s: GivenK3s | None = None, workload: bool = False
 ) -> Topology:
-    """See that the lab is there and runs, with the sample workload where that is asked for.
+    """Create or start a lab, optionally with the sample workload.
 
-    A new lab runs ``k3s`` if it is given, else the release from a registry, else the stand-in. It keeps that choice.
+    A new lab runs the supplied ``k3s``, else the release from a registry, else the stand-in. It keeps that choice.
 
-    A lab that was not there before is removed again when the run is interrupted; one that was is left as it is, and so
-    is one that could not be finished: the next run goes on with it.
+    Ctrl-C removes a new lab but keeps an existing one. A lab that fails to start is kept, and the next run continues
+    it.
 
     Raises:
-        TargetNotEmpty: a lab of that name is there, and is another one.
-        PreflightFailed: its images cannot be had here.
-        DrkitError: a container did not come up; the end of its log is in the message.
+        TargetNotEmpty: a lab with this name exists and has a different spec or owner.
+        PreflightFailed: the images are unavailable.
+        DrkitError: a container did not start. The message includes the end of its log.
     """
     with held(spec.name, "drkit lab up", reporter):
         existing = _adopt(engine, spec)
@@ -108,7 +107,7 @@ def up(
         except KeyboardInterrupt:
             process.forget_interrupt()
             if existing is None:
-                reporter.note(f"interrupted: removing the lab {spec.name} again")
+                reporter.note(f"interrupted: removing the lab {spec.name}")
                 _remove(engine, spec.name)
             raise
         return lab
@@ -133,7 +132,7 @@ def _start_cluster(
 
 
 def down(engine: DockerClient, lab: str, reporter: Reporter) -> int:
-    """Remove a lab, whatever there is of it, and return how many containers, networks and volumes that were."""
+    """Remove a complete or partial lab. Return the number of removed containers, networks and volumes."""
     with held(lab, "drkit lab down", reporter):
         return _remove(engine, lab)
 
@@ -146,26 +145,26 @@ def _remove(engine: DockerClient, lab: str) -> int:
 
 
 def _forget_box(mine: LabFiles) -> None:
-    """The next lab's box may have the same address, and has other repositories there."""
+    """Drop the local vault records, because the next lab's Storage Box may reuse the address."""
     with suppress(ConfigurationError):
         for vault in load(mine.config).vaults.values():
             leftovers.forget(identity_of(vault.url))
 
 
 def _adopt(engine: DockerClient, spec: LabSpec) -> LabSpec | None:
-    """Return the spec of the existing lab to go on with, or None if there is none."""
-    found = containers.find(engine, spec.name)
-    if found is None:
-        # Nothing can be made of containers whose network is gone, nor of their keys.
+    """Return the spec of a matching existing lab. If there is no lab, remove leftovers and return None."""
+    existing = containers.find(engine, spec.name)
+    if existing is None:
+        # Containers and keys are useless without their network.
         _remove(engine, spec.name)
         return None
-    other = f"drkit lab down --name {spec.name}, or another --name"
-    if found.spec != replace(spec, k3s=spec.k3s or found.spec.k3s_image or ""):
-        raise TargetNotEmpty(f"the lab {spec.name} is there, with {found.spec}", other)
+    hint = f"run drkit lab down --name {spec.name}, or choose another --name"
+    if existing.spec != replace(spec, k3s=spec.k3s or existing.spec.k3s_image or ""):
+        raise TargetNotEmpty(f"the lab {spec.name} already exists with {existing.spec}", hint)
     directory = containers.directory_of(engine, spec.name)
     if directory != files_of(spec.name).directory:
-        raise TargetNotEmpty(f"the lab {spec.name} belongs to somebody else: its keys are in {directory}", other)
-    return found.spec
+        raise TargetNotEmpty(f"the lab {spec.name} belongs to another user: its keys are in {directory}", hint)
+    return existing.spec
 
 
 def _ensure_images(
@@ -195,27 +194,27 @@ def _converge(
     node_capabilities: Iterable[str],
     reporter: Reporter,
 ) -> Topology:
-    mine = files_of(spec.name)
-    lab = containers.find(engine, spec.name) or containers.make_network(engine, spec, mine.directory)
-    mine.make()
+    lab_files = files_of(spec.name)
+    lab = containers.find(engine, spec.name) or containers.make_network(engine, spec, lab_files.directory)
+    lab_files.make()
 
     def start(container: Container) -> None:
         if containers.get(engine, container.name) is None:
-            more = node_capabilities if container.role.is_node else ()
-            containers.make(engine, lab, container, images[container.role.image], more)
-        _start(engine, lab, container, _access(mine))
+            capabilities = node_capabilities if container.role.is_node else ()
+            containers.make(engine, lab, container, images[container.role.image], capabilities)
+        _start(engine, lab, container, _access(lab_files))
 
     with reporter.task(f"starting the lab {spec.name}: {len(lab.containers)} containers on {lab.subnet}"):
         # The pool waits for its threads after Ctrl-C, so that no container appears after the lab was removed.
         with ThreadPoolExecutor() as pool:
             list(pool.map(start, lab.containers))
-        # They boot side by side; to wait for one after the other takes no longer.
+        # The containers boot concurrently, so waiting in sequence costs no extra time.
         keys = [_booted(engine, container) for container in lab.containers]
-    write_durably(mine.known_hosts, "".join(keys))
-    join(engine, lab, mine, reporter)
+    write_durably(lab_files.known_hosts, "".join(keys))
+    join(engine, lab, lab_files, reporter)
     if not spec.k3s:
-        write_durably(mine.next_k3s, build.program(NEXT_RELEASE))
-    write_durably(mine.config, drkit_yaml(lab))
+        write_durably(lab_files.next_k3s, build.program(NEXT_RELEASE))
+    write_durably(lab_files.config, drkit_yaml(lab))
     return lab
 
 
@@ -232,13 +231,13 @@ def _access(mine: LabFiles) -> Access:
 def _start(engine: DockerClient, lab: Topology, wanted: Container, access: Access) -> None:
     container = engine.containers.get(wanted.name)
     if container.status != "running":
-        # Again where a start before was interrupted: it may not have got all.
+        # Always write the files: an interrupted run may have copied only some.
         containers.place(container, files(lab, wanted, access))
         container.start()
 
 
 def _booted(engine: DockerClient, wanted: Container) -> str:
-    """Wait until it does what it is for, and return its lines for known_hosts."""
+    """Wait until a container is healthy, and return its known_hosts line, if any."""
     container = engine.containers.get(wanted.name)
     containers.wait(
         f"{wanted.member} did not come up",
@@ -257,10 +256,10 @@ def _booted(engine: DockerClient, wanted: Container) -> str:
 def _is_healthy(container: docker.models.containers.Container, wanted: Container) -> bool:
     container.reload()
     if container.status != "running":
-        raise DrkitError(f"{wanted.member} has ended\n{_last_words(container)}")
+        raise DrkitError(f"{wanted.member} has exited\n{_last_words(container)}")
     match wanted.role:
         case Role.SERVER | Role.AGENT:
-            # What systemd says when basic.target is there; k3s may take longer.
+            # These states mean that systemd has reached basic.target. k3s may take longer.
             state = inside.run_in(container, "systemctl", "is-system-running")[1].strip()
             return state in {"starting", "running", "degraded"} and containers.answers(
                 wanted.address, SSH_PORT, b"SSH-"

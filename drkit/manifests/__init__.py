@@ -1,1 +1,1 @@
-"""The objects of a cluster's API: what of them is exported, in which form, and what becomes of an export."""
+"""Export a cluster's objects, and read, compare and order such exports."""

@@ -1,4 +1,4 @@
-"""What changed between two exports, object by object and field by field. Pure."""
+"""Compare two manifest exports field by field, with secrets redacted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 ADDED, REMOVED, CHANGED = "added", "removed", "changed"
 HIDDEN: Final = "(secret)"
 LONGEST: Final = 80
-"""Characters of a value that are shown."""
 _ABSENT: Final = object()
 _NAMES_A_SECRET: Final = re.compile(r"passw|secret|token|credential|private.?key|api.?key", re.IGNORECASE)
 _POINTS_TO_ONE: Final = ("Name", "Ref")
@@ -28,7 +27,7 @@ Found = tuple[Resource, Object]
 
 @dataclass(frozen=True)
 class FieldChange:
-    """One field: where, and what it was and is; nothing where it was or is not there."""
+    """A change of one field. ``before`` or ``after`` is empty if the field is absent on that side."""
 
     path: str
     change: str
@@ -38,7 +37,7 @@ class FieldChange:
 
 @dataclass(frozen=True)
 class ObjectChange:
-    """One object that was added, removed or changed; only the latter has fields."""
+    """An added, removed or changed object. Only changed objects have ``fields``."""
 
     kind: str
     """Such as ``apps/deployments``."""
@@ -48,28 +47,23 @@ class ObjectChange:
     fields: tuple[FieldChange, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return asdict(self)
 
 
 def compare(old: Iterable[Found], new: Iterable[Found]) -> tuple[ObjectChange, ...]:
-    """All differences, sorted by kind, namespace and name.
+    """Return all differences, sorted by kind, namespace and name. Keeps ``old`` in memory.
 
-    The version in which the API served a kind is no difference: an object may come in another one after an update.
-
-    Args:
-        old: the objects that a restore of the older export applies (``read.wished``); it is kept in memory, compact.
-        new: the same of the newer one.
+    ``apiVersion`` is ignored, because the preferred version may change with a cluster upgrade.
     """
     before = {_key(kind, obj): json.dumps(obj, separators=(",", ":")) for kind, obj in old}
     changes = []
     for kind, obj in new:
         key = _key(kind, obj)
-        known = before.pop(key, None)
-        if known is None:
+        previous = before.pop(key, None)
+        if previous is None:
             changes.append(ObjectChange(*key, ADDED))
         else:
-            fields = _fields(json.loads(known), obj, is_secret=key[0] == "secrets")
+            fields = _fields(json.loads(previous), obj, is_secret=key[0] == "secrets")
             if fields:
                 changes.append(ObjectChange(*key, CHANGED, fields))
     changes += [ObjectChange(*key, REMOVED) for key in before]
@@ -78,40 +72,40 @@ def compare(old: Iterable[Found], new: Iterable[Found]) -> tuple[ObjectChange, .
 
 def _key(kind: Resource, obj: Object) -> tuple[str, str, str]:
     metadata = obj.get("metadata") or {}
-    named = f"{kind.group}/{kind.plural}" if kind.group else kind.plural
-    return named, str(metadata.get("namespace", "")), str(metadata.get("name", ""))
+    kind_name = f"{kind.group}/{kind.plural}" if kind.group else kind.plural
+    return kind_name, str(metadata.get("namespace", "")), str(metadata.get("name", ""))
 
 
 def _fields(old: Object, new: Object, *, is_secret: bool) -> tuple[FieldChange, ...]:
-    found: list[FieldChange] = []
+    changes: list[FieldChange] = []
     for path, before, after in _differences(old, new, ()):
         if path != (".apiVersion",):
             hidden = _is_hidden(path, is_secret=is_secret)
             change = ADDED if before is _ABSENT else REMOVED if after is _ABSENT else CHANGED
-            shown = "".join(path).removeprefix(".")
-            found.append(FieldChange(shown, change, _shown(before, hidden=hidden), _shown(after, hidden=hidden)))
-    return tuple(found)
+            field_path = "".join(path).removeprefix(".")
+            changes.append(FieldChange(field_path, change, _shown(before, hidden=hidden), _shown(after, hidden=hidden)))
+    return tuple(changes)
 
 
 def _differences(old: Any, new: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
-    """The leaves that differ; what was added or removed as a whole is taken apart too: its leaves may be secrets."""
-    parts = _parts(old, new)
-    if parts is None:
+    """Yield the differing leaves. Added and removed subtrees are expanded too, so that secrets are redacted."""
+    children = _parts(old, new)
+    if children is None:
         if type(old) is not type(new) or old != new:
             yield path, old, new
         return
-    before, after = parts
+    before, after = children
     for key in [*before, *(key for key in after if key not in before)]:
         yield from _differences(before.get(key, _ABSENT), after.get(key, _ABSENT), (*path, key))
 
 
 def _parts(old: Any, new: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]] | None:
-    """The parts of two values, by how a path spells them; nothing where they are to be compared whole."""
-    there = [value for value in (old, new) if value is not _ABSENT]
-    if all(isinstance(value, dict) for value in there) and any(there):
+    """Return the children of both values by path segment, or ``None`` to compare the values as leaves."""
+    present = [value for value in (old, new) if value is not _ABSENT]
+    if all(isinstance(value, dict) for value in present) and any(present):
         return _of_mapping(old), _of_mapping(new)
-    if all(isinstance(value, list) for value in there) and any(there):
-        by_name = all(_have_names(value) for value in there)
+    if all(isinstance(value, list) for value in present) and any(present):
+        by_name = all(_have_names(value) for value in present)
         return _of_list(old, by_name=by_name), _of_list(new, by_name=by_name)
     return None
 
@@ -134,10 +128,9 @@ def _have_names(value: Sequence[Any]) -> bool:
 
 
 def _is_hidden(path: Sequence[str], *, is_secret: bool) -> bool:
-    """Whether a leaf may be a secret: all that a Secret holds, and what stands under a name that says so elsewhere."""
     if is_secret and path[0] in _OF_A_SECRET:
         return True
-    # The text of it all, as it was applied.
+    # This annotation contains a copy of the Secret's data.
     if is_secret and _LAST_APPLIED in path[-1]:
         return True
     return any(_NAMES_A_SECRET.search(part) and not part.endswith(_POINTS_TO_ONE) for part in path)

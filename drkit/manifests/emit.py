@@ -1,8 +1,7 @@
-"""JSON values as YAML that readers of YAML 1.1 and 1.2 understand alike. Pure.
+"""Write JSON values as YAML that means the same in YAML 1.1 and 1.2.
 
-Libraries' emitters write for one of the two: what PyYAML leaves bare (``1e3``, ``0o17``) is a number to a reader of
-1.2, and what is text to that one (``no``, ``12:30``) is none to a reader of 1.1. Here everything is quoted that is not
-beyond doubt: text is left bare where it begins with a letter and is no word that any reader takes for a value.
+Library emitters target one version. Unquoted ``1e3`` and ``0o17`` are strings only in 1.1; ``no`` and ``12:30`` are
+strings only in 1.2. This writer quotes every string that could be ambiguous.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ _BARE: Final = re.compile(
 _WORDS: Final = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 _LONGEST_WORD: Final = 5
 _UNPRINTABLE: Final = re.compile("[\x7f-\x9f\u2028\u2029\ufeff\ud800-\udfff\ufffe\uffff]")
-"""What a YAML stream must not hold, or breaks lines at, and JSON leaves as it is."""
+"""Characters that JSON leaves unescaped but YAML forbids or treats as line breaks."""
 _NOT_LITERAL: Final = re.compile("[\x00-\x08\x0b-\x1f]|" + _UNPRINTABLE.pattern)
 _LONGEST_KEY: Final = 120
-"""A key on one line with its value has at most 1024 characters (YAML 1.2, 7.4.2), escapes included."""
+"""Implicit keys are limited to 1024 characters including escapes (YAML 1.2, 7.4.2)."""
 
 
 def emit(value: Mapping[str, Any]) -> str:
-    """A document of at least one key, sorted, as ``kubectl get -o yaml`` has them.
+    """Serialize a non-empty mapping with sorted keys, like ``kubectl get -o yaml``.
 
     Raises:
-        RecursionError: it is nested deeper than any object that an API server takes.
+        RecursionError: the value is nested more deeply than an API server allows.
     """
     out: list[str] = []
     _mapping(value, "", out, "")
@@ -38,7 +37,7 @@ def emit(value: Mapping[str, Any]) -> str:
 
 
 def _mapping(value: Mapping[str, Any], pad: str, out: list[str], first: str) -> None:
-    """Its lines, each behind ``pad``, the first one behind ``first``."""
+    """Append a mapping. Its first line starts with ``prefix``, and the others with ``indent``."""
     for key in sorted(value):
         name = _text(key)
         if len(name) > _LONGEST_KEY:
@@ -48,7 +47,6 @@ def _mapping(value: Mapping[str, Any], pad: str, out: list[str], first: str) -> 
 
 
 def _behind(start: str, item: Any, pad: str, out: list[str]) -> None:
-    """What stands behind a key."""
     if item.__class__ is dict and item:
         out.append(start + "\n")
         _mapping(item, pad + "  ", out, pad + "  ")
@@ -79,12 +77,12 @@ def _scalar(value: Any) -> str:
         return _text(value)
     if value.__class__ is float:
         return _number(value)
-    # Numbers, true, false, null, and what is empty, are the same in both.
+    # Integers, booleans, null and empty collections are the same in JSON and YAML.
     return json.dumps(value)
 
 
 def _number(value: float) -> str:
-    """A reader of YAML 1.1 takes no number for one that has an exponent and no point."""
+    """Format a float. YAML 1.1 requires a decimal point before an exponent."""
     text = repr(value)
     mantissa, e, exponent = text.partition("e")
     return f"{mantissa}.0e{exponent}" if e and "." not in mantissa else text
@@ -102,13 +100,13 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _literal(value: str, pad: str) -> str:
-    """A block of lines as they are; empty where that would not bring back the same text."""
+    """Return a literal block scalar, or an empty string if the value would not round-trip."""
     if value[0] in " \t\n" or _NOT_LITERAL.search(value):
         return ""
     body = value.rstrip("\n")
     if body[-1] in " \t":
         return ""
     newlines = len(value) - len(body)
-    keep = ("-", "", "+")[min(newlines, 2)]
+    chomping = ("-", "", "+")[min(newlines, 2)]
     lines = "\n".join([pad + line if line else "" for line in body.split("\n")])
-    return f"|{keep}\n{lines}\n" + "\n" * (newlines - 1)
+    return f"|{chomping}\n{lines}\n" + "\n" * (newlines - 1)

@@ -1,4 +1,4 @@
-"""One kind: its list is read from one version of the cluster, or it counts as not read."""
+"""List all objects of one kind at a single resource version, and spool them as archive entries."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
     from drkit.manifests.spool import Record, Spool
 
 ATTEMPTS: Final = 3
-"""How often a list is begun whose pages expire before its end."""
+"""How often to start a list whose continue token expires."""
 _GONE: Final = 410
 
 
 @dataclass
 class Listing:
-    """All objects of a kind, as they wait in the spool."""
+    """All objects of one kind, stored in a spool."""
 
     kind: Resource
     resource_version: str = ""
     listed: int = 0
-    """Objects that the API has."""
+    """The number of objects in the cluster."""
     objects: int = 0
-    """Of these, the ones that a restore applies."""
+    """The number of restorable objects."""
     files: list[Record] = field(default_factory=list)
-    """Entries of the archive."""
+    """Tar entries."""
     raw: list[Record] = field(default_factory=list)
     """Lines of JSON."""
     _digest: Any = field(default_factory=hashlib.sha256)
@@ -44,27 +44,27 @@ class Listing:
 
     @property
     def digest(self) -> str:
-        """SHA-256 over path and content of each file, in their order (hex)."""
+        """The hex SHA-256 of all paths and contents, in order."""
         return str(self._digest.hexdigest())
 
     def add(self, page: Object, spool: Spool) -> None:
-        """Take in a page.
+        """Add one page of the list.
 
         Raises:
-            KubeExpired: it is not of the list that was begun.
-            KubeRefused: it holds what is no object.
+            KubeExpired: the page is inconsistent with earlier pages.
+            KubeRefused: an item is invalid.
         """
         version = str(page["metadata"].get("resourceVersion") or "")
         if self.listed and version != self.resource_version:
-            raise KubeExpired(_GONE, f"the pages of {self.kind.path} are of several versions")
+            raise KubeExpired(_GONE, f"the pages of {self.kind.path} have different resource versions")
         self.resource_version = version
         files: list[bytes] = []
         archive = Writer(files.append)
         objects = 0
         lines: list[bytes] = []
         for name, namespace, item in self._in_order(page["items"]):
-            named = {"apiVersion": self.kind.api_version, "kind": self.kind.kind}
-            obj = {**named, **item, **named}  # built-in kinds come without; they stand first in any case
+            type_meta = {"apiVersion": self.kind.api_version, "kind": self.kind.kind}
+            obj = {**type_meta, **item, **type_meta}  # lists of built-in kinds omit these keys; put them first
             lines.append(_line(obj))
             if not reason(obj, self.kind):
                 archive.add(*self._file(namespace, name, obj))
@@ -77,21 +77,21 @@ class Listing:
             self.raw.append(spool.put(b"".join(lines)))
 
     def _in_order(self, items: list[Object]) -> list[tuple[str, str, Object]]:
-        """The order of etcd's keys, which most servers keep by themselves."""
-        found: list[tuple[str, str, str, Object]] = []
+        """Validate the items and sort them by etcd key, the order that most servers use already."""
+        keyed: list[tuple[str, str, str, Object]] = []
         for item in items:
             metadata = item.get("metadata")
             name = metadata.get("name") if isinstance(metadata, dict) else None
             namespace = metadata.get("namespace", "") if isinstance(metadata, dict) else None
             if not isinstance(name, str) or not name or not isinstance(namespace, str):
-                raise KubeRefused(0, f"the list {self.kind.path} holds an object without a name")
+                raise KubeRefused(0, f"the list {self.kind.path} contains an object without a name")
             key = f"{namespace}/{name}"
             if key in self._seen:
-                raise KubeExpired(_GONE, f"the list {self.kind.path} holds {key} twice")
+                raise KubeExpired(_GONE, f"the list {self.kind.path} contains {key} twice")
             self._seen.add(key)
-            found.append((key, name, namespace, item))
-        found.sort(key=lambda each: each[0])
-        return [each[1:] for each in found]
+            keyed.append((key, name, namespace, item))
+        keyed.sort(key=lambda row: row[0])
+        return [row[1:] for row in keyed]
 
     def _file(self, namespace: str, name: str, obj: Object) -> tuple[Entry, bytes]:
         path = paths.of_object(self.kind, namespace, name)
@@ -105,21 +105,18 @@ def _line(obj: Object) -> bytes:
     text = json.dumps(obj, ensure_ascii=False, separators=(",", ":")) + "\n"
     try:
         return text.encode()
-    except UnicodeEncodeError:  # half a pair of surrogates, which only an escape can spell
+    except UnicodeEncodeError:  # a lone surrogate must be escaped
         return json.dumps(obj, separators=(",", ":")).encode() + b"\n"
 
 
 def read(api: Api, kind: Resource, spool: Spool, go_on: Callable[[], None]) -> Listing:
-    """The whole list of a kind, begun again where it expires before its end: never a mixture of two.
+    """List all objects of a kind, restarting if the list expires.
 
     Args:
-        api: where from.
-        kind: what.
-        spool: where what was read waits.
-        go_on: called before each page; raises where the work is to end.
+        check_canceled: called for each page; raises to stop the listing.
 
     Raises:
-        SourceFailed: it cannot be read.
+        SourceFailed: the kind cannot be listed.
     """
     for attempt in range(1, ATTEMPTS + 1):
         listing = Listing(kind)
@@ -131,7 +128,7 @@ def read(api: Api, kind: Resource, spool: Spool, go_on: Callable[[], None]) -> L
             if attempt == ATTEMPTS:
                 raise
         except (RecursionError, ValueError) as error:
-            raise SourceFailed(f"an object in {kind.path} is beyond what drkit reads: {error}") from None
+            raise SourceFailed(f"cannot serialize an object in {kind.path}: {error}") from error
         else:
             return listing
     raise AssertionError  # the loop returns or raises

@@ -1,8 +1,8 @@
-"""In which order objects are applied to a new cluster. Pure.
+"""The order in which objects are applied to a new cluster.
 
-What others need comes first: definitions before their objects, namespaces before what is in them, rights and
-configuration before what runs with them, operators before what they look after. Admission webhooks come last: one whose
-backend does not run yet refuses everything.
+Dependencies come first: CRDs before custom resources, namespaces before their contents, RBAC and configuration before
+workloads, operators before the resources they manage. Admission webhooks come last, because a webhook without a running
+backend rejects every request.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class Phase(IntEnum):
-    """A step of applying; one begins when the one before it is done."""
+    """A group of objects that is applied after the previous group is done."""
 
     DEFINITIONS = 0
-    """Custom resource definitions, to be waited for until they are Established."""
+    """CRDs, which must become Established before the next phase."""
     NAMESPACES = 1
     CLASSES = 2
     RIGHTS = 3
@@ -31,13 +31,13 @@ class Phase(IntEnum):
     VOLUMES = 5
     SERVICES = 6
     NETWORK = 7
-    """What runs on the nodes' own network, on each of them: it may be what makes that of the pods, as Canal is."""
+    """DaemonSets on the host network, which may provide the pod network, as Canal does."""
     OPERATORS = 8
-    """What serves webhooks or looks after custom resources, to be waited for until it is ready."""
+    """Workloads that serve webhooks or manage custom resources. The restore waits until they are ready."""
     WORKLOADS = 9
-    """With the custom resources."""
+    """Includes custom resources."""
     ENTRIES = 10
-    """What leads to the workloads, or watches over them."""
+    """Objects that route to, scale or protect workloads."""
     ADMISSION = 11
 
 
@@ -92,15 +92,14 @@ _WEBHOOKS: Final = frozenset(
 
 @dataclass(frozen=True)
 class Operators:
-    """By what a workload is told to be an operator's."""
+    """The criteria that identify a workload as an operator."""
 
     service_namespaces: frozenset[str] = field(default_factory=frozenset)
-    """Namespaces with a service that answers for webhooks or an aggregated API."""
+    """Namespaces with a service that backs a webhook or an aggregated API."""
     accounts: frozenset[tuple[str, str]] = field(default_factory=frozenset)
-    """Service accounts (namespace, name) with rights over custom resources in the whole cluster."""
+    """Service accounts (namespace, name) with cluster-wide permissions on custom resources."""
 
     def has(self, kind: Resource, obj: Object) -> bool:
-        """Whether an object is an operator."""
         if not may_operate(kind):
             return False
         namespace = str(_at(obj, "metadata", "namespace"))
@@ -110,12 +109,12 @@ class Operators:
 
 
 def may_operate(kind: Resource) -> bool:
-    """Whether an object of the kind can be an operator: of all others the kind alone tells when they are applied."""
+    """Return whether objects of this kind can be operators. For other kinds, the kind determines the phase."""
     return (kind.group, kind.plural) in _RUNNING
 
 
 def phase(kind: Resource, obj: Object, operators: Operators) -> Phase:
-    """When an object is applied."""
+    """Return the phase in which an object is applied."""
     if (kind.group, kind.plural) == _ON_EACH_NODE and _at(obj, "spec", "template", "spec", "hostNetwork") is True:
         return Phase.NETWORK
     if operators.has(kind, obj):
@@ -124,11 +123,11 @@ def phase(kind: Resource, obj: Object, operators: Operators) -> Phase:
 
 
 def operators(objects: Iterable[Found]) -> Operators:
-    """What all objects together say about operators; cheap enough for a pass of its own."""
+    """Derive the operator criteria from all objects, in one pass."""
     namespaces: set[str] = set()
     groups: set[str] = set()
     rules: dict[str, list[Any]] = {}
-    bound: list[tuple[str, tuple[str, str]]] = []
+    bindings: list[tuple[str, tuple[str, str]]] = []
     for kind, obj in objects:
         namespaces |= set(_backends(kind, obj))
         match kind.group, kind.plural:
@@ -137,21 +136,21 @@ def operators(objects: Iterable[Found]) -> Operators:
             case "rbac.authorization.k8s.io", "clusterroles":
                 rules[str(_at(obj, "metadata", "name"))] = _list(obj.get("rules"))
             case "rbac.authorization.k8s.io", "clusterrolebindings":
-                bound += [(str(_at(obj, "roleRef", "name")), account) for account in _accounts(obj)]
-    over_custom = {name for name, each in rules.items() if groups & _groups(each)}
-    return Operators(frozenset(namespaces), frozenset(account for role, account in bound if role in over_custom))
+                bindings += [(str(_at(obj, "roleRef", "name")), account) for account in _accounts(obj)]
+    operator_roles = {name for name, role_rules in rules.items() if groups & _groups(role_rules)}
+    return Operators(frozenset(namespaces), frozenset(account for role, account in bindings if role in operator_roles))
 
 
 def _backends(kind: Resource, obj: Object) -> Iterator[str]:
-    """The namespaces of the services that answer for a webhook, a conversion or an aggregated API."""
-    found: list[Any] = []
+    """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
+    namespaces: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:
-        found = [_at(each, "clientConfig", "service", "namespace") for each in _list(obj.get("webhooks"))]
+        namespaces = [_at(webhook, "clientConfig", "service", "namespace") for webhook in _list(obj.get("webhooks"))]
     elif kind.plural == "customresourcedefinitions":
-        found = [_at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
+        namespaces = [_at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
     elif kind.plural == "apiservices":
-        found = [_at(obj, "spec", "service", "namespace")]
-    yield from (each for each in found if isinstance(each, str))
+        namespaces = [_at(obj, "spec", "service", "namespace")]
+    yield from (namespace for namespace in namespaces if isinstance(namespace, str))
 
 
 def _accounts(binding: Object) -> Iterator[tuple[str, str]]:
@@ -169,7 +168,6 @@ def _list(value: Any) -> list[Any]:
 
 
 def _at(value: Any, *keys: str) -> Any:
-    """What is below these keys; nothing where they lead nowhere."""
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value

@@ -1,9 +1,4 @@
-"""Where an object's file is in an export. Pure.
-
-Names come from the cluster: they may have any character, be as long as a file name may be, or differ only in case. So
-every byte but ``a-z 0-9 . - _`` is written as ``%`` and two digits, and what is then too long is cut and completed by
-its SHA-256. Two different names never share a file, on a file system that does not tell case either.
-"""
+"""File paths in a manifest export."""
 
 from __future__ import annotations
 
@@ -24,27 +19,31 @@ _UNSAFE: Final = re.compile(rb"[^a-z0-9._-]|\A\.")
 
 
 def part(name: str) -> str:
-    """One component of a path, never empty, ``.``, ``..`` or longer than a file system takes."""
+    """Encode a name as a path component that is unique even on a case-insensitive file system.
+
+    Every byte except ``a-z 0-9 . - _`` is percent-encoded. Long names are truncated and end with their SHA-256. The
+    result is never empty, ``.`` or ``..``.
+    """
     safe = _UNSAFE.sub(lambda match: b"%%%02x" % match[0][0], name.encode("utf-8", "surrogatepass")).decode()
     if len(safe) > _LONGEST:
-        # The tilde is in no other result.
+        # Only truncated names contain a tilde.
         return f"{safe[:_KEPT]}~{hashlib.sha256(name.encode('utf-8', 'surrogatepass')).hexdigest()}"
     return safe or "%"
 
 
 def of_kind(kind: Resource) -> str:
-    """A kind's directory, such as ``apps/deployments``: scope and version are no part of it, they may change."""
-    # A group of that name cannot be a custom resource's, but an aggregated API's.
+    """Return a directory such as ``apps/deployments``. Scope and version are omitted, since they may change."""
+    # An aggregated API may have a group named "core".
     group = "%63ore" if kind.group == _CORE else part(kind.group or _CORE)
     return f"{group}/{part(kind.plural)}"
 
 
 def of_object(kind: Resource, namespace: str, name: str) -> str:
-    """Its file in stripped form: ``objects/namespaces/NAMESPACE/GROUP/KIND/NAME.yaml`` or ``objects/cluster/…``."""
+    """Return ``objects/namespaces/NAMESPACE/GROUP/KIND/NAME.yaml`` or ``objects/cluster/…``."""
     scope = f"namespaces/{part(namespace)}" if namespace else "cluster"
     return f"{OBJECTS}/{scope}/{of_kind(kind)}/{part(name)}.yaml"
 
 
 def of_raw(kind: Resource) -> str:
-    """The file with all of a kind's objects as the API gave them, a line of JSON each."""
+    """Return the path of the JSON Lines file with a kind's unmodified objects."""
     return f"{RAW}/{of_kind(kind)}.jsonl"

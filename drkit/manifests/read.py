@@ -1,7 +1,7 @@
-"""Reading an export back, from a stream and without trust in it.
+"""Read a manifest export from an untrusted stream, or extract it into a directory.
 
-Whatever is read is compared with the details in the descriptor, which are signed; who uses what comes before the end of
-the stream has to be able to take it back.
+The content is verified against the signed descriptor only at the end of the stream. Callers must be able to undo
+anything they do before that.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 LARGEST_OBJECT: Final = 64 * 1024 * 1024
-"""Bytes. An API server takes 1.5 MB; written as YAML with every character escaped that is some MB more."""
+"""The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""
 _PIECE: Final = 256 * 1024
 _LONGEST_PART: Final = 255
 _CLUSTER_PARTS: Final = 5
@@ -34,19 +34,19 @@ _NAMESPACED_PARTS: Final = 6
 
 
 def kinds(details: Mapping[str, Any]) -> dict[str, Resource]:
-    """The kinds that an export holds, by their directory.
+    """Return the kinds in an export, by directory.
 
     Raises:
-        VerificationFailed: the details are not of a format that this version reads.
+        VerificationFailed: the details are malformed or have an unsupported format.
     """
     if details.get("format") != FORMAT:
         raise VerificationFailed(
-            f"an export of manifests has format {details.get('format')!r}; this version reads {FORMAT}"
+            f"the manifest export has format {details.get('format')!r}; this version reads {FORMAT}"
         )
     try:
-        return {path: _resource(each) for path, each in details["kinds"].items()}
-    except (KeyError, TypeError, AttributeError):
-        raise VerificationFailed("the details of an export of manifests are malformed") from None
+        return {path: _resource(entry) for path, entry in details["kinds"].items()}
+    except (KeyError, TypeError, AttributeError) as error:
+        raise VerificationFailed("the details of the manifest export are malformed") from error
 
 
 def _resource(each: Mapping[str, Any]) -> Resource:
@@ -56,43 +56,39 @@ def _resource(each: Mapping[str, Any]) -> Resource:
 
 
 def files(read: Callable[[int], bytes], details: Mapping[str, Any]) -> Iterator[tuple[str, Iterator[bytes]]]:
-    """Every file: its path, and its content piece by piece, to be used before the next one is asked for.
-
-    Args:
-        read: the archive's bytes, up to so many at a time.
-        details: as the descriptor has them.
+    """Yield the path and content chunks of each file. Consume the chunks before advancing.
 
     Raises:
-        VerificationFailed: it is not the export that the details describe.
+        VerificationFailed: the archive does not match the descriptor's ``details``.
     """
-    check = _Check(details)
+    verifier = _Check(details)
     for path, content in _walk(read):
         if path.startswith(f"{paths.OBJECTS}/"):
-            whole = content.whole(LARGEST_OBJECT)
-            check.file(path, whole)
-            yield path, iter((whole,))
+            data = content.whole(LARGEST_OBJECT)
+            verifier.file(path, data)
+            yield path, iter((data,))
         elif path == paths.INDEX:
-            whole = content.whole(LARGEST_OBJECT)
-            check.index(whole)
-            yield path, iter((whole,))
+            data = content.whole(LARGEST_OBJECT)
+            verifier.index(data)
+            yield path, iter((data,))
         else:
-            yield path, check.counted(check.raw(path), content)
-    check.end()
+            yield path, verifier.counted(verifier.raw(path), content)
+    verifier.end()
 
 
 def objects(read: Callable[[int], bytes], details: Mapping[str, Any]) -> Iterator[tuple[Resource, Object]]:
-    """Every object as the API gave it, with its kind. Raises what ``files`` does."""
-    check = _Check(details)
+    """Yield each unmodified object with its kind. Raises the same errors as ``read_export_files``."""
+    verifier = _Check(details)
     for path, content in _walk(read):
         if path.startswith(f"{paths.OBJECTS}/"):
-            check.file(path, content.whole(LARGEST_OBJECT))
+            verifier.file(path, content.whole(LARGEST_OBJECT))
         elif path == paths.INDEX:
-            check.index(content.whole(LARGEST_OBJECT))
+            verifier.index(content.whole(LARGEST_OBJECT))
         else:
-            kind = check.raw(path)
+            kind = verifier.raw(path)
             for line in _lines(content):
-                yield check.kinds[kind], check.line(kind, line)
-    check.end()
+                yield verifier.kinds[kind], verifier.line(kind, line)
+    verifier.end()
 
 
 @dataclass(frozen=True)
@@ -101,7 +97,7 @@ class _Source:
 
 
 def _walk(read: Callable[[int], bytes]) -> Iterator[tuple[str, Content]]:
-    """The files; anything else in an archive, and what no file system takes for a name, is none of drkit's."""
+    """Yield the regular files, and reject any entry that drkit would not have written."""
     for entry, content in entries(_Source(read)):
         parts = entry.name.split("/")
         if entry.kind is not Kind.FILE or not entry.name.isascii() or max(map(len, parts)) > _LONGEST_PART:
@@ -114,26 +110,25 @@ def _pieces(content: Content) -> Iterator[bytes]:
 
 
 def _lines(content: Content) -> Iterator[bytes]:
-    """Lines without their ends."""
     rest = b""
-    for piece in _pieces(content):
-        *whole, rest = (rest + piece).split(b"\n")
-        yield from whole
+    for chunk in _pieces(content):
+        *complete, rest = (rest + chunk).split(b"\n")
+        yield from complete
         if len(rest) > LARGEST_OBJECT:
-            raise VerificationFailed(f"an export of manifests has a line of more than {LARGEST_OBJECT} bytes")
+            raise VerificationFailed(f"the manifest export has a line of more than {LARGEST_OBJECT} bytes")
     if rest:
         yield rest
 
 
 def wished(found: Iterable[tuple[Resource, Object]]) -> Iterator[tuple[Resource, Object]]:
-    """Of all objects those that a restore applies, in the form in which it does."""
+    """Yield the objects that a restore applies, without cluster-generated fields."""
     for kind, obj in found:
         if not reason(obj, kind):
             yield kind, strip(obj)
 
 
 class _Check:
-    """Compares what is read with the details."""
+    """Compares an archive with the descriptor's details."""
 
     def __init__(self, details: Mapping[str, Any]) -> None:
         self.kinds = kinds(details)
@@ -145,9 +140,9 @@ class _Check:
 
     def file(self, path: str, content: bytes) -> None:
         parts = path.split("/")
-        scoped = {_CLUSTER_PARTS: "cluster", _NAMESPACED_PARTS: "namespaces"}.get(len(parts))
+        scope = {_CLUSTER_PARTS: "cluster", _NAMESPACED_PARTS: "namespaces"}.get(len(parts))
         kind = "/".join(parts[-3:-1])
-        if parts[1] != scoped or kind not in self.kinds:
+        if parts[1] != scope or kind not in self.kinds:
             raise _refused(path)
         self._files[kind] += 1
         self._digests[kind].update(f"{path}\0{len(content)}\0".encode())
@@ -160,19 +155,19 @@ class _Check:
         return kind
 
     def counted(self, kind: str, content: Content) -> Iterator[bytes]:
-        for piece in _pieces(content):
-            self._lines[kind] += piece.count(b"\n")
-            yield piece
+        for chunk in _pieces(content):
+            self._lines[kind] += chunk.count(b"\n")
+            yield chunk
 
     def line(self, kind: str, line: bytes) -> Object:
         self._lines[kind] += 1
         try:
-            found = json.loads(line)
+            obj = json.loads(line)
         except (ValueError, RecursionError):
-            found = None
-        if not isinstance(found, dict):
-            raise VerificationFailed(f"an export of manifests has a line that is no object: {kind}")
-        return found
+            obj = None
+        if not isinstance(obj, dict):
+            raise VerificationFailed(f"the manifest export has a line that is not an object: {kind}")
+        return obj
 
     def index(self, content: bytes) -> None:
         try:
@@ -181,14 +176,14 @@ class _Check:
             self._indexed = False
 
     def end(self) -> None:
-        for kind, each in self._details["kinds"].items():
-            found = self._files[kind], self._digests[kind].hexdigest(), self._lines[kind]
-            if found != (each["objects"], each["digest"], each["listed"]) or not self._indexed:
+        for kind, expected in self._details["kinds"].items():
+            actual = self._files[kind], self._digests[kind].hexdigest(), self._lines[kind]
+            if actual != (expected["objects"], expected["digest"], expected["listed"]) or not self._indexed:
                 raise VerificationFailed(
-                    f"the manifests of {kind} are not those that were sealed",
-                    "choose another recovery point (drkit points) and look at the vault: drkit verify",
+                    f"the manifests of {kind} do not match the descriptor",
+                    "choose another recovery point (drkit points) and check the vault: drkit verify",
                 )
 
 
 def _refused(path: str) -> VerificationFailed:
-    return VerificationFailed(f"an export of manifests holds what belongs to none of its kinds: {path!r}")
+    return VerificationFailed(f"the manifest export contains an unexpected entry: {path!r}")

@@ -1,4 +1,4 @@
-"""Whether an API server would take the objects of an export: each is applied as a dry run, which changes nothing."""
+"""Check with a server-side dry run whether an API server would accept the objects of an export."""
 
 from __future__ import annotations
 
@@ -16,15 +16,13 @@ if TYPE_CHECKING:
 
 THREADS: Final = 4
 _AT_ONCE: Final = 64
-"""Objects in memory."""
 _NOT_FOUND: Final = 404
 _GOING: Final = "because it is being terminated"
-"""What a server says of everything in a namespace that is being deleted."""
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """An object that was not taken, and why."""
+    """An object that the API server did not accept."""
 
     kind: str
     namespace: str
@@ -34,48 +32,44 @@ class Refusal:
 
 @dataclass(frozen=True)
 class Rehearsal:
-    """How many objects were taken; which were refused; which could not be tried there."""
+    """The outcome of a dry run."""
 
     taken: int
     refused: tuple[Refusal, ...]
     untried: tuple[Refusal, ...]
-    """Their namespace or kind is not there yet, a restore makes it first; or the namespace is being deleted."""
+    """Objects whose namespace is terminating, or whose namespace or kind a restore would create first."""
 
 
 def rehearse(api: Api, objects: Iterable[tuple[Resource, Object]]) -> Rehearsal:
-    """Apply every object as a dry run.
-
-    Args:
-        api: the server that judges.
-        objects: as a restore would apply them (``read.wished``).
+    """Apply the result of ``restorable_objects`` as a dry run.
 
     Raises:
-        KubeUnreachable: the server does not answer.
+        KubeUnreachable: the API server is unreachable.
     """
-    taken = 0
+    accepted = 0
     refused: list[Refusal] = []
-    untried: list[Refusal] = []
-    waiting = iter(objects)
+    skipped: list[Refusal] = []
+    remaining = iter(objects)
     with ThreadPoolExecutor(THREADS, "rehearse") as pool:
-        while some := list(islice(waiting, _AT_ONCE)):
-            for status, refusal in pool.map(lambda each: _try(api, *each), some):
-                if refusal is None:
-                    taken += 1
+        while batch := list(islice(remaining, _AT_ONCE)):
+            for status, rejection in pool.map(lambda item: _try(api, *item), batch):
+                if rejection is None:
+                    accepted += 1
                 else:
-                    (untried if status == _NOT_FOUND or _GOING in refusal.why else refused).append(refusal)
-    return Rehearsal(taken, tuple(refused), tuple(untried))
+                    (skipped if status == _NOT_FOUND or _GOING in rejection.why else refused).append(rejection)
+    return Rehearsal(accepted, tuple(refused), tuple(skipped))
 
 
 def _try(api: Api, kind: Resource, obj: Object) -> tuple[int, Refusal | None]:
     metadata = obj.get("metadata") or {}
     namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
-    named = f"{kind.api_version}/{kind.plural}"
+    kind_name = f"{kind.api_version}/{kind.plural}"
     try:
         api.apply(kind.object_path(namespace, name), obj, dry_run=True)
     except KubeRefused as error:
-        return error.status, Refusal(named, namespace, name, error.message)
+        return error.status, Refusal(kind_name, namespace, name, error.message)
     except ValueError:
-        return 0, Refusal(named, namespace, name, "no object can have such a name")
+        return 0, Refusal(kind_name, namespace, name, "invalid object name")
     except RecursionError:
-        return 0, Refusal(named, namespace, name, "it is nested too deep")
+        return 0, Refusal(kind_name, namespace, name, "nested too deeply")
     return 0, None

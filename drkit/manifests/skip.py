@@ -1,7 +1,7 @@
-"""Which objects a restore does not apply, each with the reason. Pure.
+"""Decide which objects, and which of their fields, a restore applies.
 
-They are made by the cluster or by their owners, or belong to what a new cluster does not have. All of them are in the
-raw form.
+Generated objects are skipped. Fields that are specific to the old cluster, such as UIDs, volume names and cluster IPs,
+are stripped. The raw part of an export still contains all of them.
 """
 
 from __future__ import annotations
@@ -14,24 +14,23 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object, Resource
 
 KINDS: Final[Mapping[tuple[str, str], str]] = {
-    ("", "events"): "what happened, not what shall be",
-    ("events.k8s.io", "events"): "what happened, not what shall be",
+    ("", "events"): "history, not desired state",
+    ("events.k8s.io", "events"): "history, not desired state",
     ("", "nodes"): "nodes register themselves",
-    ("", "componentstatuses"): "made up for each question",
-    ("certificates.k8s.io", "certificatesigningrequests"): "a request to the authority of this cluster",
-    ("coordination.k8s.io", "leases"): "held by what runs",
-    ("coordination.k8s.io", "leasecandidates"): "held by what runs",
-    ("internal.apiserver.k8s.io", "storageversions"): "kept by the API servers",
-    ("k3s.cattle.io", "addons"): "kept by k3s from the files in server/manifests",
-    ("k3s.cattle.io", "etcdsnapshotfiles"): "kept by k3s from the files that there are",
-    ("networking.k8s.io", "ipaddresses"): "kept by the API server from the services",
+    ("", "componentstatuses"): "computed on request",
+    ("certificates.k8s.io", "certificatesigningrequests"): "a request to this cluster's CA",
+    ("coordination.k8s.io", "leases"): "held by running processes",
+    ("coordination.k8s.io", "leasecandidates"): "held by running processes",
+    ("internal.apiserver.k8s.io", "storageversions"): "managed by the API servers",
+    ("k3s.cattle.io", "addons"): "managed by k3s from the files in server/manifests",
+    ("k3s.cattle.io", "etcdsnapshotfiles"): "managed by k3s from the snapshot files",
+    ("networking.k8s.io", "ipaddresses"): "managed by the API server from the services",
     ("postgresql.cnpg.io", "backups"): "a one-time request; CloudNativePG would run it again",
-    ("resource.k8s.io", "resourceslices"): "kept by the drivers on the nodes",
-    ("storage.k8s.io", "csinodes"): "kept by the kubelets",
-    ("storage.k8s.io", "csistoragecapacities"): "kept by the drivers",
-    ("storage.k8s.io", "volumeattachments"): "of volumes and nodes of this cluster",
+    ("resource.k8s.io", "resourceslices"): "managed by the drivers on the nodes",
+    ("storage.k8s.io", "csinodes"): "managed by the kubelets",
+    ("storage.k8s.io", "csistoragecapacities"): "managed by the drivers",
+    ("storage.k8s.io", "volumeattachments"): "specific to this cluster's volumes and nodes",
 }
-"""Kinds of which no object is applied."""
 _OWNED_BY_NAMESPACE: Final = frozenset({"kube-root-ca.crt"})
 _TOKENS: Final = frozenset({"kubernetes.io/service-account-token", "bootstrap.kubernetes.io/token"})
 _OF_A_NODE: Final = ".node-password.k3s"
@@ -40,26 +39,26 @@ _OF_THE_API: Final = frozenset(
     {"extension-apiserver-authentication", "kube-apiserver-legacy-service-account-token-tracking"}
 )
 RESTORE_RECORD: Final = "drkit-restore"
-"""The ConfigMap in kube-system that says which restore a cluster is of: another one's would belie the next."""
+"""The ConfigMap in kube-system that identifies the restore that built a cluster."""
 _PACKAGED_CHART: Final = "https://%{KUBERNETES_API}%/static/charts/"
 
 
 def reason(obj: Object, kind: Resource) -> str:
-    """Why an object is not applied by a restore; empty where it is."""
-    found = KINDS.get((kind.group, kind.plural))
-    if found:
-        return found
+    """Return why a restore skips an object, or an empty string if the object is applied."""
+    kind_reason = KINDS.get((kind.group, kind.plural))
+    if kind_reason:
+        return kind_reason
     if "create" not in kind.verbs:
-        return "its API takes none"
+        return "cannot be created through the API"
     metadata = obj.get("metadata")
     metadata = metadata if isinstance(metadata, dict) else {}
     if metadata.get("deletionTimestamp"):
         return "being deleted"
-    # What is in a secret no owner can make again: passwords, certificates.
+    # An owner cannot regenerate the same passwords or certificates.
     if (kind.group, kind.plural) != ("", "secrets") and _is_managed(metadata):
-        return "made by its owner"
-    special = _SPECIAL.get((kind.group, kind.plural))
-    return special(obj, metadata) if special else ""
+        return "created by its owner"
+    rule = _SPECIAL.get((kind.group, kind.plural))
+    return rule(obj, metadata) if rule else ""
 
 
 def _is_managed(metadata: Mapping[str, Any]) -> bool:
@@ -86,20 +85,20 @@ def _secret(obj: Object, metadata: Mapping[str, Any]) -> str:
     if metadata.get("namespace") == _KUBE_SYSTEM:
         name = str(metadata.get("name"))
         if name.endswith(_OF_A_NODE):
-            return "made by k3s when the node registers"
+            return "created by k3s when the node registers"
         if name == "k3s-serving":
-            return "made by k3s with the authority of this cluster"
+            return "created by k3s with this cluster's CA"
     return ""
 
 
 def _config_map(_: Object, metadata: Mapping[str, Any]) -> str:
     name = metadata.get("name")
     if _is_one_of(name, _OWNED_BY_NAMESPACE):
-        return "made in each namespace"
+        return "created in each namespace"
     if _is_one_of(name, _OF_THE_API) and metadata.get("namespace") == _KUBE_SYSTEM:
-        return "made by the API server"
+        return "created by the API server"
     if name == RESTORE_RECORD and metadata.get("namespace") == _KUBE_SYSTEM:
-        return "says which restore this cluster is of"
+        return "identifies the restore that built this cluster"
     return ""
 
 
@@ -107,7 +106,7 @@ def _pod(obj: Object, metadata: Mapping[str, Any]) -> str:
     if _is_one_of(_mapping(obj, "status").get("phase"), {"Succeeded", "Failed"}):
         return "completed"
     if "kubernetes.io/config.mirror" in _mapping(metadata, "annotations"):
-        return "made by a kubelet from a file"
+        return "created by a kubelet from a file"
     return ""
 
 
@@ -116,37 +115,37 @@ def _job(obj: Object, _: Mapping[str, Any]) -> str:
     for condition in conditions if isinstance(conditions, list) else []:
         ended = isinstance(condition, dict) and _is_one_of(condition.get("type"), {"Complete", "Failed"})
         if ended and condition.get("status") == "True":
-            return "completed; applied again it would run again"
+            return "completed; restoring it would run it again"
     return ""
 
 
 def _endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
     labels, annotations = _mapping(metadata, "labels"), _mapping(metadata, "annotations")
-    made = (
+    generated = (
         labels.get("endpoints.kubernetes.io/managed-by") == "endpoint-controller"
         or "endpoints.kubernetes.io/last-change-trigger-time" in annotations
         or "control-plane.alpha.kubernetes.io/leader" in annotations
         or _is_the_apis_own(metadata)
     )
-    # Those that somebody wrote for a service without a selector are kept: nothing makes them again.
-    return "made by its service" if made else ""
+    # Hand-written endpoints of a service without a selector are restored: no controller recreates them.
+    return "created by its service" if generated else ""
 
 
 def _endpoint_slice(_: Object, metadata: Mapping[str, Any]) -> str:
     labels = _mapping(metadata, "labels")
-    by = labels.get("endpointslice.kubernetes.io/managed-by")
-    made = isinstance(by, str) and by.endswith(".k8s.io")
-    return "made by its service" if made or _is_the_apis_own(metadata) else ""
+    manager = labels.get("endpointslice.kubernetes.io/managed-by")
+    generated = isinstance(manager, str) and manager.endswith(".k8s.io")
+    return "created by its service" if generated or _is_the_apis_own(metadata) else ""
 
 
 def _daemon_set(_: Object, metadata: Mapping[str, Any]) -> str:
-    # Its name ends with the service's uid, which is another one in a new cluster.
-    balances = "svccontroller.k3s.cattle.io/svcname" in _mapping(metadata, "labels")
-    return "made for its service by k3s's load balancer" if balances else ""
+    # The name ends with the service's UID, which differs in a new cluster.
+    is_service_lb = "svccontroller.k3s.cattle.io/svcname" in _mapping(metadata, "labels")
+    return "created for its service by k3s's load balancer" if is_service_lb else ""
 
 
 def _service(_: Object, metadata: Mapping[str, Any]) -> str:
-    return "made by the API server" if _is_the_apis_own(metadata) else ""
+    return "created by the API server" if _is_the_apis_own(metadata) else ""
 
 
 def _is_the_apis_own(metadata: Mapping[str, Any]) -> bool:
@@ -155,25 +154,25 @@ def _is_the_apis_own(metadata: Mapping[str, Any]) -> bool:
 
 def _api_service(_: Object, metadata: Mapping[str, Any]) -> str:
     automanaged = "kube-aggregator.kubernetes.io/automanaged" in _mapping(metadata, "labels")
-    return "made by the API server" if automanaged else ""
+    return "created by the API server" if automanaged else ""
 
 
 def _service_cidr(_: Object, metadata: Mapping[str, Any]) -> str:
-    return "made by the API server" if metadata.get("name") == "kubernetes" else ""
+    return "created by the API server" if metadata.get("name") == "kubernetes" else ""
 
 
 def _flow(_: Object, metadata: Mapping[str, Any]) -> str:
-    kept = _mapping(metadata, "annotations").get("apf.kubernetes.io/autoupdate-spec") == "true"
-    return "made by the API server" if kept else ""
+    auto_updated = _mapping(metadata, "annotations").get("apf.kubernetes.io/autoupdate-spec") == "true"
+    return "created by the API server" if auto_updated else ""
 
 
 def _volume(_: Object, metadata: Mapping[str, Any]) -> str:
     dynamic = "pv.kubernetes.io/provisioned-by" in _mapping(metadata, "annotations")
-    return "made for its claim by a provisioner" if dynamic else ""
+    return "created for its claim by a provisioner" if dynamic else ""
 
 
 def is_packaged_chart(obj: Object) -> bool:
-    """Whether a HelmChart is one that k3s brings with it."""
+    """Return whether a HelmChart ships with k3s."""
     chart = _mapping(obj, "spec").get("chart")
     return isinstance(chart, str) and chart.startswith(_PACKAGED_CHART)
 

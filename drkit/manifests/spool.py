@@ -1,9 +1,4 @@
-"""Where what was read of the API waits for its turn in the archive.
-
-A list can turn out to be worthless at its last page, so nothing of it may have gone into the archive before. What
-waits is compressed and encrypted under a key that is in this process's memory alone: little of it stays in memory, and
-none of it reaches a disk in clear.
-"""
+"""An encrypted temporary store."""
 
 from __future__ import annotations
 
@@ -19,14 +14,14 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 IN_MEMORY: Final = 16 * 1024 * 1024
-"""Bytes, compressed, after which a file without a name takes over."""
+"""Beyond this compressed size, the spool moves to an anonymous file."""
 _LEVEL: Final = 1
 _NONCE_BYTES: Final = 12
 
 
 @dataclass(frozen=True)
 class Record:
-    """Bytes that wait: where they are, and how many they were."""
+    """The location of an item in a spool, and its original size."""
 
     number: int
     offset: int
@@ -35,7 +30,10 @@ class Record:
 
 
 class Spool:
-    """Takes bytes and gives them back. Safe to use from several threads."""
+    """A thread-safe temporary store, compressed and encrypted with a key that exists only in memory.
+
+    A list can expire on its last page, so its objects wait here before they enter the archive.
+    """
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(max_size=IN_MEMORY)  # noqa: SIM115 - closed by __exit__
@@ -51,26 +49,25 @@ class Spool:
         self._file.close()
 
     def put(self, content: bytes) -> Record:
-        """Keep bytes.
+        """Store bytes.
 
         Raises:
-            OSError: there is no room for them.
+            OSError: the temporary directory is full.
         """
-        packed = zlib.compress(content, _LEVEL)
+        compressed = zlib.compress(content, _LEVEL)
         with self._lock:
             number, self._records = self._records, self._records + 1
-        # A key of this process's own and a number for each record: no nonce is used twice.
-        sealed = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), packed, None)
+        # Each spool has its own key and each item its own number, so no nonce is reused.
+        encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
         with self._lock:
             self._file.seek(self._end)
-            self._file.write(sealed)
-            record = Record(number, self._end, len(sealed), len(content))
-            self._end += len(sealed)
+            self._file.write(encrypted)
+            record = Record(number, self._end, len(encrypted), len(content))
+            self._end += len(encrypted)
         return record
 
     def get(self, record: Record) -> bytes:
-        """The bytes of a record."""
         with self._lock:
             self._file.seek(record.offset)
-            sealed = self._file.read(record.stored)
-        return zlib.decompress(self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), sealed, None))
+            encrypted = self._file.read(record.stored)
+        return zlib.decompress(self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), encrypted, None))

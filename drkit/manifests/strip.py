@@ -1,8 +1,4 @@
-"""What of an object is its owner's wish, without what the cluster adds by itself. Pure.
-
-An export in this form can be applied to another cluster: nothing in it names what only the old one had, such as the
-identifiers of owners and volumes, or addresses out of its ranges. What is left out here is in the raw form.
-"""
+"""Strip cluster-generated fields from objects."""
 
 from __future__ import annotations
 
@@ -18,14 +14,14 @@ _METADATA: Final = frozenset(
     {
         *("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields", "selfLink"),
         *("deletionTimestamp", "deletionGracePeriodSeconds"),
-        # An owner's uid is another one in the new cluster, and what names an owner that is not there is collected as
-        # garbage. drkit.restore.objects.owners restores the references once the owners exist.
+        # Owners get new UIDs, and the garbage collector deletes objects that refer to a missing UID.
+        # drkit.restore.objects.owners restores the references once the owners exist.
         "ownerReferences",
     }
 )
 _ANNOTATIONS: Final = frozenset(
     {
-        "deployment.kubernetes.io/revision",  # counted by the controller, from one again in a new cluster
+        "deployment.kubernetes.io/revision",  # restarts at 1 in a new cluster
         "deprecated.daemonset.template.generation",
         *("pv.kubernetes.io/bind-completed", "pv.kubernetes.io/bound-by-controller"),
         *("volume.kubernetes.io/selected-node", "volume.kubernetes.io/storage-provisioner"),
@@ -37,20 +33,17 @@ _NONE: Final = "None"
 
 
 def strip(obj: Object) -> Object:
-    """A copy without what the cluster adds; the object itself stays as it is.
-
-    Anything of an unexpected shape is left as it is: the API server that takes it back is the judge of it.
-    """
+    """Return a copy without cluster-generated fields. Malformed parts are left for the API server to reject."""
     result = {key: value for key, value in obj.items() if key != "status"}
     metadata = obj.get("metadata")
     if isinstance(metadata, dict):
         result["metadata"] = _metadata(metadata)
         if obj.get("kind") == "Job":
             result["metadata"] = _without_controller(result["metadata"])
-    special = _SPECIAL.get(f"{obj.get('apiVersion')} {obj.get('kind')}")
+    rule = _SPECIAL.get(f"{obj.get('apiVersion')} {obj.get('kind')}")
     spec = obj.get("spec")
-    if special is not None and isinstance(spec, dict):
-        result["spec"] = special(obj, spec)
+    if rule is not None and isinstance(spec, dict):
+        result["spec"] = rule(obj, spec)
     return result
 
 
@@ -72,20 +65,20 @@ def _without(mapping: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
 def _service(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     headless = spec.get("clusterIP") == _NONE
     result = spec if headless else _without(spec, ("clusterIP", "clusterIPs"))
-    wished = _WishedPorts(obj)
-    if not wished.health_check:
+    explicit = _WishedPorts(obj)
+    if not explicit.health_check:
         result = _without(result, ("healthCheckNodePort",))
     ports = spec.get("ports")
     if isinstance(ports, list):
-        result = {**result, "ports": [port if wished.has(port) else _without_node_port(port) for port in ports]}
+        result = {**result, "ports": [port if explicit.has(port) else _without_node_port(port) for port in ports]}
     return result
 
 
 class _WishedPorts:
-    """The node ports that somebody asked for, as far as the object says: its managers' fields, or what was applied.
+    """The node ports that the user set, according to managed fields and the last applied configuration.
 
-    A port that the cluster chose may be taken in the next one; one that was asked for is what others rely on. Velero
-    tells them apart in the same way (https://velero.io/docs/main/restore-reference/#preserve-nodeports).
+    Clients rely on these ports, whereas an auto-assigned port may be taken in the new cluster. Velero uses the same
+    rule (https://velero.io/docs/main/restore-reference/#preserve-nodeports).
     """
 
     def __init__(self, obj: Object) -> None:
@@ -101,7 +94,6 @@ class _WishedPorts:
             self._applied(applied)
 
     def has(self, port: Any) -> bool:
-        """Whether this port's node port was asked for."""
         if not isinstance(port, dict) or "nodePort" not in port:
             return True
         return (port.get("port"), port.get("protocol", "TCP")) in self._named
@@ -112,10 +104,10 @@ class _WishedPorts:
             self.health_check |= "f:healthCheckNodePort" in spec
             for key, fields in (spec.get("f:ports") or {}).items():
                 if key.startswith("k:") and "f:nodePort" in fields:
-                    named = json.loads(key[2:])
-                    self._named.add((named.get("port"), named.get("protocol", "TCP")))
+                    port = json.loads(key[2:])
+                    self._named.add((port.get("port"), port.get("protocol", "TCP")))
         except (KeyError, TypeError, ValueError, AttributeError):
-            return  # not of a form that says anything
+            return  # malformed, or without a spec
 
     def _applied(self, text: str) -> None:
         try:
@@ -125,7 +117,7 @@ class _WishedPorts:
                 if "nodePort" in port:
                     self._named.add((port.get("port"), port.get("protocol", "TCP")))
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError):
-            return  # see above
+            return  # malformed, or without a spec
 
 
 def _without_node_port(port: dict[str, Any]) -> dict[str, Any]:
@@ -144,7 +136,7 @@ def _volume(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
 def _job(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
     if spec.get("manualSelector"):
         return spec
-    result = _without(spec, ("selector",))  # made of the controller's uid
+    result = _without(spec, ("selector",))  # contains the Job's UID
     template = spec.get("template")
     if isinstance(template, dict) and isinstance(template.get("metadata"), dict):
         result["template"] = {**template, "metadata": _without_controller(template["metadata"])}
@@ -157,7 +149,7 @@ def _without_controller(metadata: dict[str, Any]) -> dict[str, Any]:
 
 
 def _pod(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    # The node may be gone; the others can only be added to a pod that runs.
+    # The node may no longer exist, and ephemeral containers can only be added to a running pod.
     return _without(spec, ("nodeName", "ephemeralContainers"))
 
 

@@ -1,4 +1,4 @@
-"""An export as files in a directory, for whoever wants to look, or to apply them by hand."""
+"""Extract a manifest export into a directory."""
 
 from __future__ import annotations
 
@@ -17,30 +17,25 @@ if TYPE_CHECKING:
 
 
 def write_out(read: Callable[[int], bytes], details: Mapping[str, Any], directory: Path) -> int:
-    """Write all files of an export, readable by their owner alone, and return how many; all of them or none.
-
-    Args:
-        read: the archive's bytes, up to so many at a time, as ``Whole.read`` checks them.
-        details: as the descriptor has them.
-        directory: to be made; its parent is there.
+    """Atomically extract an export into a new private directory, and return the number of files.
 
     Raises:
-        TargetNotEmpty: it is there already.
-        VerificationFailed: the archive is not what was sealed; nothing is written then.
+        TargetNotEmpty: the directory exists.
+        VerificationFailed: the archive does not match the descriptor's ``details``.
     """
     if os.path.lexists(directory):
-        raise TargetNotEmpty(f"{directory} is there already; nothing was written", "choose another directory")
+        raise TargetNotEmpty(f"{directory} already exists; nothing was written", "choose another directory")
     partial = directory.with_name(f".{directory.name}.partial")
-    shutil.rmtree(partial, ignore_errors=True)  # what a run left that was killed
+    shutil.rmtree(partial, ignore_errors=True)  # left over from a killed run
     partial.mkdir(mode=0o700)
     count = 0
     try:
-        for path, pieces in files(read, details):
-            place = partial / path
-            _directory(place.parent)
-            handle = os.open(place, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
+        for path, chunks in files(read, details):
+            destination = partial / path
+            _directory(destination.parent)
+            handle = os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
             with os.fdopen(handle, "wb") as file:
-                file.writelines(pieces)
+                file.writelines(chunks)
             count += 1
         partial.rename(directory)
     finally:
@@ -50,7 +45,7 @@ def write_out(read: Callable[[int], bytes], details: Mapping[str, Any], director
 
 
 def _directory(path: Path) -> None:
-    """Make a directory and those above it, each private: ``Path.mkdir`` gives its mode to the last one alone."""
+    """Create a directory and its parents with mode 0700. ``Path.mkdir`` would not set the parents' mode."""
     if not path.exists():
         _directory(path.parent)
         path.mkdir(mode=0o700)

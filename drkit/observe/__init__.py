@@ -1,1 +1,1 @@
-"""What drkit tells people while it works: progress, warnings, results."""
+"""Building blocks for all other packages: configuration, errors, processes, local state, formats and output."""

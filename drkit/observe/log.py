@@ -1,7 +1,7 @@
-"""What programs say while they work: a line of JSON each for machines, plain lines for people.
+"""Logs and progress on stderr: bars on a terminal, plain lines in a pipe, or JSON lines. Results go to stdout.
 
-A line of JSON is an object with at least ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``; what else
-it has is named where it is said, such as ``job``, ``task``, ``seconds``, ``bytes``, ``code``, ``hint``.
+Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add fields such as
+``job``, ``task``, ``seconds``, ``bytes``, ``code`` and ``hint``.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Task
 
 FORMAT = "DRKIT_LOG"
-"""The environment variable that says how: ``json`` or ``text``."""
+"""Selects the log format: ``json`` or ``text``."""
 _LINE_EVERY_SECONDS = 10.0
 
 
 class Level(StrEnum):
-    """How much somebody should care."""
+    """The severity of a log message."""
 
     INFO = "info"
     WARNING = "warning"
@@ -41,72 +41,68 @@ class Level(StrEnum):
 
 
 class Log(Protocol):
-    """Who is told."""
+    """A destination for log messages."""
 
     def say(self, level: Level, message: str, **fields: Any) -> None:
-        """One line; ``fields`` are plain JSON, and None is left out."""
+        """Write one line. ``fields`` must be JSON-serializable; None values are omitted."""
         ...
 
 
 def asked_for_json() -> bool:
-    """Whether the environment wants JSON."""
+    """Return whether the environment selects JSON logs."""
     return os.environ.get(FORMAT, "").lower() == "json"
 
 
 def make_log() -> Log:
-    """For a service: as the environment says, else JSON wherever no person watches."""
-    chosen = os.environ.get(FORMAT, "").lower() or ("text" if sys.stderr.isatty() else "json")
-    return JsonLog() if chosen == "json" else TextLog()
+    """Return the log for a service: text on a terminal and JSON otherwise, unless ``DRKIT_LOG`` is set."""
+    log_format = os.environ.get(FORMAT, "").lower() or ("text" if sys.stderr.isatty() else "json")
+    return JsonLog() if log_format == "json" else TextLog()
 
 
 def line(moment: datetime, level: Level, message: str, fields: dict[str, Any]) -> str:
-    """A line of JSON, without its end. Secrets are masked."""
+    """Return a JSON log line without a newline, with secrets masked."""
     stamp = to_text_with_milliseconds(moment)
-    said = {name: value for name, value in fields.items() if value is not None}
-    return json.dumps(
-        {"time": stamp, "level": level, **mask_document({"message": message, **said})}, ensure_ascii=False
-    )
+    extra = {name: value for name, value in fields.items() if value is not None}
+    return json.dumps({"time": stamp, "level": level, **mask_document({"message": message, **extra})}, ensure_ascii=False)
 
 
 def parse(text: str) -> tuple[Level, str, dict[str, Any]]:
-    """The level, message and fields of what another program said, in whatever form it said it."""
+    """Return the level, message and fields of a log line. Any other text becomes an info message."""
     try:
-        found = json.loads(text)
+        record = json.loads(text)
     except (ValueError, RecursionError):
-        found = None
-    if not isinstance(found, dict) or "message" not in found:
+        record = None
+    if not isinstance(record, dict) or "message" not in record:
         return Level.INFO, text, {}
-    level = found.pop("level", "")
-    message = str(found.pop("message"))
-    found.pop("time", None)
+    level = record.pop("level", "")
+    message = str(record.pop("message"))
+    record.pop("time", None)
     return (
         Level(level) if level in set(Level) else Level.INFO,
         message,
-        {str(name): each for name, each in found.items()},
+        {str(name): value for name, value in record.items()},
     )
 
 
 class JsonLog:
-    """A line of JSON each."""
+    """A log with one JSON object per line."""
 
     def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
         self._stream, self._clock = stream, clock or SystemClock()
         self._lock = threading.Lock()
 
     def say(self, level: Level, message: str, **fields: Any) -> None:
-        """One line."""
         _write(self._stream, self._lock, line(self._clock.now(), level, message, fields))
 
 
 class TextLog:
-    """Lines for people, in local time; of the fields only the job is shown."""
+    """A human-readable log in local time. Only the ``job`` field is shown."""
 
     def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
         self._stream, self._clock = stream, clock or SystemClock()
         self._lock = threading.Lock()
 
     def say(self, level: Level, message: str, **fields: Any) -> None:
-        """One line."""
         when = self._clock.now().astimezone().strftime("%Y-%m-%d %H:%M:%S")
         job = f"{fields['job']}: " if fields.get("job") else ""
         mark = "" if level is Level.INFO else f"{level}: "
@@ -119,7 +115,7 @@ def _write(stream: IO[str] | None, lock: threading.Lock, text: str) -> None:
 
 
 class JsonReporter:
-    """How work goes, as lines of JSON: each piece's end, and in long work one every ten seconds."""
+    """Reports progress as JSON lines: every ten seconds, and when a task ends."""
 
     def __init__(self, log: Log | None = None) -> None:
         self._log = log or JsonLog()
@@ -132,7 +128,6 @@ class JsonReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        """A piece of work for the time of the body."""
         task = _Task(self._log, name)
         try:
             yield task
@@ -142,11 +137,9 @@ class JsonReporter:
         task.say(Level.INFO, "done")
 
     def note(self, text: str) -> None:
-        """Something worth knowing."""
         self._log.say(Level.INFO, text)
 
     def warn(self, text: str) -> None:
-        """Something that should be looked at."""
         self._log.say(Level.WARNING, text)
 
 
@@ -160,7 +153,7 @@ class _Task:
     def update(self, done: int, total: int | None = None) -> None:
         self._done, self._total = done, total
         if time.monotonic() - self._said > _LINE_EVERY_SECONDS:
-            self.say(Level.INFO, "at work")
+            self.say(Level.INFO, "running")
             self._said = time.monotonic()
 
     def say(self, level: Level, how: str) -> None:

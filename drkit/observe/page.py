@@ -1,4 +1,7 @@
-"""What reports share that are one HTML page and need nothing else: no script, no font, nothing from elsewhere. Pure."""
+"""Building blocks of HTML reports: page, lists, tables and the time axis of charts.
+
+Reports are self-contained, without scripts, fonts or other external resources.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,15 @@ _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 
 
 def document(title: str, style: Path, body: Iterable[str], foot: str) -> str:
-    """A page.
+    """Return a complete HTML page.
 
     Args:
-        title: its first heading too.
-        style: the file of the styles that it has beside those of all reports.
-        body: markup, line by line.
-        foot: text of its last line.
+        title: plain text, also used as the first heading.
+        style: a stylesheet to embed after the common one.
+        body: lines of HTML.
+        footer: plain text.
     """
-    styles = "".join(each.read_text(encoding="utf-8") for each in (_STYLE, style))
+    styles = "".join(path.read_text(encoding="utf-8") for path in (_STYLE, style))
     return "\n".join(
         (
             f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{markup(title)}</title>',
@@ -37,26 +40,26 @@ def document(title: str, style: Path, body: Iterable[str], foot: str) -> str:
 
 
 def facts(shown: Iterable[tuple[str, str, str]]) -> str:
-    """Few figures, large: what each is, its value, and ``small`` where it is long."""
-    cells = (f'<div class="{look}"><dt>{what}</dt><dd>{markup(value)}</dd></div>' for what, value, look in shown)
+    """Return key figures as HTML. Each is a label, a value and a CSS class (``small`` for long values)."""
+    cells = (f'<div class="{css_class}"><dt>{label}</dt><dd>{markup(value)}</dd></div>' for label, value, css_class in shown)
     return f'<dl class="facts">{"".join(cells)}</dl>'
 
 
 def remarks(heading: str, said: Sequence[str], look: str = "") -> Iterator[str]:
-    """A list of sentences; nothing where there is none."""
+    """Yield a heading and a list as HTML, or nothing if there are no items."""
     if said:
         yield f'<h2>{heading}</h2>\n<ul class="remarks {look}">'
-        yield from (f"<li>{markup(each)}</li>" for each in said)
+        yield from (f"<li>{markup(item)}</li>" for item in said)
         yield "</ul>"
 
 
 def table(heading: str, columns: Sequence[tuple[str, int]], rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    """A table; columns that are marked hold figures."""
-    looks = [' class="number"' if number else "" for _, number in columns]
+    """Yield a heading and a table as HTML. Each column is a name and a flag that marks it as numeric."""
+    attributes = [' class="number"' if numeric else "" for _, numeric in columns]
     yield f'<h2>{heading}</h2>\n<div class="wide">\n<table>\n<thead><tr>'
-    yield "".join(f'<th scope="col"{look}>{name}</th>' for (name, _), look in zip(columns, looks, strict=True))
+    yield "".join(f'<th scope="col"{attribute}>{name}</th>' for (name, _), attribute in zip(columns, attributes, strict=True))
     yield "</tr></thead>\n<tbody>"
     for row in rows:
-        cells = (f"<td{look}>{markup(cell)}</td>" for cell, look in zip(row, looks, strict=True))
+        cells = (f"<td{attribute}>{markup(cell)}</td>" for cell, attribute in zip(row, attributes, strict=True))
         yield f"<tr>{''.join(cells)}</tr>"
     yield "</tbody>\n</table>\n</div>"

@@ -23,41 +23,41 @@ _LINE_EVERY_SECONDS = 10.0
 
 
 class Task(Protocol):
-    """One piece of long work."""
+    """A long-running operation whose progress is reported."""
 
     def update(self, done: int, total: int | None = None) -> None:
-        """So many bytes so far, of so many where that is known."""
+        """Report the bytes processed so far, and the total if it is known."""
         ...
 
 
 class Reporter(Protocol):
-    """Whom the work tells how it goes."""
+    """A receiver of progress, notes and warnings."""
 
     def task(self, name: str) -> AbstractContextManager[Task]:
-        """A piece of work for the time of a ``with`` body."""
+        """Report a task for the duration of a ``with`` block."""
         ...
 
     def note(self, text: str) -> None:
-        """Something worth knowing."""
+        """Report an informational message."""
         ...
 
     def warn(self, text: str) -> None:
-        """Something that should be looked at."""
+        """Report a problem that does not stop the operation."""
         ...
 
 
 def size(count: float) -> str:
-    """Bytes for people: ``1.2 GB``."""
+    """Format a byte count with decimal units, such as ``1.2 GB``."""
     for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:  # noqa: PLR2004 - a kilo
+        if count < 1000:  # noqa: PLR2004 - decimal units
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1000
     return f"{count:.1f} TB"
 
 
 def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
-    """The one that fits what stderr is, or that the environment asks for."""
-    from drkit.observe import log  # noqa: PLC0415 - help and terminals do not wait for it
+    """Return a JSON reporter if ``DRKIT_LOG`` selects it, otherwise the reporter that suits stderr."""
+    from drkit.observe import log  # noqa: PLC0415 - keeps --help fast
 
     if log.asked_for_json():
         return log.JsonReporter()
@@ -66,11 +66,11 @@ def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
 
 class _Silent:
     def update(self, done: int, total: int | None = None) -> None:
-        """Nobody is told."""
+        """Ignore the update."""
 
 
 class PlainReporter:
-    """Lines, for logs and pipes: a beginning, an end, and in long work one every ten seconds."""
+    """Reports progress as plain lines for logs and pipes: every ten seconds, and when a task ends."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -83,7 +83,6 @@ class PlainReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        """A piece of work for the time of the body."""
         started = time.monotonic()
         task = _PlainTask(self, name)
         try:
@@ -91,16 +90,14 @@ class PlainReporter:
         except BaseException:
             self.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
             raise
-        moved = f", {size(task.done)}" if task.done else ""
-        self.note(f"{name}: done in {time.monotonic() - started:.1f} s{moved}")
+        transferred = f", {size(task.done)}" if task.done else ""
+        self.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
 
     def note(self, text: str) -> None:
-        """A line on stderr."""
         with self._lock:
-            print(mask(text), file=sys.stderr, flush=True)  # noqa: T201 - this is the place that prints
+            print(mask(text), file=sys.stderr, flush=True)  # noqa: T201 - the reporter's output
 
     def warn(self, text: str) -> None:
-        """A line on stderr."""
         self.note(f"warning: {text}")
 
 
@@ -113,19 +110,19 @@ class _PlainTask:
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
         if time.monotonic() - self._said > _LINE_EVERY_SECONDS:
-            of = f" of {size(total)}" if total else ""
-            self._reporter.note(f"{self._name}: {size(done)}{of}")
+            suffix = f" of {size(total)}" if total else ""
+            self._reporter.note(f"{self._name}: {size(done)}{suffix}")
             self._said = time.monotonic()
 
 
 class TerminalReporter:
-    """Bars, while the work lasts."""
+    """Reports progress as bars on a terminal."""
 
     def __init__(self) -> None:
         self._progress: Progress | None = None
 
     def __enter__(self) -> Self:
-        from rich.console import Console  # noqa: PLC0415 - not paid for by commands that show no bar
+        from rich.console import Console  # noqa: PLC0415 - slow to import
         from rich.progress import (  # noqa: PLC0415 - see above
             BarColumn,
             DownloadColumn,
@@ -153,7 +150,6 @@ class TerminalReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        """A bar for the time of the body; it stays, full, behind finished work."""
         if self._progress is None:
             yield _Silent()
             return
@@ -173,11 +169,9 @@ class TerminalReporter:
             self.note(f"{name}: done")
 
     def note(self, text: str) -> None:
-        """A line above the bars."""
         self._print(text, "")
 
     def warn(self, text: str) -> None:
-        """A yellow line above the bars."""
         self._print(f"warning: {text}", "yellow")
 
     def _print(self, text: str, style: str) -> None:

@@ -1,4 +1,4 @@
-"""Text for people: tables, and names that can be shown. Pure."""
+"""Format tables, lists, sizes and durations, and make untrusted text safe to display."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def columns(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """The lines of a plain table, as wide as it needs to be: what a terminal cuts off, a pipe must not lose."""
+    """Return the lines of a plain table. Columns are never truncated, so piped output is complete."""
     widths = [max(len(row[column]) for row in [headings, *rows]) for column in range(len(headings))]
     return [
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
@@ -19,33 +19,33 @@ def columns(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]
 
 
 def lines(text: str) -> str:
-    """``printable`` for a text of several lines, such as another program's last words."""
+    """Apply ``printable`` to each line of ``text``."""
     return "\n".join(printable(line) for line in text.expandtabs(4).split("\n"))
 
 
 def printable(text: str) -> str:
-    """Names come from the cluster and the box: control characters in them do not reach the terminal."""
+    """Replace control characters, so that names from a cluster or vault cannot manipulate the terminal."""
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
 def markup(text: str) -> str:
-    """The same for HTML and SVG, where it is text alone and never markup; ends of lines are kept."""
-    return escape("".join("\n" if each == "\n" else printable(each) for each in text))
+    """Escape text for HTML or SVG, and replace control characters other than newlines."""
+    return escape("".join("\n" if character == "\n" else printable(character) for character in text))
 
 
 def few(named: Sequence[str], most: int) -> str:
-    """The first of some names, and how many more there are: ``a, b and 3 more``."""
+    """Join up to ``limit`` names and count the rest: ``a, b and 3 more``."""
     more = f" and {len(named) - most} more" if len(named) > most else ""
     return f"{', '.join(named[:most])}{more}"
 
 
 def first_lines(lines: Sequence[str], most: int) -> list[str]:
-    """The first of some lines, and one that says how many more there are."""
+    """Return up to ``limit`` lines, followed by a line that counts the rest."""
     return [*lines[:most], *([f"and {len(lines) - most} more"] if len(lines) > most else [])]
 
 
 def duration(seconds: float) -> str:
-    """Seconds for people: ``4.2 s``, ``3 min 20 s``, ``2 h 5 min``."""
+    """Format seconds as ``4.2 s``, ``3 min 20 s`` or ``2 h 5 min``."""
     if seconds < 60:  # noqa: PLR2004 - a minute
         return f"{seconds:.1f} s"
     minutes, rest = divmod(round(seconds), 60)
@@ -56,7 +56,7 @@ def duration(seconds: float) -> str:
 
 
 def age(seconds: float) -> str:
-    """How old something is: ``3 d 4 h``, ``2 h 5 min``."""
+    """Format seconds coarsely, as ``3 d 4 h`` or ``2 h 5 min``."""
     days, rest = divmod(max(round(seconds), 0), 86400)
     hours, rest = divmod(rest, 3600)
     return f"{days} d {hours} h" if days else f"{hours} h {rest // 60} min"

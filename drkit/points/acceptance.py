@@ -1,7 +1,7 @@
-"""Signed records that the user has accepted the shrinkage reported by some recovery points.
+"""Signed records that the user has accepted a loss: shrinkage in recovery points, or a vault's rollback.
 
-A record is an archive of its own and is never pruned. Other machines may still have the points on record, and need it
-to tell that retention removed them and not an attacker.
+Each record is the comment of its own archive, so every machine that lists the vault sees it. Records are never pruned:
+other machines need them to tell an accepted loss from an attack.
 """
 
 from __future__ import annotations

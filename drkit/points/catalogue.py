@@ -1,4 +1,4 @@
-"""What the vaults hold: the points in them, and what is wrong with each. Pure; ``read`` asks the vaults."""
+"""The catalog of recovery points, built from vault listings, and cached access to their descriptors."""
 
 from __future__ import annotations
 
@@ -34,40 +34,40 @@ _BLOCK = 1024 * 1024
 
 @dataclass(frozen=True)
 class Catalogue:
-    """All that the vaults hold, newest point first."""
+    """The contents of all vaults, newest point first."""
 
     points: tuple[Point, ...] = ()
     problems: tuple[DrkitError, ...] = ()
-    """Descriptors that cannot be trusted, and vaults that did not answer."""
+    """The errors of untrusted descriptors and unreachable vaults."""
     unsealed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each vault, the archives of runs that never sealed a point."""
     missing: tuple[Point, ...] = ()
     """Points that this machine has recorded and no vault lists; filled in for a restore."""
 
     def find(self, point: str) -> Point:
-        """The point with this id, or with the only id that begins so.
+        """Return the point for an id, a unique id prefix or ``latest``.
 
         Raises:
-            NoSuchPoint: there is none, or more than one.
-            DrkitError: what kept points from being listed, where that left none.
+            NoSuchPoint: no point matches, or several do.
+            DrkitError: the first listing error, if there are no points.
         """
         if not self.points and self.problems:
             raise self.problems[0]
         if point == "latest":
             if not self.points:
-                raise NoSuchPoint("there is no recovery point yet", "make one: drkit backup")
+                raise NoSuchPoint("there is no recovery point yet", "create one: drkit backup")
             return self.points[0]
-        found = [each for each in self.points if each.id.startswith(point)]
-        if len(found) != 1:
-            what = "no recovery point" if not found else f"{len(found)} recovery points"
-            raise NoSuchPoint(f"{what} with the id {point}", "list them: drkit points")
-        return found[0]
+        matches = [candidate for candidate in self.points if candidate.id.startswith(point)]
+        if len(matches) != 1:
+            count = "no recovery point" if not matches else f"{len(matches)} recovery points"
+            raise NoSuchPoint(f"{count} with the id {point}", "list them: drkit points")
+        return matches[0]
 
     @property
     def telling(self) -> Point | None:
-        """The newest point with the cluster's objects, else the newest: a pod of one namespace sees no volumes."""
-        whole = (each for each in self.points if any(source.kind == "manifests" for source in each.summary.sources))
-        return next(chain(whole, self.points), None)
+        """The newest point with manifests, or else the newest. Namespaced pods cannot list volumes."""
+        with_manifests = (point for point in self.points if any(source.kind == "manifests" for source in point.summary.sources))
+        return next(chain(with_manifests, self.points), None)
 
     def from_vault(self, vault: str) -> Catalogue:
         """Rule out all other copies of the sources that are backed up to this vault.
@@ -90,18 +90,18 @@ class Catalogue:
         return replace(self, points=tuple(map(restrict, self.points)))
 
     def within(self, vaults: Collection[str]) -> Catalogue:
-        """The same, as if all that is in other vaults than these were gone."""
+        """Return a copy in which the archives in all other vaults count as missing."""
 
-        def cut(point: Point) -> Point:
-            outside = {(each.name, each.vault) for each in point.summary.stored_sources if each.vault not in vaults}
+        def restrict(point: Point) -> Point:
+            outside = {(source.name, source.vault) for source in point.summary.stored_sources if source.vault not in vaults}
             return replace(point, gone=point.gone | outside)
 
-        return replace(self, points=tuple(map(cut, self.points)))
+        return replace(self, points=tuple(map(restrict, self.points)))
 
 
 @dataclass(frozen=True)
 class VaultListing:
-    """What one vault answered: its archives, and the comments of descriptors and verifications."""
+    """A vault's archives, and the comments of its descriptors and signed records."""
 
     vault: str
     archives: Sequence[Archive]
@@ -110,29 +110,30 @@ class VaultListing:
 
 @dataclass(frozen=True)
 class Asked:
-    """What the vaults answered, and why those that did not answer did not. One without a repository is in both."""
+    """The listings and errors of all vaults. A vault without a repository appears in both."""
 
     listings: tuple[VaultListing, ...]
     failed: Mapping[str, DrkitError]
 
     @property
     def unreachable(self) -> tuple[DrkitError, ...]:
-        """Of those that may have a repository."""
+        """The errors of vaults that may have a repository."""
         return tuple(error for error in self.failed.values() if not isinstance(error, NoRepository))
 
     @property
     def refused(self) -> DrkitError | None:
-        """What went wrong, where nothing is known for it; see ``read``."""
-        answered = [each for each in self.listings if each.vault not in self.failed]
-        if any(each.archives for each in answered) or not (self.unreachable or not answered):
+        """The error to raise if failures left nothing to list; see ``read_catalog``."""
+        listed = [result for result in self.listings if result.vault not in self.failed]
+        if any(result.archives for result in listed) or not (self.unreachable or not listed):
             return None
         return (*self.unreachable, *self.failed.values())[0]
 
 
 def assemble(cluster: str, listings: Iterable[VaultListing], verifier: Verifier) -> Catalogue:
-    """Merge what the vaults answered for ``cluster``, as archive names spell it. A point in two vaults is one.
+    """Merge vault listings into a catalog for the cluster with this slug.
 
-    Of a vault without a repository the listing is empty: all that was sealed there is gone.
+    A point in several vaults appears once. A vault without a repository has an empty listing, so all archives that were
+    sealed there count as missing.
     """
     points: dict[str, Point] = {}
     problems: list[DrkitError] = []
@@ -177,11 +178,11 @@ def _with_shrinkage(
     cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
 ) -> list[Point]:
     accepted = {listing.vault: acceptance.accepted_points(cluster, listing.comments, verifier) for listing in listings}
-    found = []
+    updated = []
     for point in points:
         open_in = {vault for vault, ids in accepted.items() if point.id not in ids}
-        found.append(replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in open_in)))
-    return found
+        updated.append(replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in open_in)))
+    return updated
 
 
 def _newest_first(points: Sequence[Point]) -> list[Point]:
@@ -206,15 +207,15 @@ def _point(
 ) -> Point:
     summary = descriptors.decode_summary(comment, verifier)
     if summary.id != point or names.slug(summary.cluster) != cluster:
-        raise VerificationFailed(f"its summary is that of {summary.id} of cluster {summary.cluster}")
-    gone = frozenset(
+        raise VerificationFailed(f"its summary belongs to {summary.id} of cluster {summary.cluster}")
+    missing = frozenset(
         (source.name, source.vault)
         for source in summary.stored_sources
         if source.vault in present and present[source.vault].get(source.archive) != source.archive_id
     )
-    silent = frozenset(source.vault for source in summary.sources) - present.keys()
-    own = str(names.ArchiveName(cluster, point, names.DESCRIPTOR))
-    return Point(summary, {vault: present[vault][own]}, gone, silent)
+    unreachable = frozenset(source.vault for source in summary.sources) - present.keys()
+    descriptor_name = str(names.ArchiveName(cluster, point, names.DESCRIPTOR))
+    return Point(summary, {vault: present[vault][descriptor_name]}, missing, unreachable)
 
 
 def _with_rollbacks(point: Point, rollbacks: Mapping[str, Sequence[rollback.Rollback]]) -> Point:
@@ -223,52 +224,50 @@ def _with_rollbacks(point: Point, rollbacks: Mapping[str, Sequence[rollback.Roll
 
 
 def _in_order(records: Iterable[Verification]) -> tuple[Verification, ...]:
-    """Each once, for every vault of a point has them; oldest first."""
-    return tuple(sorted(dict.fromkeys(records), key=lambda each: each.at))
+    return tuple(sorted(dict.fromkeys(records), key=lambda record: record.at))
 
 
 def _verifications(
     cluster: str, listings: Iterable[VaultListing], verifier: Verifier
 ) -> defaultdict[str, list[Verification]]:
-    """All records of verifications, by point."""
-    found: defaultdict[str, list[Verification]] = defaultdict(list)
+    records: defaultdict[str, list[Verification]] = defaultdict(list)
     for listing in listings:
         for name, comment in listing.comments.items():
             parts = names.parse(name)
             if parts is None or parts.cluster != cluster or not parts.part.startswith(names.VERIFIED):
                 continue
             try:
-                found[parts.point].append(descriptors.decode_verification(parts.point, comment, verifier))
+                records[parts.point].append(descriptors.decode_verification(parts.point, comment, verifier))
             except DrkitError:
-                continue  # proves nothing, so it is as if it were not there
-    return found
+                continue  # ignore forged or damaged records
+    return records
 
 
 def read(cluster: str, vaults: Mapping[str, Vault], verifier: Verifier) -> Catalogue:
-    """Ask all vaults, side by side.
+    """List all vaults and return the catalog.
 
-    A vault without a repository is empty. One that does not answer is a problem in the catalogue as long as another
-    answers, and an error where none does.
+    A vault without a repository counts as empty. An unreachable vault is added to ``problems`` if another one has
+    archives.
 
     Raises:
-        NoRepository: no vault has one: a mistyped path must not look like a vault without points.
-        DrkitError: no vault answered.
+        NoRepository: no vault has a repository. A mistyped path must not look like an empty vault.
+        DrkitError: no vault could be listed.
     """
     cluster = names.slug(cluster)
-    asked = ask(cluster, vaults)
-    if asked.refused is not None:
-        raise asked.refused
-    catalogue = assemble(cluster, asked.listings, verifier)
-    return replace(catalogue, problems=(*asked.unreachable, *catalogue.problems))
+    result = ask(cluster, vaults)
+    if result.refused is not None:
+        raise result.refused
+    catalogue = assemble(cluster, result.listings, verifier)
+    return replace(catalogue, problems=(*result.unreachable, *catalogue.problems))
 
 
 def ask(cluster: str, vaults: Mapping[str, Vault]) -> Asked:
-    """Ask all vaults, side by side, for what they hold of ``cluster``, as archive names spell it."""
+    """List all vaults in parallel for the cluster with this slug."""
     listings: list[VaultListing] = []
     failed: dict[str, DrkitError] = {}
     with ThreadPoolExecutor(max_workers=len(vaults)) as pool:
-        asked = {name: pool.submit(listing, cluster, vault) for name, vault in vaults.items()}
-        for name, future in asked.items():
+        futures = {name: pool.submit(listing, cluster, vault) for name, vault in vaults.items()}
+        for name, future in futures.items():
             try:
                 listings.append(future.result())
             except NoRepository as error:
@@ -280,10 +279,10 @@ def ask(cluster: str, vaults: Mapping[str, Vault]) -> Asked:
 
 
 def listing(cluster: str, vault: Vault) -> VaultListing:
-    """What one vault holds; comments come from this machine's cache where it has them."""
+    """List one vault, using cached comments where possible."""
     archives = vault.archives()
-    wanted = {archive.name: archive.archive_id for archive in archives if _has_comment(cluster, archive.name)}
-    return VaultListing(vault.name, archives, _comments(vault, wanted, {archive.archive_id for archive in archives}))
+    commented = {archive.name: archive.archive_id for archive in archives if _has_comment(cluster, archive.name)}
+    return VaultListing(vault.name, archives, _comments(vault, commented, {archive.archive_id for archive in archives}))
 
 
 def _has_comment(cluster: str, name: str) -> bool:
@@ -300,23 +299,22 @@ def _has_comment(cluster: str, name: str) -> bool:
 
 
 def _comments(vault: Vault, wanted: Mapping[str, str], present: AbstractSet[str]) -> dict[str, str]:
-    """Comments by archive name, from this machine's cache where it has them.
+    """Return comments by archive name, and evict the cache entries of archives that are not ``present``.
 
-    An archive's id is a hash of its content, so what was cached under it stays true; and the signature is checked
-    each time all the same. Of archives that are not ``present`` any more the cache forgets the descriptors too.
+    An archive id is a content hash, so entries never become stale. Signatures are still checked on every use.
     """
     file = state.cache_dir() / f"comments-{vault.identity}.json"
-    known = state.read_strings(file)
-    comments = {name: known[archive_id] for name, archive_id in wanted.items() if archive_id in known}
-    unknown = wanted.keys() - comments.keys()
-    if unknown:
+    cached = state.read_strings(file)
+    comments = {name: cached[archive_id] for name, archive_id in wanted.items() if archive_id in cached}
+    uncached = wanted.keys() - comments.keys()
+    if uncached:
         for part in (names.DESCRIPTOR, names.VERIFIED, names.ACCEPTED, rollback.PREFIX):
             comments.update(
-                _intact_comments(vault, {name for name in unknown if name.rpartition(".")[2].startswith(part)})
+                _intact_comments(vault, {name for name in uncached if name.rpartition(".")[2].startswith(part)})
             )
-    if unknown or len(known) > len(wanted):
-        for gone in known.keys() - present:
-            _descriptor_file(gone).unlink(missing_ok=True)
+    if uncached or len(cached) > len(wanted):
+        for stale_id in cached.keys() - present:
+            _descriptor_file(stale_id).unlink(missing_ok=True)
         state.write_durably(file, json.dumps({wanted[name]: comment for name, comment in comments.items()}))
     return comments
 
@@ -333,7 +331,7 @@ def _intact_comments(vault: Vault, archives: AbstractSet[str]) -> Mapping[str, s
 
 
 def remember(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
-    """Keep a descriptor that was just stored in this machine's cache, so that the next listing opens nothing."""
+    """Cache a newly stored descriptor, so that the next listing need not open its archive."""
     file = state.cache_dir() / f"comments-{vault.identity}.json"
     state.write_durably(file, json.dumps({**state.read_strings(file), archive.archive_id: comment}))
     state.write_durably(_descriptor_file(archive.archive_id), full_text.decode())
@@ -346,32 +344,31 @@ def _descriptor_file(archive_id: str) -> Path:
 def open_descriptor(
     point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
 ) -> Descriptor:
-    """The full descriptor of a point, from the first of its vaults that gives it whole.
+    """Return a point's full descriptor from the first vault that has an intact copy.
 
     Raises:
-        VerificationFailed: none does.
+        VerificationFailed: no copy is intact.
     """
     name = str(names.ArchiveName(names.slug(point.summary.cluster), point.id, names.DESCRIPTOR))
     sha256 = point.summary.sha256
-    last: DrkitError = NoSuchPoint(f"no vault that holds {point.id} is configured")
+    last_error: DrkitError = NoSuchPoint(f"no vault that holds {point.id} is configured")
     failed = ""
     for vault, archive_id in point.vaults.items():
         if failed:
-            warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last))
+            warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last_error))
         failed = vault
         try:
             return descriptors.decode(_full_text(vaults[vault], name, archive_id, sha256), verifier, sha256)
         except (VerificationFailed, WrongKey, NoSuchPoint) as error:
-            last = error
-        except DrkitError as error:  # a vault that answered a moment ago, and does not any more
+            last_error = error
+        except DrkitError as error:  # the vault became unreachable after it was listed
             if len(point.vaults) == 1:
                 raise
-            last = error
-    raise type(last)(f"recovery point {point.id}: {last.message}", last.hint)
+            last_error = error
+    raise type(last_error)(f"recovery point {point.id}: {last_error.message}", last_error.hint)
 
 
 def _full_text(vault: Vault, name: str, archive_id: str, expected_sha256: str) -> bytes:
-    """A descriptor's text, from the cache where it is whole there: see ``_comments`` for why that is safe."""
     file = _descriptor_file(archive_id)
     with suppress(FileNotFoundError):
         cached = file.read_bytes()
@@ -383,10 +380,10 @@ def _full_text(vault: Vault, name: str, archive_id: str, expected_sha256: str) -
 
 
 def read_small(vault: Vault, name: str) -> bytes:
-    """The text of a descriptor, read from the vault itself.
+    """Read a descriptor from the vault, bypassing the cache.
 
     Raises:
-        VerificationFailed: it is larger than any descriptor.
+        VerificationFailed: the archive exceeds the size limit.
     """
     blocks: list[bytes] = []
     size = 0
@@ -394,6 +391,6 @@ def read_small(vault: Vault, name: str) -> bytes:
         while block := reader.read(_BLOCK):
             size += len(block)
             if size > descriptors.LARGEST_BYTES:
-                raise VerificationFailed(f"{name} is larger than {descriptors.LARGEST_BYTES} bytes; no descriptor is")
+                raise VerificationFailed(f"{name} is larger than {descriptors.LARGEST_BYTES} bytes, the descriptor limit")
             blocks.append(block)
     return b"".join(blocks)

@@ -1,4 +1,4 @@
-"""Sources that came and went between two recovery points: what a cluster's owner must hear of. Pure."""
+"""Detection of sources that were added or removed: dropped databases, deleted claims, removed nodes."""
 
 from __future__ import annotations
 
@@ -10,31 +10,29 @@ if TYPE_CHECKING:
     from drkit.points.descriptor import SourceEntry
 
 FOUND_OUT = frozenset({"database", "globals"})
-"""The kinds of sources that are found by asking, so that they come and go without the configuration being changed."""
+"""The kinds of database sources, which can appear and disappear without a configuration change."""
 
 
 def compared(before: Collection[str] | None, now: Iterable[SourceEntry]) -> tuple[list[str], frozenset[str]]:
-    """What to warn of, and what to know the next time.
+    """Return warnings about added and removed sources, and the names to compare with next time.
 
-    Args:
-        before: the names that were known after the last point; None where nothing was.
-        now: the sources of the new point. One that failed stands for all below its name too: it could not be asked.
+    ``before`` is None for the first backup. Sources under a failed entry are not reported as removed.
     """
-    here = [each for each in now if each.kind in FOUND_OUT]
-    there = frozenset(each.name for each in here if each.ok)
-    failed = [each.name for each in here if not each.ok]
-    if not here:
+    discovered = [entry for entry in now if entry.kind in FOUND_OUT]
+    current = frozenset(entry.name for entry in discovered if entry.ok)
+    failed = [entry.name for entry in discovered if not entry.ok]
+    if not discovered:
         return [], frozenset(before or ())
-    unknown = frozenset(name for name in before or () if any(below(name, each) for each in failed))
+    unknown = frozenset(name for name in before or () if any(below(name, parent) for parent in failed))
     if before is None:
-        return [], there
-    came, went = sorted(there - frozenset(before)), sorted(frozenset(before) - there - unknown)
-    warnings = [f"new since the last recovery point: {', '.join(came)}"] if came else []
-    warnings += [f"gone since the last recovery point: {', '.join(went)}"] if went else []
-    return warnings, there | unknown
+        return [], current
+    added, removed = sorted(current - frozenset(before)), sorted(frozenset(before) - current - unknown)
+    warnings = [f"new since the last recovery point: {', '.join(added)}"] if added else []
+    warnings += [f"removed since the last recovery point: {', '.join(removed)}"] if removed else []
+    return warnings, current | unknown
 
 
 def below(name: str, failed: str) -> bool:
-    """Whether a source belongs to what could not be asked: ``globals/a/b`` goes with ``database/a/b``."""
-    rest, place = name.partition("/")[2], failed.partition("/")[2]
-    return name == failed or not place or rest == place or rest.startswith(f"{place}/")
+    """Return whether a source is at or under ``parent``. ``globals/a/b`` belongs to ``database/a/b``."""
+    path, parent_path = name.partition("/")[2], failed.partition("/")[2]
+    return name == failed or not parent_path or path == parent_path or path.startswith(f"{parent_path}/")

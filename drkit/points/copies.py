@@ -20,10 +20,13 @@ _Result = TypeVar("_Result")
 
 
 class Copies(Mapping[str, SourceEntry]):
-    """Maps each source's name to the copy in use.
+    """The copy in use for each source name, with fallback to another vault's copy.
+
+    Each vault gets its own dump, with its own checksum and fingerprint. A failed read therefore cannot continue in
+    another copy: the work starts again, and all later steps must use that copy's descriptor entry.
 
     Args:
-        entries: all usable copies; the first one of each source is tried first.
+        entries: all usable copies, in order of preference.
     """
 
     def __init__(self, entries: Iterable[SourceEntry]) -> None:
@@ -79,6 +82,6 @@ class Copies(Mapping[str, SourceEntry]):
 
 
 def fallback_message(what: str, failed: str, instead: str, error: DrkitError) -> str:
-    """Return the warning that ``what`` is read from the vault ``instead`` because the vault ``failed`` did."""
+    """Return the warning for a fallback to another vault."""
     reason = error.message.partition("\n")[0]
     return f"cannot read {what} from vault {failed}, using the copy in vault {instead}: {reason}"

@@ -22,36 +22,36 @@ if TYPE_CHECKING:
 
 FORMAT = 1
 FILE = "descriptor.json"
-"""As its archive calls it."""
+"""The file name inside the descriptor's archive."""
 LARGEST_BYTES = 64 * 1024 * 1024
-"""A descriptor of a hundred thousand tables has 10 MB. More is not read: what comes out of the box is untrusted."""
+"""A bound for untrusted input. A descriptor with 100,000 tables takes 10 MB."""
 _COMMENT = "drkit1"
 _VERIFIED = "drkit1-verified"
 _MALFORMED = "the summary of a recovery point is malformed"
 _SUMMARY_LARGEST_BYTES = 4 * 1024 * 1024
 _COMMENT_BYTES = 120 * 1024
-"""Linux gives one argument of a program 128 KiB (MAX_ARG_STRLEN), and Borg takes a comment in no other way."""
+"""Borg accepts a comment only as an argument, which Linux limits to 128 KiB (MAX_ARG_STRLEN)."""
 _IN_THE_TEXT = frozenset({"sha256", "file", "started", "ended", "error", "description"})
-"""What a summary of very many sources goes without: the full text has it."""
+"""Omitted from a summary that would be too large. The full text always has them."""
 
 OK = "ok"
 PARTIAL = "partial"
-"""Stored, and known to lack something, which ``error`` names: never drawn on unless that was accepted."""
+"""Stored, but without the items that ``error`` names. Restored only if the user accepts that."""
 FAILED = "failed"
 
 CHECKSUMS = "checksums"
 RESTORED = "restored"
-"""How deeply a source was verified: read whole, or restored and compared as well."""
+"""The verification levels: read and checksummed, or also restored and compared."""
 READ = "read"
 """A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
 
 
 @dataclass(frozen=True)
 class SourceEntry:
-    """One source of a point in one vault. A source that goes to several has an entry for each, with a proof of its own.
+    """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
 
-    ``size`` is in bytes as read from the source, ``added`` those new to the vault; times are RFC 3339 in UTC.
-    ``details`` is what belongs to the kind of source: proof, versions, dump format.
+    ``size`` is the number of bytes read, and ``added`` the number that were new to the vault. Times are RFC 3339 in
+    UTC. ``details`` depends on the kind of source: fingerprint, versions, dump format.
     """
 
     name: str
@@ -71,12 +71,12 @@ class SourceEntry:
 
     @property
     def ok(self) -> bool:
-        """Whether the source was stored whole."""
+        """Whether the source was stored completely."""
         return self.status == OK
 
     @property
     def stored(self) -> bool:
-        """Whether there is an archive of it, whole or not."""
+        """Whether the source has an archive, complete or partial."""
         return self.status in {OK, PARTIAL}
 
 
@@ -92,7 +92,7 @@ class Shrinkage:
 
 @dataclass(frozen=True)
 class Descriptor:
-    """What one run sealed."""
+    """The full description of a recovery point."""
 
     id: str
     cluster: str
@@ -104,7 +104,7 @@ class Descriptor:
     volumes: tuple[dict[str, Any], ...] = ()
     """Volumes whose data is in no source: ``namespace``, ``claim``, ``size``, ``storage_class``, ``used_by``."""
     earlier: dict[str, dict[str, list[str]]] = field(default_factory=dict)
-    """What who sealed it remembered of its vaults; see ``pins.told``."""
+    """The sealing machine's records of earlier points, by vault; see ``drkit.points.pins``."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of points that were made before this one but have a later date, because one of the clocks was wrong."""
@@ -112,27 +112,27 @@ class Descriptor:
 
     @property
     def complete(self) -> bool:
-        """Whether every source was stored whole, in one of its vaults at least."""
+        """Whether every source was stored completely in at least one vault."""
         return {source.name for source in self.sources} == {source.name for source in self.sources if source.ok}
 
     @property
     def incomplete_in(self) -> tuple[str, ...]:
-        """The vaults whose own part of it is not whole."""
+        """The vaults with a failed or partial source."""
         return tuple(sorted({source.vault for source in self.sources if not source.ok}))
 
     def called(self, source: SourceEntry) -> str:
-        """What people see it as: with its vault, where it is in several."""
-        several = sum(each.name == source.name for each in self.sources) > 1
+        """Return a source's name for messages, including the vault if there are several copies."""
+        several = sum(other.name == source.name for other in self.sources) > 1
         return f"{source.name} in vault {source.vault}" if several else source.name
 
     def as_json(self) -> dict[str, Any]:
-        """As it is signed, stored and shown."""
+        """Return the document that is signed, stored and shown."""
         return {**asdict(self), "complete": self.complete}
 
 
 @dataclass(frozen=True)
 class Summary:
-    """What a listing shows of a point without opening its descriptor."""
+    """The subset of a descriptor that is available from a vault listing."""
 
     id: str
     cluster: str
@@ -147,46 +147,41 @@ class Summary:
 
     @property
     def whole_sources(self) -> tuple[SourceEntry, ...]:
-        """The sources that were stored whole, one in two vaults twice."""
+        """The completely stored sources, one entry per vault."""
         return tuple(source for source in self.sources if source.ok)
 
     @property
     def stored_sources(self) -> tuple[SourceEntry, ...]:
-        """The sources that have an archive, whole or not."""
+        """The sources that have an archive, complete or partial."""
         return tuple(source for source in self.sources if source.stored)
 
 
 def canonical(value: Any) -> bytes:
-    """The one form of a JSON value that is signed."""
+    """Serialize a value deterministically for signing."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def encode(descriptor: Descriptor, signer: Signer) -> bytes:
-    """The full text."""
+    """Return the signed full text."""
     body = descriptor.as_json()
     document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical(body))}
     return (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
 
 
 def decode(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
-    """Read a full text and check it.
-
-    Args:
-        text: as ``encode`` made it.
-        verifier: holds the pinned keys.
-        expected_sha256: from the summary.
+    """Parse a full text, checking its signature and the SHA-256 from its summary.
 
     Raises:
-        VerificationFailed: it is not what was sealed.
-        WrongKey: it was sealed under a key that is not pinned.
+        VerificationFailed: the text is malformed or was modified.
+        WrongKey: the signing key is not trusted.
     """
     if hashlib.sha256(text).hexdigest() != expected_sha256:
-        raise VerificationFailed("a descriptor is not the one that its summary names (SHA-256 differs)")
+        raise VerificationFailed("a descriptor does not match its summary (SHA-256 differs)")
     try:
         document = json.loads(text)
         body, key, signature = document["descriptor"], document["key"], document["signature"]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        raise VerificationFailed("a descriptor is malformed") from None
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise VerificationFailed("a descriptor is malformed") from error
     verifier.check(canonical(body), key, signature, databases_only=_has_only_databases(body))
     return _descriptor(body)
 
@@ -206,7 +201,7 @@ def _descriptor(body: dict[str, Any]) -> Descriptor:
         raise VerificationFailed(f"a descriptor has format {body.get('format')!r}; this version reads {FORMAT}")
     sources = tuple(SourceEntry(**entry) for entry in body["sources"])
     fields = {name: body[name] for name in ("id", "cluster", "created", "finished", "versions")}
-    volumes = tuple(body.get("volumes", ()))  # the first ones had none, and said nothing of earlier points
+    volumes = tuple(body.get("volumes", ()))  # absent from older descriptors, like "earlier"
     warnings, earlier = tuple(body["warnings"]), body.get("earlier", {})
     return Descriptor(**fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_review(body))
 
@@ -220,54 +215,51 @@ def _review(body: dict[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Verification:
-    """That sources of a point were verified: when (RFC 3339, UTC), and how deeply (``checksums`` or ``restored``)."""
+    """A record that sources of a point were verified, with the time (RFC 3339, UTC) and the level."""
 
     at: str
     level: str
     sources: tuple[int, ...] | None = None
-    """Which, by their places in the point's summary; None for all that are whole.
-
-    Not by name: this travels in a comment, and a point may have hundreds of databases.
-    """
+    """Indexes into the summary's sources, or None for all complete ones. Names might not fit a comment."""
 
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
-    """The record as an archive comment, signed: who can only write to the vault cannot call a point proven."""
-    said = {name: value for name, value in asdict(record).items() if value is not None}
-    body = canonical({**said, "point": point, "key": signer.public})
+    """Return the record as a signed comment, so that write access to the vault cannot forge it."""
+    fields = {name: value for name, value in asdict(record).items() if value is not None}
+    body = canonical({**fields, "point": point, "key": signer.public})
     return f"{_VERIFIED}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
 
 
 def decode_verification(point: str, comment: str, verifier: Verifier) -> Verification:
-    """Read such a comment and check it.
+    """Parse and verify the comment of a verification record.
 
     Raises:
-        VerificationFailed: it is none, is not of this point, or its signature does not fit.
-        WrongKey: it was signed under a key that is not pinned.
+        VerificationFailed: the record is malformed, belongs to another point or has a bad signature.
+        WrongKey: the signing key is not trusted.
     """
     marker, _, rest = comment.partition(".")
     packed, _, signature = rest.partition(".")
     try:
         body = base64.urlsafe_b64decode(packed)
         document = json.loads(body)
-        key, of, places = document["key"], document["point"], document.get("sources")
-        record = Verification(document["at"], document["level"], None if places is None else tuple(places))
-    except (ValueError, KeyError, TypeError, binascii.Error, RecursionError):
-        raise VerificationFailed("the record of a verification is malformed") from None
+        key, point_id, indexes = document["key"], document["point"], document.get("sources")
+        record = Verification(document["at"], document["level"], None if indexes is None else tuple(indexes))
+    except (ValueError, KeyError, TypeError, binascii.Error, RecursionError) as error:
+        raise VerificationFailed("the verification record is malformed") from error
     verifier.check(body, key, signature)
-    if marker != _VERIFIED or of != point:
-        raise VerificationFailed(f"the record of a verification is not of {point}")
+    if marker != _VERIFIED or point_id != point:
+        raise VerificationFailed(f"the verification record does not belong to {point}")
     return record
 
 
 def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> str:
-    """The summary as an archive comment.
+    """Return the signed summary as an archive comment.
 
     Raises:
-        BackupFailed: the point has more sources than a comment takes, which is some two thousand.
+        BackupFailed: the point has more sources than fit in a comment (about 2,000).
     """
-    for without in (frozenset(), _IN_THE_TEXT):
-        comment = _summary(descriptor, full_text, signer, without)
+    for omitted in (frozenset(), _IN_THE_TEXT):
+        comment = _summary(descriptor, full_text, signer, omitted)
         if len(comment) <= _COMMENT_BYTES:
             return comment
     raise BackupFailed(
@@ -306,18 +298,18 @@ def _summary(descriptor: Descriptor, full_text: bytes, signer: Signer, without: 
 
 
 def decode_summary(comment: str, verifier: Verifier) -> Summary:
-    """Read an archive comment and check it.
+    """Parse and verify the summary in an archive comment.
 
     Raises:
-        VerificationFailed: it is no summary, or its signature does not fit.
-        WrongKey: it was signed under a key that is not pinned.
+        VerificationFailed: the summary is malformed or has a bad signature.
+        WrongKey: the signing key is not trusted.
     """
     body, signature = _unpack(comment)
     try:
         document = json.loads(body)
         key = document["key"]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        raise VerificationFailed(_MALFORMED) from None
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise VerificationFailed(_MALFORMED) from error
     verifier.check(body, key, signature, databases_only=_has_only_databases(document))
     if document.get("format") != FORMAT:
         raise VerificationFailed(f"a summary has format {document.get('format')!r}; this version reads {FORMAT}")
@@ -334,14 +326,14 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
 
 
 def _unpack(comment: str) -> tuple[bytes, str]:
-    """The signed bytes of a comment and the signature; bounded, since a small comment can unpack to anything."""
+    """Return the signed bytes and the signature. The size is limited to stop decompression bombs."""
     marker, _, rest = comment.partition(".")
     packed, _, signature = rest.partition(".")
     unpacker = zlib.decompressobj()
     try:
         body = unpacker.decompress(base64.urlsafe_b64decode(packed), _SUMMARY_LARGEST_BYTES)
-    except (ValueError, zlib.error, binascii.Error):
-        raise VerificationFailed(_MALFORMED) from None
+    except (ValueError, zlib.error, binascii.Error) as error:
+        raise VerificationFailed(_MALFORMED) from error
     if marker != _COMMENT or not unpacker.eof:
         raise VerificationFailed(_MALFORMED)
     return body, signature

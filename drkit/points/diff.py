@@ -1,4 +1,7 @@
-"""What changed between two points, source by source: tables and rows, versions, sizes. Pure."""
+"""Differences between two recovery points.
+
+Tables, rows, versions and sizes come from the descriptors. Comparing cluster objects and topology reads the archives.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Change:
-    """One difference: where, what kind (``added``, ``removed``, ``changed``), and the values before and after."""
+    """One item of a source that was ``added``, ``removed`` or ``changed``."""
 
     source: str
     what: str
@@ -22,12 +25,11 @@ class Change:
     after: Any = None
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return asdict(self)
 
 
 def between(old: Descriptor, new: Descriptor) -> tuple[Change, ...]:
-    """All differences, in the order of the sources' names."""
+    """Return the differences between two descriptors, sorted by source name."""
     before = {source.name: source for source in old.sources}
     after = {source.name: source for source in new.sources}
     changes: list[Change] = []
@@ -61,7 +63,7 @@ def _source(old: SourceEntry, new: SourceEntry) -> list[Change]:
 
 
 def _files(old: SourceEntry, new: SourceEntry) -> list[Change]:
-    """Files that came, went and changed. What they hold may be secret: only that it is another is shown."""
+    """Compare file lists. Contents may be secret, so only paths are reported."""
     before, after = old.details.get("files", {}), new.details.get("files", {})
     if new.kind == "volumes":  # their fingerprint counts the files and does not list them
         return mapping(new.name, "", {"files": before}, {"files": after})
@@ -88,7 +90,7 @@ def _plain(source: SourceEntry) -> dict[str, Any]:
 
 
 def mapping(source: str, what: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> list[Change]:
-    """The differences between two sets of named values; ``what`` stands before each name."""
+    """Return the differences between two mappings, each labeled with ``prefix`` and its key."""
     changes = []
     for key in sorted(old.keys() | new.keys()):
         label = f"{what} {key}".strip()
@@ -100,8 +102,8 @@ def mapping(source: str, what: str, old: Mapping[str, Any], new: Mapping[str, An
 
 
 def _proof(source: SourceEntry) -> Mapping[str, Any]:
-    proof: Mapping[str, Any] = source.details.get("proof", {})
-    return proof
+    fingerprint: Mapping[str, Any] = source.details.get("proof", {})
+    return fingerprint
 
 
 def _rows(source: SourceEntry) -> dict[str, int]:

@@ -8,11 +8,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 NAMES = ("name", "key", "type", "id")
-"""By which of its fields an entry of a list is found again, the first that every entry has and no two share."""
+"""List entries are matched by the first of these fields that is present and unique in all entries."""
 
 
 def values(document: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Every value with its path, such as ``nodes[k3s-w1].labels.zone``; an empty list or mapping is a value itself."""
+    """Yield each leaf value with its path, such as ``nodes[k3s-w1].labels.zone``."""
     if isinstance(document, dict) and document:
         for key in sorted(document):
             yield from values(document[key], f"{path}.{key}" if path else str(key))
@@ -34,13 +34,13 @@ def _named(entries: list[Any]) -> Iterator[tuple[str, Any]]:
 
 
 def things(document: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """The values of a document by the thing that they belong to, which is the first entry of a list on their path.
+    """Group a document's values by the first list entry on their path.
 
-    ``nodes[k3s-w1].labels.zone`` is ``labels.zone`` of ``nodes[k3s-w1]``; what is in no list belongs to the document.
+    ``nodes[k3s-w1].labels.zone`` is ``labels.zone`` of ``nodes[k3s-w1]``. Values outside any list have the key ``""``.
     """
-    found: dict[str, dict[str, Any]] = {}
+    resources: dict[str, dict[str, Any]] = {}
     for path, value in values(document):
         head, bracket, rest = path.partition("]")
-        thing, field = (head + bracket, rest.lstrip(".")) if bracket else ("", path)
-        found.setdefault(thing, {})[field] = value
-    return found
+        resource, field = (head + bracket, rest.lstrip(".")) if bracket else ("", path)
+        resources.setdefault(resource, {})[field] = value
+    return resources

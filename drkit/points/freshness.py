@@ -23,8 +23,11 @@ if TYPE_CHECKING:
 def missing_points(
     cluster: str, catalogue: Catalogue, recorded: Mapping[str, Pins], verifier: Verifier
 ) -> tuple[Point, ...]:
-    """Return the points that this machine has recorded and no vault lists, newest first."""
-    listings = [pins.listing(vault) for vault, pins in recorded.items()]
+    """Return the points that this machine has recorded and no vault lists, newest first.
+
+    Signatures cannot reveal that a vault hides its newest points, because the older ones are signed too.
+    """
+    listings = [record.listing(vault) for vault, record in recorded.items()]
     listed = {point.id for point in catalogue.points}
     return tuple(point for point in assemble(names.slug(cluster), listings, verifier).points if point.id not in listed)
 
@@ -36,12 +39,12 @@ def warnings(
     used = {choice.source.name: choice.point.created for choice in chosen}
     oldest = min(used.values())
     for point in missing:
-        wanted = (source for source in point.whole_sources if not only or any(matches(source, name) for name in only))
-        is_newer = any(used.get(source.name, oldest) < point.created for source in wanted)
+        requested = (source for source in point.whole_sources if not only or any(matches(source, name) for name in only))
+        is_newer = any(used.get(source.name, oldest) < point.created for source in requested)
         if is_newer and (at is None or point.created <= at):
             yield (
                 f"recovery point {point.id} ({point.summary.created}) is recorded on this machine but was not found"
-                " in any vault, so the restored data may be older: drkit runbook archives-vanished"
+                " in any vault, so the restored data may be older: drkit runbook archives-missing"
             )
 
 

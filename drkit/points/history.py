@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 def inside(
     old: Descriptor, new: Descriptor, vaults: Mapping[str, Vault], warn: Callable[[str], None] = lambda _: None
 ) -> tuple[Change, ...]:
-    """All differences inside the archives of sources that both points have.
+    """Return the differences inside the archives of sources that both points have.
 
     If a descriptor lists several copies of a source, the first readable one is used, and ``warn`` gets a message.
 
     Raises:
-        VerificationFailed: an archive is not what was sealed.
+        VerificationFailed: an archive does not match its descriptor.
     """
     before, after = (Copies(source for source in point.sources if source.archive) for point in (old, new))
     return before.with_fallback(lambda: after.with_fallback(lambda: _compare(before, after, vaults), warn), warn)
@@ -53,21 +53,21 @@ def _compare(before: Copies, after: Copies, vaults: Mapping[str, Vault]) -> tupl
 
 
 def _objects(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[Change]:
-    def wished(source: SourceEntry) -> Generator[Found, None, None]:
+    def desired(source: SourceEntry) -> Generator[Found, None, None]:
         with open_checked(vaults[source.vault], source) as reader:
             yield from exports.wished(exports.objects(reader.read, source.details))
 
-    with closing(wished(old)) as before, closing(wished(new)) as after:
-        found = manifests.compare(before, after)
-    return [change for each in found for change in _of_object(new.name, each)]
+    with closing(desired(old)) as before, closing(desired(new)) as after:
+        changed = manifests.compare(before, after)
+    return [change for item in changed for change in _of_object(new.name, item)]
 
 
 def _of_object(source: str, found: manifests.ObjectChange) -> list[Change]:
-    what = f"{found.kind} {found.namespace}/{found.name}" if found.namespace else f"{found.kind} {found.name}"
+    label = f"{found.kind} {found.namespace}/{found.name}" if found.namespace else f"{found.kind} {found.name}"
     if not found.fields:
-        return [Change(source, what, found.change)]
+        return [Change(source, label, found.change)]
     return [
-        Change(source, f"{what} {field.path}", field.change, field.before or None, field.after or None)
+        Change(source, f"{label} {field.path}", field.change, field.before or None, field.after or None)
         for field in found.fields
     ]
 
@@ -75,9 +75,9 @@ def _of_object(source: str, found: manifests.ObjectChange) -> list[Change]:
 def _things(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[Change]:
     before, after = (document.things(sealed.document(vaults, source)) for source in (old, new))
     changes: list[Change] = []
-    for thing in sorted(before.keys() | after.keys()):
-        if thing in before and thing in after:
-            changes += mapping(new.name, thing, before[thing], after[thing])
+    for resource in sorted(before.keys() | after.keys()):
+        if resource in before and resource in after:
+            changes += mapping(new.name, resource, before[resource], after[resource])
         else:
-            changes.append(Change(new.name, thing, "added" if thing in after else "removed"))
+            changes.append(Change(new.name, resource, "added" if resource in after else "removed"))
     return changes

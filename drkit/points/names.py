@@ -1,7 +1,7 @@
-"""The names of archives: readable, unique, and made of characters that mean nothing to Borg.
+"""Archive names and point ids: readable, unique, and free of characters that are special to Borg.
 
-``<cluster>.<point id>.<part>``, where the part is a source, ``point`` for the descriptor, or ``verified-<time>`` for
-the record of a verification. What a source is really called stands in the descriptor; the name need only be unique.
+A name is ``<cluster>.<point id>.<part>``. The part is the slug of a source, ``point`` for the descriptor, or
+``verified-<time>`` for a verification record. The descriptor has the real source names. Here, ``cluster`` is a slug.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 DESCRIPTOR = "point"
 PART = "part"
-"""What one of several runs stored that are sealed together; gone when they are."""
+"""The partial descriptor of one of several parallel runs, deleted once the point is sealed."""
 VERIFIED = "verified-"
 ACCEPTED = "accepted-"
 _POINT = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
@@ -40,41 +40,41 @@ class ArchiveName:
 
 
 def parse(name: str) -> ArchiveName | None:
-    """The parts of ``name``, or nothing where the archive is not one of drkit's."""
+    """Split an archive name, or return None if the archive belongs to no recovery point."""
     match = _NAME.fullmatch(name)
     return ArchiveName(match["cluster"], match["point"], match["part"]) if match else None
 
 
 def sealed(cluster: str, archives: Iterable[str]) -> set[str]:
-    """The points of ``cluster``, as archive names spell it, whose descriptor is among these archives."""
+    """Return the ids of the cluster's points whose descriptor is among these archives."""
     parsed = (parts for parts in map(parse, archives) if parts)
     return {parts.point for parts in parsed if parts.cluster == cluster and parts.part == DESCRIPTOR}
 
 
 def without_points(text: str) -> str:
-    """A text without the ids of points in it: what is said of one after the other is the same then."""
+    """Remove point ids from a message, so that messages about successive points compare equal."""
     return re.sub(_POINT, "", text)
 
 
 def slug(text: str) -> str:
-    """``text`` in safe characters: readable where it was, and unique by a few digits of its hash where it changed."""
+    """Return ``text`` in safe characters, with a hash suffix for uniqueness if it had to be changed."""
     safe = re.sub(r"[^A-Za-z0-9_-]+", "-", text).strip("-")[:_READABLE_CHARACTERS]
-    plain = safe == text and not re.search(r"-[0-9a-f]{8}$", text)
-    return text if plain else f"{safe}-{hashlib.sha256(text.encode()).hexdigest()[:8]}".lstrip("-")
+    unchanged = safe == text and not re.search(r"-[0-9a-f]{8}$", text)
+    return text if unchanged else f"{safe}-{hashlib.sha256(text.encode()).hexdigest()[:8]}".lstrip("-")
 
 
 def new_point(created: datetime) -> str:
-    """An id for a point: sorts by time, and two runs in one second differ."""
+    """Return a unique point id that sorts by time."""
     return f"{created.strftime(_TIME)}-{secrets.token_hex(3)}"
 
 
 def shared_point(created: datetime, of: str) -> str:
-    """The id of a point that several runs seal together: the same for all that know when, and of what, it is."""
+    """Return a deterministic point id, so that parallel runs agree on it without communicating."""
     return f"{created.strftime(_TIME)}-{hashlib.sha256(of.encode()).hexdigest()[:6]}"
 
 
 def time_of(point: str) -> datetime | None:
-    """The time in a point's id, UTC; nothing where it is none, such as the 31st of February."""
+    """Return the UTC time in a point id, or None if it is invalid."""
     try:
         return datetime.strptime(point.partition("-")[0], _TIME).replace(tzinfo=UTC)
     except ValueError:
@@ -82,12 +82,12 @@ def time_of(point: str) -> datetime | None:
 
 
 def verification(at: datetime) -> str:
-    """The part that names the record of a verification."""
+    """Return the name part of a verification record."""
     return f"{VERIFIED}{at.strftime(_TIME)}"
 
 
 def acceptance(cluster: str, at: datetime) -> str:
-    """Return a name for a record of accepted shrinkage. It belongs to no point, so ``parse`` does not match it."""
+    """Return a name for a record of accepted shrinkage, which belongs to no point."""
     return f"{cluster}.{ACCEPTED}{new_point(at)}"
 
 

@@ -1,9 +1,12 @@
-"""What this machine remembers of the points in a vault, so that it sees when one is not there any more.
+"""Local records of sealed archives, and detection of archives that are missing or were replaced.
 
-A descriptor pins the archives of its sources, and lies beside them: who deletes them deletes it too. So whoever seals
-or prunes keeps what it has seen, outside of the vault. Where one machine seals and another one prunes, as pods do, the
-second hears of it by descriptors: each says what its machine remembered then, so a point that vanishes is named by the
-next one.
+An attacker who deletes a point's archives can delete its descriptor too, so every machine that seals or prunes keeps
+its own record. Each new descriptor includes that record, which informs a different machine that prunes.
+
+An append-only repository accepts deletions, but keeps the data until a client with full access writes to it or compacts
+it (Borg, "Append-only mode"). Such a client must therefore check for missing archives first.
+
+Unless stated otherwise, ``cluster`` is the cluster's slug.
 """
 
 from __future__ import annotations
@@ -31,13 +34,13 @@ class Pins:
     """Archives of sealed points in one vault, as they were last seen."""
 
     archives: Mapping[str, str] = field(default_factory=dict)
-    """The id of each, by name."""
+    """Archive ids by name."""
     comments: Mapping[str, str] = field(default_factory=dict)
-    """Of descriptors and verifications; signed, so that they need not be believed."""
+    """The signed comments of descriptors and verification records."""
     accepted: Mapping[str, str] = field(default_factory=dict)
-    """Those that are gone or changed, by name, which the user knows of; and the id that each had."""
+    """The ids of missing or replaced archives that the user has acknowledged, by name."""
     removed: Sequence[str] = ()
-    """The points whose part this machine has removed, as the rules of then had it: today's may keep them."""
+    """The points that this machine has pruned. The current rules might keep them."""
     rollbacks: Sequence[str] = ()
     """The signed records of the rollbacks that the user accepted on this machine."""
 
@@ -47,13 +50,9 @@ class Pins:
 
 
 def of(cluster: str, listing: VaultListing, going: Collection[str] = (), known: Pins | None = None) -> Pins:
-    """What is worth remembering of a listing. Pure.
+    """Return a record of the sealed archives in a listing, except those in ``to_delete``.
 
-    Args:
-        cluster: as archive names spell it.
-        listing: what the vault answered.
-        going: archives that are about to be removed.
-        known: of which goes on to be remembered what is not there any more.
+    Acknowledged, pruned and rollback entries are carried over from ``previous``.
     """
     present = {archive.name: archive.archive_id for archive in listing.archives if archive.name not in going}
     sealed = names.sealed(cluster, present)
@@ -65,62 +64,59 @@ def of(cluster: str, listing: VaultListing, going: Collection[str] = (), known: 
 
 
 def added(cluster: str, pins: Pins, sealed: VaultListing, rules: Keep, verifier: Verifier) -> Pins:
-    """The pins with a point that was just sealed, and without those that retention would remove by now. Pure.
+    """Add a new point to a record, and drop the points that retention no longer keeps.
 
-    They are not missed where they are gone; so a machine that only ever seals does not remember more and more.
+    This bounds the record on a machine that never prunes.
     """
     # Recorded ids win, so that an archive that was replaced in the vault is still noticed.
     archives = {**{archive.name: archive.archive_id for archive in sealed.archives}, **pins.archives}
-    everything = Pins(archives, {**sealed.comments, **pins.comments}).listing(sealed.vault)
-    points = assemble(cluster, [everything], verifier).points
+    combined = Pins(archives, {**sealed.comments, **pins.comments}).listing(sealed.vault)
+    points = assemble(cluster, [combined], verifier).points
     kept = retention.keep(points, rules, sealed.vault)
-    going = [name for name in archives if (parts := names.parse(name)) and parts.point not in kept]
-    return of(cluster, everything, going, pins)
+    expired = [name for name in archives if (parts := names.parse(name)) and parts.point not in kept]
+    return of(cluster, combined, expired, pins)
 
 
 def told(vaults: Iterable[Vault], cluster: str) -> dict[str, dict[str, list[str]]]:
-    """What this machine remembers, as descriptors say it: for each vault those of earlier points, and verifications.
-
-    Of each archive, by its name, the id and the comment, which is signed and pins the archives of the point's sources.
-    """
-    known = {vault.name: read(vault, cluster) for vault in vaults}
+    """Return ``Descriptor.earlier``: the id and signed comment of recorded archives, by vault and name."""
+    records = {vault.name: read(vault, cluster) for vault in vaults}
     return {
-        name: {archive: [pins.archives[archive], comment] for archive, comment in pins.comments.items()}
-        for name, pins in known.items()
+        name: {archive: [recorded.archives[archive], comment] for archive, comment in recorded.comments.items()}
+        for name, recorded in records.items()
     }
 
 
 def heard(pins: Pins, said: Iterable[Mapping[str, Sequence[str]]]) -> Pins:
-    """The pins with what descriptors say of the same vault; what this machine has seen itself goes first. Pure."""
+    """Add the archives that descriptors report for the same vault. Local entries take precedence."""
     archives, comments = dict(pins.archives), dict(pins.comments)
-    for each in said:
-        for name, (archive_id, comment) in each.items():
+    for report in said:
+        for name, (archive_id, comment) in report.items():
             if archives.setdefault(name, archive_id) == archive_id:
                 comments.setdefault(name, comment)
     return replace(pins, archives=archives, comments=comments)
 
 
 def read(vault: Vault, cluster: str) -> Pins:
-    """What this machine remembers of ``cluster``, as archive names spell it; nothing where it never looked."""
-    known = state.read_strings(_file(vault, cluster))
-    return Pins(**{each.name: json.loads(known[each.name]) for each in fields(Pins) if each.name in known})
+    """Return this machine's record of a vault; an empty one if there is none."""
+    stored = state.read_strings(_file(vault, cluster))
+    return Pins(**{attribute.name: json.loads(stored[attribute.name]) for attribute in fields(Pins) if attribute.name in stored})
 
 
 def read_all(vaults: Mapping[str, Vault], cluster: str) -> dict[str, Pins]:
-    """What this machine remembers of each vault of a cluster, whose name is as people write it."""
+    """Return the record of each vault. Here ``cluster`` is the configured name, not the slug."""
     return {name: read(vault, names.slug(cluster)) for name, vault in vaults.items()}
 
 
 def write(vault: Vault, cluster: str, pins: Pins) -> None:
-    """Remember this, and nothing else."""
+    """Replace this machine's record of a vault."""
     parts = {name: json.dumps(part) for name, part in vars(pins).items()}
     state.write_durably(_file(vault, cluster), json.dumps(parts))
 
 
 def add(vault: Vault, cluster: str, sealed: VaultListing, rules: Keep, verifier: Verifier) -> None:
-    """Remember a point that was just sealed there beside what this machine knows already; see ``added``."""
+    """Add a newly sealed point to this machine's record of a vault."""
     write(vault, cluster, added(cluster, read(vault, cluster), sealed, rules, verifier))
 
 
 def _file(vault: Vault, cluster: str) -> Path:
-    return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.pins.json"
+    return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.archives.json"

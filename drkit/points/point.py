@@ -1,4 +1,4 @@
-"""A recovery point as the vaults have it now: which archives are there, and which of several is drawn on. Pure."""
+"""The current state of a recovery point: which archives exist, and which copy of a source to use."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Point:
-    """A recovery point as the vaults have it now."""
+    """A recovery point and the current state of its archives."""
 
     summary: Summary
     vaults: Mapping[str, str]
-    """The vaults that hold its descriptor, and the id of the archive with it there."""
+    """The id of the descriptor's archive in each vault that holds it."""
     gone: frozenset[tuple[str, str]] = frozenset()
-    """Source and vault where the archive is gone, or is another than the one that was sealed."""
+    """(source, vault) of each archive that is missing or was replaced."""
     silent: frozenset[str] = frozenset()
-    """The vaults with a part of it that did not answer, or are not configured."""
+    """The point's vaults that could not be listed or are not configured."""
     thinned: frozenset[str] = frozenset()
-    """The vaults whose retention has removed their part of it, where somebody asked (``vanished.judged``)."""
+    """The vaults that have pruned their part of the point. Set by ``explain_missing_archives``."""
     accepted: frozenset[tuple[str, str]] = frozenset()
-    """Likewise those of ``gone`` of which the user knows."""
+    """The ``missing_archives`` that the user has acknowledged."""
     verifications: tuple[Verification, ...] = ()
-    """Oldest first. They add up: one that took a few sources says nothing of the others."""
+    """Oldest first. Each may cover only some of the sources."""
     shrinkage: tuple[Shrinkage, ...] = ()
     """The losses that its summary reports and the user has not accepted."""
     excluded: frozenset[tuple[str, str]] = frozenset()
@@ -39,50 +39,49 @@ class Point:
 
     @property
     def id(self) -> str:
-        """The point's id."""
         return self.summary.id
 
     @property
     def created(self) -> datetime:
-        """When its run began, UTC."""
+        """The start of the backup, in UTC."""
         return from_text(self.summary.created)
 
     @property
     def complete(self) -> bool:
-        """Whether every source was sealed whole and is still there, in one vault at least."""
+        """Whether every source still has a complete archive in at least one vault."""
         return all(self._whole(source) for source in self.sources)
 
     @property
     def incomplete_in(self) -> tuple[str, ...]:
-        """The vaults whose own part of it is not whole."""
+        """The vaults with a failed, partial or missing source."""
         return tuple(sorted({source.vault for source in self.summary.sources if not self._whole(source)}))
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Sources that were sealed and of which no archive is left."""
+        """The stored sources that have no archive left."""
         stored = dict.fromkeys(source.name for source in self.summary.stored_sources)
-        left = {source.name for source in self.copies}
-        return tuple(name for name in stored if name not in left)
+        remaining = {source.name for source in self.copies}
+        return tuple(name for name in stored if name not in remaining)
 
     @property
     def removed(self) -> tuple[str, ...]:
-        """Those of ``missing`` that retention removed, and nothing else."""
+        """The ``missing_sources`` whose archives were all pruned."""
         kept = {source.name for source in self.summary.stored_sources if source.vault not in self.thinned}
         return tuple(name for name in self.missing if name not in kept)
 
     @property
     def lost(self) -> frozenset[tuple[str, str]]:
-        """Those of ``gone`` that neither retention nor the user can explain."""
-        return frozenset(each for each in self.gone - self.accepted if each[1] not in self.thinned)
+        """The ``missing_archives`` that were neither pruned nor acknowledged."""
+        return frozenset(copy for copy in self.gone - self.accepted if copy[1] not in self.thinned)
 
     @property
     def thinned_out(self) -> bool:
-        """Whether it lacks something, and all of that was removed by retention."""
+        """Whether the point is incomplete only because of pruning."""
         return bool(self.removed) and len(self.whole_sources) + len(self.removed) == len(self.sources)
 
     @property
     def sources(self) -> tuple[SourceEntry, ...]:
-        """Each source once, by the best there is of it: whole before in part, and in a vault that answers."""
+        """The best entry of each source: complete before partial, then reachable before unreachable."""
         best: dict[str, SourceEntry] = {}
         for source in self.summary.sources:
             before = best.get(source.name)
@@ -92,83 +91,80 @@ class Point:
 
     @property
     def copies(self) -> tuple[SourceEntry, ...]:
-        """Every archive of it that is there: of a source in two vaults both."""
+        """The entries of all existing archives, one per source and vault."""
         return tuple(source for source in self.summary.stored_sources if self._is_there(source))
 
     def complete_in(self, vault: str) -> bool:
-        """Whether every source was sealed whole, and those in this vault are still there.
-
-        What became of its other parts is for other vaults' retention to say.
-        """
-        return self.summary.complete and not any(where == vault for _, where in self.gone)
+        """Return whether the point was sealed complete and has no missing archive in this vault."""
+        return self.summary.complete and not any(name == vault for _, name in self.gone)
 
     @property
     def whole_sources(self) -> tuple[SourceEntry, ...]:
-        """The sources that can be restored from it, each once."""
+        """The sources that have a complete archive, each once."""
         return tuple(source for source in self.sources if self._whole(source))
 
     @property
     def stored_sources(self) -> tuple[SourceEntry, ...]:
-        """These, and those of which it has a part alone."""
+        """The sources that have a complete or partial archive, each once."""
         return tuple(source for source in self.sources if source.stored and self._is_there(source))
 
     def part(self, vault: str) -> tuple[SourceEntry, ...]:
-        """What is there of it in one vault."""
+        """Return the entries of the archives that exist in one vault."""
         return tuple(source for source in self.copies if source.vault == vault)
 
     @property
     def verified(self) -> Verification | None:
-        """How deeply all that is whole in it was verified, and since when; None where anything never was."""
-        whole = {source.name for source in self.whole_sources}
+        """The highest level at which all complete sources were verified, with the oldest of their times."""
+        complete = {source.name for source in self.whole_sources}
         for level in (RESTORED, CHECKSUMS):
-            proofs = self.proofs(level)
-            if proofs and whole <= proofs.keys():
-                return Verification(min(proofs.values()), level)
+            times = self.proofs(level)
+            if times and complete <= times.keys():
+                return Verification(min(times.values()), level)
         return None
 
     def verified_in(self, vault: str) -> bool:
-        """Whether every source that was sealed whole in this vault was verified, if only by its archive in another.
+        """Return whether every complete source of this vault was verified, in any vault.
 
-        What is gone by now counts as well: retention must not come to other points because something vanished.
+        Missing archives count too, so that deleting one cannot change which points retention keeps.
         """
-        own = {source.name for source in self.summary.whole_sources if source.vault == vault}
-        return bool(own) and own <= replace(self, gone=frozenset(), excluded=frozenset()).proofs().keys()
+        names = {source.name for source in self.summary.whole_sources if source.vault == vault}
+        return bool(names) and names <= replace(self, gone=frozenset(), excluded=frozenset()).proofs().keys()
 
     def may_note(self, record: Verification) -> bool:
-        """Whether a proof of it may be noted: retention keeps what was verified last, whole, where it has any of it.
+        """Return whether a verification can be recorded without making pruned archives look missing.
 
-        A vault that has removed its part would be missing it from then on.
+        Retention keeps the newest verified point, so a vault that has pruned its part would be expected to have it.
         """
-        noted = replace(self, verifications=(*self.verifications, record))
-        return not any(noted.verified_in(vault) and not self.verified_in(vault) for vault in self.thinned)
+        updated = replace(self, verifications=(*self.verifications, record))
+        return not any(updated.verified_in(vault) and not self.verified_in(vault) for vault in self.thinned)
 
     def proofs(self, level: str = CHECKSUMS) -> dict[str, str]:
-        """When each source was last verified, so deeply at least, by a whole archive that is still there.
+        """Return when each source was last verified at ``level`` or higher (RFC 3339, UTC), by name.
 
-        RFC 3339, UTC, by the source's name; those that never were are left out.
+        Only complete archives that still exist count.
         """
-        found: dict[str, str] = {}
+        times: dict[str, str] = {}
         for record in self.verifications:
             if record.level in {level, RESTORED}:
-                for place, source in enumerate(self.summary.sources):
-                    if self._whole(source) and (record.sources is None or place in record.sources):
-                        found[source.name] = record.at
-        return found
+                for index, source in enumerate(self.summary.sources):
+                    if self._whole(source) and (record.sources is None or index in record.sources):
+                        times[source.name] = record.at
+        return times
 
     def verification(self, at: str, level: str, taken: Iterable[SourceEntry]) -> Verification:
-        """The record that these of its sources were verified."""
+        """Return a verification record for these sources."""
         archives = {(source.name, source.vault) for source in taken}
-        places = [place for place, each in enumerate(self.summary.sources) if (each.name, each.vault) in archives]
-        every = archives == {(source.name, source.vault) for source in self.summary.whole_sources}
-        return Verification(at, level, None if every else tuple(places))
+        indexes = [index for index, entry in enumerate(self.summary.sources) if (entry.name, entry.vault) in archives]
+        covers_all = archives == {(source.name, source.vault) for source in self.summary.whole_sources}
+        return Verification(at, level, None if covers_all else tuple(indexes))
 
     def read_times(self, source: SourceEntry) -> list[str]:
         """Return when verifications of any level read this copy, an entry of the summary."""
-        place = self.summary.sources.index(source)
+        index = self.summary.sources.index(source)
         return [
             record.at
             for record in self.verifications
-            if (source.ok if record.sources is None else place in record.sources)
+            if (source.ok if record.sources is None else index in record.sources)
         ]
 
     def usable(self, entries: Iterable[SourceEntry]) -> list[SourceEntry]:
@@ -180,10 +176,10 @@ class Point:
         return [entry for entry in entries if self._worth(entry) == best.get(entry.name)]
 
     def drawn_on(self, descriptor: Descriptor) -> Descriptor:
-        """Its descriptor with each source once, as ``sources`` has them."""
+        """Return the descriptor reduced to the best entry of each source."""
         best = {(source.name, source.vault) for source in self.sources}
         return replace(
-            descriptor, sources=tuple(each for each in descriptor.sources if (each.name, each.vault) in best)
+            descriptor, sources=tuple(entry for entry in descriptor.sources if (entry.name, entry.vault) in best)
         )
 
     def _is_there(self, source: SourceEntry) -> bool:

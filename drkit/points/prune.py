@@ -1,7 +1,7 @@
-"""Carries retention out: whole parts of points go, descriptor first, and then the room is freed.
+"""Pruning: delete the points that retention does not keep, descriptor first, and compact the vault.
 
-Before anything is written it is seen that nothing was removed by somebody else: what a box that only appends still has
-of it would be gone for good with the first write under a key of full access.
+Nothing is written until all sealed archives are accounted for. An append-only repository still has the archives that an
+attacker deleted, but the first write with full access removes them permanently.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ if TYPE_CHECKING:
     from drkit.vault.port import Archive, Vault
 
 HINT = (
-    "somebody may have deleted behind drkit's back, and the next write with full access makes that final: leave the "
-    "repository as it is. What a box that only appends was told to delete is still there, and is had back by rolling "
+    "archives may have been deleted outside drkit, and the next write with full access makes that final: do not "
+    "change the repository. An append-only repository still has them, and you can recover them by rolling "
     "back: copy the repository, find in its file `transactions` the last transaction N before the damage, and move "
     "hints.*, index.*, integrity.* and every file in data/ with a number above N away: drkit runbook "
-    "archives-vanished. Where you know why it is gone: drkit prune --accept-vanished POINT"
+    "archives-missing. If you know why they are missing: drkit prune --accept-vanished POINT"
 )
 _SHOWN = 20
 _REMEMBERED = 150
-"""Removed points that are remembered though no vault tells of them any more: other machines may, for some days."""
+"""How many pruned points stay on record once no vault lists them. Other machines may still refer to them."""
 _AHEAD = timedelta(hours=1)
-_DRAWN = "a restore that was cut short draws on it"
+_DRAWN = "an interrupted restore needs it"
 _RESUMED_WITHIN = timedelta(days=14)
-"""Who has not gone on with a restore by then does not mean to."""
+"""After this time, an interrupted restore counts as abandoned."""
 
 
 @dataclass(frozen=True)
 class Pruned:
-    """What retention means for one vault: the points kept, with the reason, and those removed."""
+    """The points that one vault keeps, with the reasons, and those that it removes."""
 
     vault: str
     kept: dict[str, str]
@@ -63,7 +63,7 @@ class Pruned:
 
 @dataclass(frozen=True)
 class _Part:
-    """A vault that is being pruned, and what is there and should be."""
+    """The actual and expected contents of a vault."""
 
     vault: Vault
     rules: Keep
@@ -73,7 +73,7 @@ class _Part:
 
 
 class Prune:
-    """One run over all vaults. Make it, call ``execute`` once."""
+    """One prune of all vaults."""
 
     def __init__(
         self, config: Config, vaults: Mapping[str, Vault], verifier: Verifier, clock: Clock, reporter: Reporter
@@ -86,34 +86,33 @@ class Prune:
         self._reporter = reporter
 
     def execute(self, *, carry_out: bool, accepted: Collection[str] = ()) -> list[Pruned]:
-        """Apply each vault's retention to its parts of the points.
+        """Apply each vault's retention rules.
 
         Args:
-            carry_out: whether to remove anything; else this is what would be removed.
-            accepted: points of which archives may be gone or changed; that is remembered.
+            carry_out: if false, only report what would be removed.
+            accepted: points whose missing or changed archives the user acknowledges, now and for later runs.
 
         Raises:
-            VerificationFailed: archives that were sealed are gone or changed, or a descriptor cannot be trusted. What
-                is not understood is not deleted, and nothing was removed in any vault.
-            NoSuchPoint: nothing vanished of a point that was accepted.
-            DrkitError: a vault does not answer; a point might have its only whole copy there, so nothing is removed.
+            VerificationFailed: sealed archives are missing or changed, or a descriptor is untrusted.
+            NoSuchPoint: an accepted point has no missing archives.
+            DrkitError: a vault is unreachable. It may hold the only complete copy of a point, so nothing is removed.
         """
         with ExitStack() as stack:
             if carry_out:
                 self._lock(stack, "drkit prune")
-            parts, catalogue = self._see(accepted)
+            states, catalogue = self._see(accepted)
             results = []
             unfinished = journal.drawn_on(self._clock.now() - _RESUMED_WITHIN)
-            for part in parts:
-                here = [point for point in catalogue.points if part.vault.name in point.vaults]
-                drawn = {point.id: _DRAWN for point in here if point.id in unfinished}
-                kept = {**drawn, **ahead(here, self._clock.now()), **retention.keep(here, part.rules, part.vault.name)}
-                results.append(Pruned(part.vault.name, kept, [point.id for point in here if point.id not in kept]))
+            for state in states:
+                points = [point for point in catalogue.points if state.vault.name in point.vaults]
+                needed = {point.id: _DRAWN for point in points if point.id in unfinished}
+                kept = {**needed, **ahead(points, self._clock.now()), **retention.keep(points, state.rules, state.vault.name)}
+                results.append(Pruned(state.vault.name, kept, [point.id for point in points if point.id not in kept]))
             if carry_out:
-                self._snapshot(parts)
-                for part, result in zip(parts, results, strict=True):
-                    listed = {point.id for point in catalogue.points if {*point.vaults} - {part.vault.name}}
-                    self._remove(part, result.removed, listed)
+                self._snapshot(states)
+                for state, result in zip(states, results, strict=True):
+                    listed = {point.id for point in catalogue.points if {*point.vaults} - {state.vault.name}}
+                    self._remove(state, result.removed, listed)
             return results
 
     def drop(self, point_id: str) -> None:
@@ -125,24 +124,24 @@ class Prune:
         """
         with ExitStack() as stack:
             self._lock(stack, "drkit points drop")
-            parts, catalogue = self._see(())
+            states, catalogue = self._see(())
             point = catalogue.find(point_id)
             if point.id in journal.drawn_on(self._clock.now() - _RESUMED_WITHIN):
                 raise PreflightFailed(
                     f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
                 )
             _require_dispensable(point, catalogue.points, gone.configured(self._config))
-            self._snapshot(parts)
-            for part in parts:
-                if part.vault.name in point.vaults or point.part(part.vault.name):
-                    self._remove(part, [point.id], {other.id for other in catalogue.points})
+            self._snapshot(states)
+            for state in states:
+                if state.vault.name in point.vaults or point.part(state.vault.name):
+                    self._remove(state, [point.id], {other.id for other in catalogue.points})
 
     def _lock(self, stack: ExitStack, command: str) -> None:
         for name, vault in self._vaults.items():
             stack.enter_context(hold(vault, command, self._config.vaults[name].lock_wait, self._reporter))
 
     def _snapshot(self, parts: Iterable[_Part]) -> None:
-        in_use = [part.vault.name for part in parts if part.listing.archives]
+        in_use = [state.vault.name for state in parts if state.listing.archives]
         snapshots.before_pruning(self._config, in_use, self._clock.now(), self._reporter)
 
     def _see(self, accepted: Collection[str]) -> tuple[list[_Part], Catalogue]:
@@ -150,51 +149,54 @@ class Prune:
         catalogue = catalogues.assemble(self._cluster, listings, self._verifier)
         for problem in catalogue.problems:
             raise type(problem)(problem.message, HINT if isinstance(problem, VerificationFailed) else problem.hint)
-        known, unreadable = self._with_new_descriptors(
-            catalogue, {each.vault: pins.read(self._vaults[each.vault], self._cluster) for each in listings}
+        recorded, unreadable = self._with_new_descriptors(
+            catalogue, {listing.vault: pins.read(self._vaults[listing.vault], self._cluster) for listing in listings}
         )
         rules = self._config.retention
-        looked = vanished.look(self._cluster, listings, known, rules, self._verifier)
-        missed = [each for found in looked.values() for each in found.vanished]
-        unknown = set(accepted) - {each.point for each in missed}
+        checks = vanished.look(self._cluster, listings, recorded, rules, self._verifier)
+        missing = [archive for check in checks.values() for archive in check.vanished]
+        unknown = set(accepted) - {archive.point for archive in missing}
         if unknown:
-            raise NoSuchPoint(f"nothing vanished of {', '.join(sorted(unknown))}", "see what did: drkit prune --plan")
-        wrong = [*(str(each) for each in missed if each.point not in accepted), *unreadable]
-        if wrong:
-            listed = "\n".join(f"  {line}" for line in first_lines(wrong, _SHOWN))
+            raise NoSuchPoint(f"no archives are missing from {', '.join(sorted(unknown))}", "list the missing ones: drkit prune --plan")
+        problems = [*(str(archive) for archive in missing if archive.point not in accepted), *unreadable]
+        if problems:
+            listed = "\n".join(f"  {line}" for line in first_lines(problems, _SHOWN))
             raise VerificationFailed(
-                f"archives that were sealed are gone or changed; nothing was removed\n{listed}", HINT
+                f"sealed archives are missing or changed; nothing was removed\n{listed}", HINT
             )
-        for each in missed:
-            self._reporter.warn(f"accepted: {each}")
+        for archive in missing:
+            self._reporter.warn(f"accepted: {archive}")
         return [
             _Part(
-                self._vaults[each.vault],
-                rules[each.vault],
-                each,
-                replace(known[each.vault], accepted=_accepted(looked[each.vault])),
-                looked[each.vault],
+                self._vaults[listing.vault],
+                rules[listing.vault],
+                listing,
+                replace(recorded[listing.vault], accepted=_accepted(checks[listing.vault])),
+                checks[listing.vault],
             )
-            for each in listings
+            for listing in listings
         ], catalogue
 
     def _listings(self) -> list[VaultListing]:
-        """What every vault holds. One that was never made is empty."""
-        asked = catalogues.ask(self._cluster, self._vaults)
-        if not asked.listings:
-            raise next(iter(asked.failed.values()))
-        found = [self._without_foreign_rollbacks(listing) for listing in asked.listings]
-        for name, error in asked.failed.items():
+        """List every vault. A vault that was never created counts as empty."""
+        result = catalogues.ask(self._cluster, self._vaults)
+        if not result.listings:
+            raise next(iter(result.failed.values()))
+        listings = [self._without_foreign_rollbacks(listing) for listing in result.listings]
+        for name, error in result.failed.items():
             vault = self._vaults[name]
             if not isinstance(error, NoRepository):
                 raise error
             if leftovers.newest_sealed(vault, self._cluster) or pins.read(vault, self._cluster).archives:
                 raise opening.gone(vault, error)
-            found.append(VaultListing(name, (), {}))
-        return found
+            listings.append(VaultListing(name, (), {}))
+        return listings
 
     def _without_foreign_rollbacks(self, listing: VaultListing) -> VaultListing:
-        """A prune key means that the machine which signs is not trusted to delete, nor to excuse missing archives."""
+        """Ignore other machines' rollback records if a prune key is configured.
+
+        A prune key means that the signing machine is not trusted to delete archives or to excuse missing ones.
+        """
         if self._config.vaults[listing.vault].ssh.prune_key is None:
             return listing
         own = pins.read(self._vaults[listing.vault], self._cluster).rollbacks
@@ -208,9 +210,9 @@ class Prune:
     def _with_new_descriptors(
         self, catalogue: Catalogue, known: Mapping[str, Pins]
     ) -> tuple[dict[str, Pins], list[str]]:
-        """What this machine knows and what new descriptors say; and what is wrong with those, in each of its vaults."""
-        said: defaultdict[str, list[Mapping[str, Sequence[str]]]] = defaultdict(list)
-        wrong = []
+        """Return the local records extended by those in new descriptors, and any errors reading them."""
+        reported: defaultdict[str, list[Mapping[str, Sequence[str]]]] = defaultdict(list)
+        problems = []
         with self._reporter.task("reading new descriptors"):
             for point in catalogue.points:
                 name = str(names.ArchiveName(self._cluster, point.id, names.DESCRIPTOR))
@@ -218,42 +220,42 @@ class Prune:
                     if known[vault].archives.get(name) == archive_id:
                         continue
                     try:
-                        only_there = replace(point, vaults={vault: archive_id})
-                        descriptor = catalogues.open_descriptor(only_there, self._vaults, self._verifier)
-                        for where, earlier in descriptor.earlier.items():
-                            said[where].append(earlier)
+                        single_copy = replace(point, vaults={vault: archive_id})
+                        descriptor = catalogues.open_descriptor(single_copy, self._vaults, self._verifier)
+                        for vault_name, earlier in descriptor.earlier.items():
+                            reported[vault_name].append(earlier)
                     except VerificationFailed as error:
-                        wrong.append(f"vault {vault}, {error.message}")
-        return {vault: pins.heard(own, said[vault]) for vault, own in known.items()}, wrong
+                        problems.append(f"vault {vault}, {error.message}")
+        return {vault: pins.heard(local, reported[vault]) for vault, local in known.items()}, problems
 
     def _remove(self, part: _Part, points: Sequence[str], elsewhere: Collection[str]) -> None:
         vault = part.vault
         if not part.listing.archives:
             return
         archives = part.listing.archives
-        going = in_order(self._cluster, archives, points)
-        going += not_due(leftovers.debris(self._cluster, archives, (), self._clock.now()), part.looked)
-        # Before the first one goes: what is cut short here removes no more than the next one does not miss.
-        # What an earlier prune was kept from removing is there again, and guarded again.
-        there = names.sealed(self._cluster, (each.name for each in archives))
-        removed = worth_knowing([*(each for each in part.pins.removed if each not in there), *points], elsewhere)
-        left = pins.of(self._cluster, part.listing, going, replace(part.pins, removed=removed))
-        pins.write(vault, self._cluster, left)
-        if going:
-            with self._reporter.task(f"vault {vault.name}: removing {len(going)} archives"):
-                vault.delete(going)
-        self._see_that_all_is_there(vault, left)
-        with self._reporter.task(f"vault {vault.name}: freeing room"):
+        to_delete = in_order(self._cluster, archives, points)
+        to_delete += not_due(leftovers.debris(self._cluster, archives, (), self._clock.now()), part.looked)
+        # Record the removal first, so that the next prune does not report an interrupted one as damage.
+        # Points that an earlier prune failed to remove are protected again.
+        sealed = names.sealed(self._cluster, (archive.name for archive in archives))
+        removed = worth_knowing([*(point for point in part.pins.removed if point not in sealed), *points], elsewhere)
+        remaining = pins.of(self._cluster, part.listing, to_delete, replace(part.pins, removed=removed))
+        pins.write(vault, self._cluster, remaining)
+        if to_delete:
+            with self._reporter.task(f"vault {vault.name}: removing {len(to_delete)} archives"):
+                vault.delete(to_delete)
+        self._see_that_all_is_there(vault, remaining)
+        with self._reporter.task(f"vault {vault.name}: compacting"):
             vault.compact()
 
     def _see_that_all_is_there(self, vault: Vault, left: Pins) -> None:
-        """Raises where something else went meanwhile: there is only compaction left to make that final."""
+        """Check for concurrent deletions before compaction makes them permanent."""
         present = {archive.name: archive.archive_id for archive in vault.archives()}
-        wrong = [name for name, archive_id in left.archives.items() if present.get(name) != archive_id]
-        if wrong:
-            listed = "\n".join(f"  {name}" for name in first_lines(wrong, _SHOWN))
+        missing = [name for name, archive_id in left.archives.items() if present.get(name) != archive_id]
+        if missing:
+            listed = "\n".join(f"  {name}" for name in first_lines(missing, _SHOWN))
             raise VerificationFailed(
-                f"vault {vault.name}: archives vanished or changed while drkit pruned; no room was freed\n{listed}",
+                f"vault {vault.name}: archives disappeared or changed during pruning; no space was freed\n{listed}",
                 HINT,
             )
 
@@ -281,29 +283,28 @@ def _require_dispensable(point: Point, points: Sequence[Point], configured: gone
 
 
 def worth_knowing(removed: Sequence[str], elsewhere: Collection[str]) -> list[str]:
-    """Of removed points those that another vault still tells of, and of the others the last few. Pure."""
-    unheard = {*[each for each in removed if each not in elsewhere][:-_REMEMBERED]}
-    return [each for each in removed if each not in unheard]
+    """Return the removed points that another vault still lists, plus the most recent other ones."""
+    expired = {*[point for point in removed if point not in elsewhere][:-_REMEMBERED]}
+    return [point for point in removed if point not in expired]
 
 
 def ahead(points: Iterable[Point], now: datetime) -> dict[str, str]:
-    """Points that no rule can judge: a clock was wrong, and weeks of them may be dated as if of one minute. Pure."""
+    """Return the points dated in the future. A wrong clock can date weeks of them within one minute."""
     return {point.id: "dated ahead of this machine's clock" for point in points if point.created > now + _AHEAD}
 
 
 def _accepted(looked: Looked) -> dict[str, str]:
-    """What needs not be missed any more; all that vanished is accepted by now."""
-    return {**looked.accepted, **{each.archive: each.archive_id for each in looked.vanished}}
+    return {**looked.accepted, **{missing.archive: missing.archive_id for missing in looked.vanished}}
 
 
 def not_due(debris: Iterable[str], looked: Looked) -> list[str]:
-    """Of what lies there without a descriptor: that which belongs to no point that is sealed elsewhere. Pure."""
+    """Return the orphaned archives that belong to no retained point sealed in another vault."""
     return [name for name in debris if not ((parts := names.parse(name)) and parts.point in looked.due)]
 
 
 def in_order(cluster: str, archives: Iterable[Archive], points: Iterable[str]) -> list[str]:
-    """The archives of these points, each point's descriptor first: half removed, it is no point. Pure."""
-    going = set(points)
+    """Return the points' archives, descriptors first, so that a half-deleted point is never listed."""
+    point_ids = set(points)
     parsed = [(archive.name, parts) for archive in archives if (parts := names.parse(archive.name))]
-    of_these = [(name, parts) for name, parts in parsed if parts.cluster == cluster and parts.point in going]
-    return [name for name, parts in sorted(of_these, key=lambda each: (each[1].part != names.DESCRIPTOR, each[0]))]
+    selected = [(name, parts) for name, parts in parsed if parts.cluster == cluster and parts.point in point_ids]
+    return [name for name, parts in sorted(selected, key=lambda pair: (pair[1].part != names.DESCRIPTOR, pair[0]))]

@@ -1,4 +1,4 @@
-"""Retention: which points' parts a vault keeps. Pure; the rules are those of ``borg prune``, over points, in UTC."""
+"""Retention: which recovery points a vault keeps. The rules of ``borg prune``, applied to points, in UTC."""
 
 from __future__ import annotations
 
@@ -29,27 +29,25 @@ _PERIODS = (
 
 
 def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
-    """The points whose part in a vault is kept, by id, with the reason.
+    """Return the reason for each point that a vault keeps, by id. ``points`` are newest first.
 
-    Each rule in turn keeps the newest point of each of the last N periods that have one not kept already, and the
-    oldest of all where there are fewer periods than N (``borg prune``, "keep"). That is done for the cluster's sources
-    and for databases each: where both are in one vault, a newer point of a database would else take the place of a
-    cluster's. Where a period's newest point lacks a source, or has it in part, as one that was made of a single source
-    by hand, the period's newest one that has it whole is kept as well. Beside the rules, never removed: the newest
-    complete point, the newest one all of whose part here was verified, and the vault's last whole copy of any source,
-    so that a source which fails for weeks does not lose its last good backup, nor one vault what was lost in another.
-    Of a source that was never whole it is the last one in part. A source that is there no more, as a database that was
-    dropped, has half a year until somebody misses it. What a point has in another vault is that vault's to
-    keep: else either part would stay for the other. Points around unaccepted shrinkage are always kept.
+    As in ``borg prune``, each rule keeps the newest point of the last N periods, skipping points that are already kept,
+    and the oldest point if there are fewer than N periods. The rules run separately for cluster sources and databases,
+    so that one cannot displace the other. If a period's newest point has no complete backup of a source, the period's
+    newest point with one is kept too.
 
-    Args:
-        points: those with a part in the vault, newest first.
-        rules: how many of each period.
-        vault: whose part it is.
+    These points are always kept:
+
+    - the newest complete point and the newest verified point;
+    - the last complete copy of each source, or else its last partial copy, so that weeks of failures do not cost the
+      last good backup. A removed source, such as a dropped database, is protected for 180 days;
+    - the points around unaccepted shrinkage.
+
+    Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
     kept: dict[str, str] = {}
-    for each in GROUPS:
-        kept = {**_by_rules([_Part(point, vault, each) for point in points if _has(point, vault, each)], rules), **kept}
+    for source_group in GROUPS:
+        kept = {**_by_rules([_Part(point, vault, source_group) for point in points if _has(point, vault, source_group)], rules), **kept}
     for point in points:
         if point.complete_in(vault):
             kept.setdefault(point.id, "newest complete")
@@ -58,32 +56,32 @@ def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
         if point.verified_in(vault):
             kept.setdefault(point.id, "newest verified")
             break
-    copied = _given_up(points)
+    covered = _given_up(points)
     for point in points:
-        new = {source.name for source in point.part(vault) if source.ok} - copied
+        new = {source.name for source in point.part(vault) if source.ok} - covered
         if new:
-            copied |= new
+            covered |= new
             kept.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
     for point in points:
-        new = {source.name for source in point.part(vault)} - copied
+        new = {source.name for source in point.part(vault)} - covered
         if new:
-            copied |= new
-            kept.setdefault(point.id, f"last copy, in part, of {', '.join(sorted(new))}")
+            covered |= new
+            kept.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
     return {**kept, **shrinkage.protected(points, vault)}
 
 
 def _given_up(points: Sequence[Point]) -> set[str]:
-    """Sources that come and go, and that no point has named for long, though it named others of their kind."""
-    seen: dict[str, datetime] = {}
+    """Return the sources that have long been absent while others of their kind were backed up."""
+    last_seen: dict[str, datetime] = {}
     newest: dict[str, datetime] = {}
     kinds: dict[str, str] = {}
     for point in points:
         for source in point.summary.sources:
             if source.kind in COMES_AND_GOES:
                 kinds[source.name] = source.kind
-                seen.setdefault(source.name, point.created)
+                last_seen.setdefault(source.name, point.created)
                 newest.setdefault(source.kind, point.created)
-    return {name for name, last in seen.items() if newest[kinds[name]] - last > _MISSED_WITHIN}
+    return {name for name, last in last_seen.items() if newest[kinds[name]] - last > _MISSED_WITHIN}
 
 
 def _has(point: Point, vault: str, wanted: str) -> bool:
@@ -91,11 +89,11 @@ def _has(point: Point, vault: str, wanted: str) -> bool:
 
 
 class _Part:
-    """What the rules see of a point: its id, when it was made, and which sources of a group a vault has whole of it."""
+    """A point's id, time, and complete sources of one group in one vault."""
 
     def __init__(self, point: Point, vault: str, wanted: str) -> None:
         self.id, self.created = point.id, point.created
-        self.whole = {each.name for each in point.part(vault) if each.ok and group(each.kind) == wanted}
+        self.whole = {source.name for source in point.part(vault) if source.ok and group(source.kind) == wanted}
 
 
 def _by_rules(parts: Sequence[_Part], rules: Keep) -> dict[str, str]:
@@ -106,18 +104,18 @@ def _by_rules(parts: Sequence[_Part], rules: Keep) -> dict[str, str]:
 
 
 def _apply(parts: Sequence[_Part], count: int, rule: str, period: str, kept: dict[str, str]) -> None:
-    given = 0
-    for _, each in groupby(parts, lambda part: part.created.strftime(period)):
-        if given == count:
+    used = 0
+    for _, in_period in groupby(parts, lambda candidate: candidate.created.strftime(period)):
+        if used == count:
             return
-        newest, *earlier = each
+        newest, *earlier = in_period
         if newest.id not in kept:
-            given += 1
-            kept[newest.id] = f"{rule} {given}"
-        whole = set(newest.whole)
-        for part in earlier:
-            if new := part.whole - whole:
-                whole |= new
-                kept.setdefault(part.id, f"{rule}, for {', '.join(sorted(new))}")
-    if parts and given < count:
+            used += 1
+            kept[newest.id] = f"{rule} {used}"
+        covered = set(newest.whole)
+        for candidate in earlier:
+            if new := candidate.whole - covered:
+                covered |= new
+                kept.setdefault(candidate.id, f"{rule}, for {', '.join(sorted(new))}")
+    if parts and used < count:
         kept.setdefault(parts[-1].id, f"{rule} oldest")

@@ -1,4 +1,4 @@
-"""Which archives a restore draws on. Pure."""
+"""Selection of the archives to restore."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from drkit.points.point import Point
 
 GROUPS = {"databases": ("database", "globals"), "database": ("database", "globals")}
-"""What ``--only`` accepts beside the name of a kind."""
+"""The names that ``--only`` accepts in addition to source kinds."""
 
 
 def group(kind: str) -> str:
-    """What a kind of source is backed up with: ``databases``, or ``cluster``."""
+    """Return the group in which a kind of source is backed up: ``databases`` or ``cluster``."""
     return DATABASES if kind in GROUPS[DATABASES] else CLUSTER
 
 
@@ -38,16 +38,16 @@ class Chosen:
 
 @dataclass(frozen=True)
 class RecoverySet:
-    """For each source the archive to restore, and what the user has to be told about the choice."""
+    """The archive to restore for each source, and warnings about the selection."""
 
     chosen: tuple[Chosen, ...]
     warnings: tuple[str, ...] = ()
 
 
 def matches(source: SourceEntry, wanted: str) -> bool:
-    """Whether ``wanted`` (``KIND`` or ``KIND/NAME``, as ``--only`` takes it) means this source.
+    """Return whether a source matches an ``--only`` value, ``KIND`` or ``KIND/NAME``.
 
-    A name may leave out its beginning: ``database/docfast`` is ``database/postgres/main-db/docfast``.
+    Leading name segments are optional: ``database/docfast`` matches ``database/postgres/main-db/docfast``.
     """
     if wanted == source.name:
         return True
@@ -56,8 +56,8 @@ def matches(source: SourceEntry, wanted: str) -> bool:
         return source.kind in GROUPS.get(kind, (kind,))
     if source.kind != "database" if kind in GROUPS else source.kind != kind:
         return False
-    own = source.name.partition("/")[2]
-    return own == name or own.endswith(f"/{name}")
+    path = source.name.partition("/")[2]
+    return path == name or path.endswith(f"/{name}")
 
 
 def recovery_set(
@@ -67,148 +67,142 @@ def recovery_set(
     only: Sequence[str] = (),
     known: Configured | None = None,
 ) -> RecoverySet:
-    """For each source the newest whole archive at or before ``at``; points are given newest first.
+    """Select the newest complete archive of each source at or before ``at``.
 
-    A point that is incomplete gives what it has, and is named in a warning: it is never drawn on in silence. What was
-    there no more, such as a database that was dropped, is left out unless ``only`` names it: a kind does not.
+    Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
+    ``only`` selects it by name.
 
     Args:
-        points: all that there are.
-        at: the time; now where it is left out.
-        only: as ``--only`` takes it; everything where it is empty.
-        known: what the configuration says of sources; without it nothing counts as there no more.
+        points: newest first.
+        only: ``--only`` values; empty selects everything.
+        expected: the configured sources. If None, no source counts as removed.
 
     Raises:
-        NoSuchPoint: nothing was backed up by then, or nothing that ``only`` asks for.
+        NoSuchPoint: there is no matching backup by that time.
     """
     eligible = [point for point in points if at is None or point.created <= at]
     newest: dict[str, Chosen] = {}
     for point in eligible:
         for source in point.whole_sources:
-            # A point's own time, as drkit points lists it, means that point.
+            # The exact time that drkit points lists for a point selects that point.
             if at is None or at == point.created or _state_of(source, point) <= at:
                 newest.setdefault(source.name, Chosen(source, point))
-    dropped = [] if known is None else [each for each in newest.values() if _is_dropped(each, eligible, only, known)]
-    for each in dropped:
-        del newest[each.source.name]
-    left_out = [each for each in dropped if not only or any(matches(each.source, wanted) for wanted in only)]
-    chosen = _filtered(newest.values(), only, "by that time" if at else "yet", left_out)
-    incomplete = {each.point.id: each.point for each in chosen if not each.point.complete}
+    dropped = [] if known is None else [choice for choice in newest.values() if _is_dropped(choice, eligible, only, known)]
+    for choice in dropped:
+        del newest[choice.source.name]
+    omitted = [choice for choice in dropped if not only or any(matches(choice.source, selector) for selector in only)]
+    chosen = _filtered(newest.values(), only, "by that time" if at else "yet", omitted)
+    incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
     warnings = [f"recovery point {point.id} is incomplete: {_what_lacks(point)}" for point in incomplete.values()]
     warnings += elsewhere(chosen)
-    for each in chosen:
+    for choice in chosen:
         last = next(
-            point for point in eligible if any(each.source.name == other.name for other in point.summary.sources)
+            point for point in eligible if any(choice.source.name == other.name for other in point.summary.sources)
         )
-        if last.id != each.point.id:
+        if last.id != choice.point.id:
             warnings.append(
-                f"{each.source.name} comes from {each.point.id}: the newer {last.id} does not have it whole"
+                f"{choice.source.name} comes from {choice.point.id}: the newer {last.id} has no complete backup of it"
             )
-    for each in sorted(left_out, key=lambda each: each.source.name):
-        name, when = each.source.name, to_text(each.point.created)
+    for choice in sorted(omitted, key=lambda choice: choice.source.name):
+        name, when = choice.source.name, to_text(choice.point.created)
         warnings.append(
-            f"{name} is left out: it was there no more after {when}; to have it: --only {name}, or --at {when}"
+            f"{name} is skipped: it was removed after {when}; to restore it: --only {name}, or --at {when}"
         )
     return RecoverySet(chosen, tuple(warnings))
 
 
 def _state_of(source: SourceEntry, point: Point) -> datetime:
-    """The time by which a source was as it is in the archive: a dump has one snapshot, others are read to their end."""
-    told = source.started if source.kind == "database" else source.ended
-    return from_text(told) if told else point.created  # summaries of very many sources go without
+    """Return when the data was captured: the start for a dump's snapshot, the end for other sources."""
+    recorded = source.started if source.kind == "database" else source.ended
+    return from_text(recorded) if recorded else point.created  # very large summaries omit the times
 
 
 def _is_dropped(each: Chosen, points: Sequence[Point], only: Sequence[str], known: Configured) -> bool:
-    named = any("/" in wanted and matches(each.source, wanted) for wanted in only)
+    named = any("/" in selector and matches(each.source, selector) for selector in only)
     return not named and is_gone(each.source.name, each.source.kind, points, known)
 
 
 def aligned(chosen: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
-    """The same sources, those of ``kinds`` out of the point that ``anchor`` comes from, where that has them whole.
+    """Take the sources of ``kinds`` from the same point as ``anchor``, if they are complete there.
 
-    What belongs together is so taken together: a token was in force, and objects were counted, when the datastore's
-    snapshot was taken, and maybe not any more when a newer point was made.
+    For example, the token and object counts of a newer point may not match the datastore snapshot.
     """
-    point = next((each.point for each in chosen.chosen if each.source.name == anchor), None)
-    beside = {} if point is None else {source.name: Chosen(source, point) for source in point.whole_sources}
-    taken = (beside.get(each.source.name, each) if each.source.kind in kinds else each for each in chosen.chosen)
-    return RecoverySet(tuple(taken), chosen.warnings)
+    point = next((choice.point for choice in chosen.chosen if choice.source.name == anchor), None)
+    same_point = {} if point is None else {source.name: Chosen(source, point) for source in point.whole_sources}
+    choices = (same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice for choice in chosen.chosen)
+    return RecoverySet(tuple(choices), chosen.warnings)
 
 
 def exactly(point: Point, *, only: Sequence[str] = (), accept_incomplete: bool) -> RecoverySet:
-    """The sources of one point and of no other.
+    """Select sources from exactly one point.
 
     Raises:
-        PreflightFailed: what is asked for is not all there, and that was not accepted.
-        NoSuchPoint: it has nothing that ``only`` asks for.
+        PreflightFailed: a requested source is incomplete, and ``accept_incomplete`` is false.
+        NoSuchPoint: the point has no source that matches ``only``.
     """
     warnings: tuple[str, ...] = ()
-    whole = {source.name for source in point.whole_sources}
-    if any(each.name not in whole for each in point.sources if not only or any(matches(each, one) for one in only)):
+    complete = {source.name for source in point.whole_sources}
+    if any(entry.name not in complete for entry in point.sources if not only or any(matches(entry, selector) for selector in only)):
         text = f"recovery point {point.id} is incomplete: {_what_lacks(point)}"
         if not accept_incomplete:
             hint = "restore what it has with --accept-incomplete, or choose another: drkit points"
             if point.removed:
-                hint += f"; or the newest of each source by then: --at {point.summary.created}"
+                hint += f"; or use the newest backup of each source at that time: --at {point.summary.created}"
             raise PreflightFailed(text, hint)
         warnings = (text,)
-    chosen = _filtered((Chosen(source, point) for source in point.stored_sources), only, "in it")
+    chosen = _filtered((Chosen(source, point) for source in point.stored_sources), only, "in this point")
     return RecoverySet(chosen, (*warnings, *elsewhere(chosen)))
 
 
 def see_vaults(chosen: Iterable[Chosen], vaults: Collection[str]) -> None:
-    """Whether all of it can be read: points may have parts in vaults that were configured once.
-
-    Raises:
-        ConfigurationError: a source is in such a vault alone.
-    """
+    """Raise ``ConfigurationError`` if a selected archive is in a vault that is no longer configured."""
     absent: dict[str, list[str]] = {}
-    for each in chosen:
-        if each.source.vault not in vaults:
-            absent.setdefault(each.source.vault, []).append(f"{each.source.name} of {each.point.id}")
+    for choice in chosen:
+        if choice.source.vault not in vaults:
+            absent.setdefault(choice.source.vault, []).append(f"{choice.source.name} of {choice.point.id}")
     if absent:
         vault, names = next(iter(absent.items()))
         error = not_configured(vault, ", ".join(names))
-        error.hint += "; or do without what it alone has: --accept-incomplete"
+        error.hint += "; or restore without these sources: --accept-incomplete"
         raise error
 
 
 def elsewhere(chosen: Iterable[Chosen]) -> list[str]:
-    """What to tell of sources that come from another than their first vault, which has them no more, or not whole."""
-    found: dict[tuple[str, str, str], list[str]] = {}
-    for each in chosen:
-        first = next(other.vault for other in each.point.summary.sources if other.name == each.source.name)
-        if first != each.source.vault and (each.source.name, first) not in each.point.excluded:
-            found.setdefault((each.point.id, first, each.source.vault), []).append(each.source.name)
+    """Return warnings for sources whose copy in their first vault is missing or incomplete."""
+    fallbacks: dict[tuple[str, str, str], list[str]] = {}
+    for choice in chosen:
+        first = next(other.vault for other in choice.point.summary.sources if other.name == choice.source.name)
+        if first != choice.source.vault and (choice.source.name, first) not in choice.point.excluded:
+            fallbacks.setdefault((choice.point.id, first, choice.source.vault), []).append(choice.source.name)
     return [
         f"recovery point {point} is incomplete in vault {first}: {', '.join(names)} from vault {instead}"
-        for (point, first, instead), names in found.items()
+        for (point, first, instead), names in fallbacks.items()
     ]
 
 
 def _filtered(
     chosen: Iterable[Chosen], only: Sequence[str], where: str, left_out: Sequence[Chosen] = ()
 ) -> tuple[Chosen, ...]:
-    chosen = sorted(chosen, key=lambda each: each.source.name)
-    for wanted in only:
-        if not any(matches(each.source, wanted) for each in chosen):
-            there = ", ".join(each.source.name for each in chosen) or "nothing"
-            gone = " ".join(f"--only {each.source.name}" for each in left_out if matches(each.source, wanted))
+    chosen = sorted(chosen, key=lambda choice: choice.source.name)
+    for selector in only:
+        if not any(matches(choice.source, selector) for choice in chosen):
+            available = ", ".join(choice.source.name for choice in chosen) or "nothing"
+            options = " ".join(f"--only {choice.source.name}" for choice in left_out if matches(choice.source, selector))
             raise NoSuchPoint(
-                f"no whole backup of {wanted} {where} (there is: {there})",
-                f"to have what was dropped: {gone}" if gone else "list them: drkit points show",
+                f"no complete backup of {selector} {where} (available: {available})",
+                f"to restore removed sources: {options}" if options else "list them: drkit points show",
             )
-    kept = tuple(each for each in chosen if not only or any(matches(each.source, wanted) for wanted in only))
-    if not kept:
-        raise NoSuchPoint(f"no recovery point {where}", "make one: drkit backup")
-    return kept
+    selected = tuple(choice for choice in chosen if not only or any(matches(choice.source, selector) for selector in only))
+    if not selected:
+        raise NoSuchPoint(f"no recovery point {where}", "create one: drkit backup")
+    return selected
 
 
 def _what_lacks(point: Point) -> str:
     failed = [
-        f"{source.name} is there in part" if source.stored else f"{source.name} failed"
+        f"{source.name} is partial" if source.stored else f"{source.name} failed"
         for source in point.sources
         if not source.ok
     ]
-    lost = [f"the archive of {name} is gone or changed" for name in point.missing if name not in point.removed]
+    lost = [f"the archive of {name} is missing or changed" for name in point.missing if name not in point.removed]
     return ", ".join(failed + lost + [f"{name} was removed by retention" for name in point.removed])

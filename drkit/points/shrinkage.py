@@ -1,4 +1,4 @@
-"""Shrinkage: a table, database, volume or kind of object lost half of its content or more. Pure.
+"""Shrinkage: a table, database, volume or kind of object lost half of its content or more.
 
 A backup of an emptied table verifies perfectly, so only a comparison with earlier points shows the loss. The backup
 records the result in its signed summary. Retention then keeps that point and the last one before the loss, until the
@@ -120,11 +120,9 @@ def _halved(unit: str, before: int, after: int) -> bool:
 
 
 def protected(points: Sequence[Point], vault: str) -> dict[str, str]:
-    """Return the points that a vault must keep because of unaccepted shrinkage, by id, with the reason.
+    """Return the reason for each point that a vault keeps because of unaccepted shrinkage, by id.
 
-    Args:
-        points: those with a part in the vault, newest first.
-        vault: its name.
+    ``points`` are those in the vault, newest first.
     """
     reasons: dict[str, str] = {}
     for index, point in enumerate(points):
@@ -146,15 +144,15 @@ def notices(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[ShrinkageNotice, .
     for point, loss in losses:
         description = f" ({loss.description})" if loss.description else ""
         line = printable(f"{loss.source} shrank{description} since recovery point {loss.last_good}")
-        of_group = lines.setdefault((group(loss.source.partition("/")[0]), point), {})
-        of_group.setdefault((loss.source, loss.last_good), line)
+        group_lines = lines.setdefault((group(loss.source.partition("/")[0]), point), {})
+        group_lines.setdefault((loss.source, loss.last_good), line)
     return tuple(
         ShrinkageNotice(
             key=f"{KEY_PREFIX}{name}/{point}",
-            message=few(list(found.values()), _SHOWN),
+            message=few(list(messages.values()), _SHOWN),
             hint=f"the earlier point is kept: restore from it, or accept the change with: drkit points accept {point}",
         )
-        for (name, point), found in lines.items()
+        for (name, point), messages in lines.items()
     )
 
 

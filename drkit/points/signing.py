@@ -1,7 +1,7 @@
-"""Ed25519 signatures: made by ``backup`` alone, checked by everything else against pinned public keys.
+"""Ed25519 signatures: signing of descriptors and records, and verification against trusted public keys.
 
 The signing key can certify a delegated key, which is valid only for recovery points of databases. The public form of a
-delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need to pin nothing new.
+delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need no new trusted key.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class Signer:
         self._key = key
         self.public = delegation or _text(key.public_key())
         self.issuer = self.public.partition(" ")[0]
-        """The key that verifiers pin."""
+        """The public key that verifiers must trust."""
 
     def sign(self, message: bytes) -> str:
-        """The signature over ``message``, base64 without padding dots or braces."""
+        """Return the signature in URL-safe base64, which contains no dots or braces."""
         return base64.urlsafe_b64encode(self._key.sign(message)).decode()
 
     def delegate(self) -> str:
@@ -55,18 +55,18 @@ class Signer:
 
 @dataclass(frozen=True)
 class Verifier:
-    """The pinned public keys."""
+    """The trusted public keys."""
 
     keys: frozenset[str]
 
     def check(self, message: bytes, key: object, signature: object, *, databases_only: bool = False) -> None:
-        """See that ``signature`` over ``message`` was made with ``key``, and that the key is pinned.
+        """Verify that ``key`` is trusted and has signed ``message``.
 
-        A delegated key is accepted if a pinned key certified it and the message is about ``databases_only``.
+        A delegated key is accepted if a trusted key certified it and ``databases_only`` is true.
 
         Raises:
-            WrongKey: the key is not pinned.
-            VerificationFailed: the signature does not fit.
+            WrongKey: the key is not trusted.
+            VerificationFailed: the signature is invalid.
         """
         if isinstance(key, str) and key.isascii() and key.count(" ") == 2:  # noqa: PLR2004 - the three parts below
             issuer, key, certificate = key.split(" ")
@@ -77,16 +77,16 @@ class Verifier:
                     "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",
                 )
         elif not isinstance(key, str) or key not in self.keys:
-            pinned = ", ".join(sorted(self.keys)) or "none"
+            trusted = ", ".join(sorted(self.keys)) or "none"
             raise WrongKey(
-                f"signed with {key!s:.60}, which is not pinned (pinned: {pinned})",
-                "put back the signing key or its .pub file, or, if you know this key, add it to trusted_keys",
+                f"signed with {key!s:.60}, which is not trusted (trusted: {trusted})",
+                "restore the signing key or its .pub file, or, if you know this key, add it to trusted_keys",
             )
         try:
             public = Ed25519PublicKey.from_public_bytes(base64.b64decode(key.removeprefix(_PREFIX)))
             public.verify(base64.urlsafe_b64decode(str(signature)), message)
-        except (InvalidSignature, ValueError, binascii.Error):
-            raise VerificationFailed("a signature does not fit what it stands under") from None
+        except (InvalidSignature, ValueError, binascii.Error) as error:
+            raise VerificationFailed("a signature does not match the signed data") from error
 
 
 def _text(key: Ed25519PublicKey) -> str:
@@ -95,18 +95,18 @@ def _text(key: Ed25519PublicKey) -> str:
 
 
 def verifier(config: Config) -> Verifier:
-    """The keys that this machine trusts: ``trusted_keys``, and the public half of its own signing key."""
+    """Return a verifier for ``trusted_keys`` and this machine's own public key."""
     keys = set(config.trusted_keys)
-    pinned = None if config.signing_key.file is None else public_file(config.signing_key.file)
-    if pinned is not None and pinned.exists():
-        keys |= _read_public(pinned)
+    public_path = None if config.signing_key.file is None else public_file(config.signing_key.file)
+    if public_path is not None and public_path.exists():
+        keys |= _read_public(public_path)
     elif config.signing_key.file is None or config.signing_key.file.exists():
         keys.add(_load(config).issuer)
     return Verifier(frozenset(keys))
 
 
 def public_file(key: Path) -> Path:
-    """Where the public half of a key in a file is pinned."""
+    """Return the path of the public key that belongs to a private key file."""
     return key.with_name(key.name + ".pub")
 
 
@@ -116,38 +116,36 @@ def _read_public(file: Path) -> set[str]:
 
 
 def signer(config: Config, *, may_create: bool) -> Signer:
-    """The signing key; made on first use where the configuration names a file for it.
+    """Load the signing key, creating its file on first use.
 
-    Args:
-        config: names the place.
-        may_create: false where recovery points exist already: a lost key must not be replaced in silence.
+    Pass ``may_create=False`` if recovery points exist, so that a lost key is not silently replaced.
 
     Raises:
-        WrongKey: it is not there and must not be made.
-        ConfigurationError: it cannot be read.
+        WrongKey: the key is missing and may not be created.
+        ConfigurationError: the key cannot be read or written.
     """
     file = config.signing_key.file
     if file is None or file.exists():
         return _load(config)
     if not may_create:
         raise WrongKey(
-            f"{file} is not there, but the vault holds recovery points that it signed",
-            "put the key back; or, to go on with a new one, add the old public key to trusted_keys",
+            f"{file} is missing, but the vault holds recovery points that it signed",
+            "restore the key; or, to continue with a new one, add the old public key to trusted_keys",
         )
     try:
         state.write_durably(file, generated())
-        made = _load(config)
-        state.write_durably(public_file(file), f"{made.public}\n")
+        created = _load(config)
+        state.write_durably(public_file(file), f"{created.public}\n")
     except OSError as error:
         raise ConfigurationError(
             f"signing_key: {file} cannot be written: {error.strerror}",
-            "name a place that can: signing_key: {file: PATH}",
-        ) from None
-    return made
+            "choose a writable path: signing_key: {file: PATH}",
+        ) from error
+    return created
 
 
 def generated() -> str:
-    """A new private key, in the form in which it is kept."""
+    """Return a new private key in PEM format."""
     return _pem(Ed25519PrivateKey.generate())
 
 
@@ -157,7 +155,7 @@ def _pem(key: Ed25519PrivateKey) -> str:
 
 
 def existing_signer(config: Config) -> Signer | None:
-    """The signing key, where this machine has it."""
+    """Return the signing key, or None if this machine does not have it."""
     file = config.signing_key.file
     return None if file is not None and not file.exists() else _load(config)
 
@@ -167,8 +165,8 @@ def _load(config: Config) -> Signer:
     try:
         key = serialization.load_pem_private_key(text.encode(), password=None)
     except (ValueError, TypeError):
-        raise ConfigurationError("signing_key: not a plain private key; expected Ed25519 in PEM form") from None
+        raise ConfigurationError("signing_key: not an unencrypted private key; expected Ed25519 in PEM form") from None
     if not isinstance(key, Ed25519PrivateKey):
-        raise ConfigurationError("signing_key: another kind of key; expected Ed25519 in PEM form")
+        raise ConfigurationError("signing_key: wrong key type; expected Ed25519 in PEM form")
     first_line = text.partition("\n")[0].strip()
     return Signer(key, first_line.removeprefix(_DELEGATION) if first_line.startswith(_DELEGATION) else "")

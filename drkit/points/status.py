@@ -1,4 +1,4 @@
-"""Where a cluster stands: what could be brought back now, how old it is, and when that was last proven. Pure."""
+"""Recoverability of a cluster: the age and last verified restore of each source's newest backup."""
 
 from __future__ import annotations
 
@@ -23,27 +23,26 @@ if TYPE_CHECKING:
     from drkit.points.point import Point
 
 _AHEAD = timedelta(days=1)
-"""A clock that was ahead by less is made up for before anybody would miss a backup."""
-UNSEALED = "archives of runs that never sealed"
+"""Real time catches up with a smaller clock error before it matters."""
+UNSEALED = "archives of unfinished backups"
 INCOMPLETE = "is incomplete"
-"""How problems end that are told in other words as well: who judges them knows them by these."""
+"""Message suffixes by which ``drkit status`` recognizes problems that it reports separately."""
 
 
 @dataclass(frozen=True)
 class SourceStatus:
-    """One source.
+    """The backup status of one source.
 
     Attributes:
-        point: the one with its newest whole backup.
-        age: of that, in seconds: the RPO as it is.
-        proven: when a restore of it was last proven, RFC 3339 in UTC.
-        vault: where it goes, the first of several; empty where it was never backed up.
-        result: of the newest run that tried it: ``ok``, ``partial`` or ``failed``; empty where none did.
-        error: what was wrong in that run.
-        size: bytes of the newest whole backup as read from the source; ``added``: those that were new to the vault.
-        seconds: how long that took; None where it is not known.
-        copies: in how many recovery points it is whole.
-        gone: it was there once, and the newest run that looked for its like found it no more.
+        point: the id of the point with the newest complete backup.
+        age: the age of that backup in seconds, which is the current RPO.
+        proven: the time of the last verified restore (RFC 3339, UTC).
+        vault: the source's first vault; empty if it was never backed up.
+        result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
+        size: the bytes read for the newest complete backup, of which ``added`` were new to the vault.
+        seconds: the duration of that backup, if known.
+        copies: the number of points with a complete backup.
+        gone: whether the source no longer exists.
     """
 
     source: str
@@ -63,7 +62,7 @@ class SourceStatus:
 
 @dataclass(frozen=True)
 class Status:
-    """The whole."""
+    """The backup status of all sources of a cluster."""
 
     cluster: str
     points: int
@@ -71,28 +70,23 @@ class Status:
     sources: tuple[SourceStatus, ...]
     problems: tuple[str, ...]
     volumes: tuple[dict[str, Any], ...]
-    """Those that no source covers, as the newest point that could see them has them; see ``Descriptor.volumes``."""
+    """The volumes that no source covers; see ``Descriptor.volumes``."""
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return asdict(self)
 
 
 def stand(config: Config, catalogue: Catalogue, now: datetime, descriptor: Descriptor | None) -> Status:
-    """Judge the catalogue: sources are those that are configured, were ever whole, or failed in the newest point.
+    """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    Args:
-        config: what is configured.
-        catalogue: what the vaults hold.
-        now: the time.
-        descriptor: that of the newest point with the cluster's objects, if there is one that can be read.
+    ``descriptor`` is that of the newest point with manifests, if it can be read.
     """
     configured = gone.configured(config)
     known = {source.name for point in catalogue.points for source in point.summary.whole_sources}
     known |= {source.name for point in catalogue.points[:1] for source in point.summary.sources}
-    # A cluster of CloudNativePG that is configured, and of which nothing was ever seen, by its own name.
-    named = {name for each in config.databases for name in source_names(each)}
-    known |= {name for name in named if not any(is_of(each, name) for each in known)}
+    # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
+    expected = {name for entry in config.databases for name in source_names(entry)}
+    known |= {name for name in expected if not any(is_of(known_name, name) for known_name in known)}
     problems = [problem.message for problem in catalogue.problems]
     problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalogue.unsealed.items() if archives]
     problems += _incomplete(catalogue.points)
@@ -114,13 +108,13 @@ def stand(config: Config, catalogue: Catalogue, now: datetime, descriptor: Descr
 
 
 def _incomplete(points: Sequence[Point]) -> Iterator[str]:
-    """The newest point of the cluster and that of the databases: each hides nothing of the other."""
-    newest = [next((point for point in points if _has(point, each)), None) for each in GROUPS]
-    for found in {each.id: each for each in newest if each is not None}.values():
-        if not found.complete:
-            yield f"the newest recovery point {found.id} {INCOMPLETE}"
-        elif found.incomplete_in:
-            yield f"the newest recovery point {found.id} {INCOMPLETE} in vault {', '.join(found.incomplete_in)}"
+    """Check the newest cluster point and the newest database point, so that neither hides the other."""
+    newest = [next((point for point in points if _has(point, source_group)), None) for source_group in GROUPS]
+    for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
+        if not latest.complete:
+            yield f"the newest recovery point {latest.id} {INCOMPLETE}"
+        elif latest.incomplete_in:
+            yield f"the newest recovery point {latest.id} {INCOMPLETE} in vault {', '.join(latest.incomplete_in)}"
 
 
 def _has(point: Point, wanted: str) -> bool:
@@ -128,28 +122,28 @@ def _has(point: Point, wanted: str) -> bool:
 
 
 def _source(name: str, points: Sequence[Point], now: datetime, configured: Configured) -> SourceStatus:
-    tried = next((source for point in points for source in point.sources if source.name == name), None)
-    whole = [(point, source) for point in points for source in point.whole_sources if source.name == name]
-    seen = (source for point in points for source in point.summary.sources if source.name == name)
-    vault = next((source.vault for source in seen), "")
-    if not whole:
+    attempt = next((source for point in points for source in point.sources if source.name == name), None)
+    complete = [(point, source) for point in points for source in point.whole_sources if source.name == name]
+    entries = (source for point in points for source in point.summary.sources if source.name == name)
+    vault = next((source.vault for source in entries), "")
+    if not complete:
         missing = SourceStatus(name, None, None, None, name.partition("/")[0], vault)
-        return missing if tried is None else SourceStatus(**{**asdict(missing), **_tried(tried)})
-    newest, entry = whole[0]
-    proven = next((at for point, _ in whole if (at := point.proofs(RESTORED).get(name))), None)
+        return missing if attempt is None else SourceStatus(**{**asdict(missing), **_tried(attempt)})
+    newest, entry = complete[0]
+    verified_at = next((at for point, _ in complete if (at := point.proofs(RESTORED).get(name))), None)
     return SourceStatus(
         name,
         newest.id,
         round((now - newest.created).total_seconds()),
-        proven,
+        verified_at,
         entry.kind,
         vault,
         size=entry.size,
         added=entry.added,
         seconds=_seconds(entry),
-        copies=len(whole),
+        copies=len(complete),
         gone=gone.is_gone(name, entry.kind, points, configured),
-        **_tried(tried or entry),
+        **_tried(attempt or entry),
     )
 
 

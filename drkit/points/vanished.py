@@ -21,35 +21,34 @@ if TYPE_CHECKING:
     from drkit.points.point import Point
     from drkit.points.signing import Verifier
 
-GONE = "is gone"
-CHANGED = "is another one than was sealed"
+GONE = "is missing"
+CHANGED = "was replaced"
 
 
 @dataclass(frozen=True)
 class Vanished:
-    """One archive."""
+    """A sealed archive that is missing or was replaced."""
 
     vault: str
     point: str
     archive: str
     what: str
     archive_id: str = ""
-    """The one that it had, where that is known."""
+    """The original id, if known."""
 
     def __str__(self) -> str:
-        """As people read it."""
         return f"vault {self.vault}, recovery point {self.point}: the archive {self.archive} {self.what}"
 
 
 @dataclass(frozen=True)
 class Looked:
-    """What came of it for one vault."""
+    """The result of comparing one vault with the records."""
 
     vanished: tuple[Vanished, ...]
     due: frozenset[str]
-    """The points with a part there that no rule would have removed, wherever that is known from."""
+    """The points that retention keeps in this vault, whether or not they are listed."""
     accepted: Mapping[str, str]
-    """What was accepted as vanished and is not there again, by name, with its id: others may still tell of it."""
+    """The ids of acknowledged archives that are still missing, by name. Descriptors may still report them."""
 
 
 def look(
@@ -59,18 +58,11 @@ def look(
     rules: Mapping[str, Keep],
     verifier: Verifier,
 ) -> dict[str, Looked]:
-    """Compare what the vaults hold with what descriptors and this machine know of it; by vault.
+    """Compare each vault's listing with the trusted descriptors and local records.
 
-    A part of a point that is gone as a whole is missed where retention keeps it: what it does not keep, another
-    machine has pruned, or an earlier prune that was cut short. A part whose descriptor alone is not there, and was
-    never seen, may be on its way into the vault: nothing of it is lost, and so it is not missed.
-
-    Args:
-        cluster: as archive names spell it.
-        listings: what every vault answered.
-        pins: what this machine remembers of each vault.
-        rules: the retention of each.
-        verifier: descriptors that it does not believe pin nothing.
+    A point that is entirely absent from a vault is reported only if retention keeps it: otherwise another machine or an
+    interrupted prune may have removed it. A descriptor that was never seen in a vault is not reported, because its
+    backup may still be running.
     """
     known = assemble(cluster, [_with(listing, pins[listing.vault]) for listing in listings], verifier)
     return {
@@ -80,33 +72,25 @@ def look(
 
 
 def thinned(points: Sequence[Point], vault: str, rules: Keep, removed: Collection[str] = ()) -> frozenset[str]:
-    """The points of whose part in a vault nothing is left, and which its retention does not keep. Pure.
+    """Return the ids of the points that are entirely absent from a vault because of retention.
 
     Args:
-        points: all that any vault knows of.
-        vault: whose parts.
-        rules: its retention of today.
-        removed: those that it is known to have removed, by whatever rules there were then.
+        points: the points of all vaults.
+        removed: points known to have been pruned, possibly under earlier rules.
     """
-    concerned = [_whole(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)]
-    due = retention.keep(concerned, rules, vault)
+    candidates = [_whole(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)]
+    retained = retention.keep(candidates, rules, vault)
     return frozenset(
         point.id
         for point in points
-        if (point.id not in due or point.id in removed)
+        if (point.id not in retained or point.id in removed)
         and vault not in point.vaults
-        and all((each.name, vault) in point.gone for each in point.summary.stored_sources if each.vault == vault)
+        and all((source.name, vault) in point.gone for source in point.summary.stored_sources if source.vault == vault)
     )
 
 
 def judged(catalogue: Catalogue, rules: Mapping[str, Keep], known: Mapping[str, Pins]) -> Catalogue:
-    """The same, with points that say what of them is gone and is no damage: by retention, or as the user knows.
-
-    Args:
-        catalogue: what the vaults hold.
-        rules: the retention of each vault.
-        known: what this machine remembers of each.
-    """
+    """Return the catalog with pruned and acknowledged archives marked, so they do not count as damage."""
     by_vault = {name: thinned(catalogue.points, name, keep, known[name].removed) for name, keep in rules.items()}
     points = (
         replace(
@@ -121,16 +105,15 @@ def judged(catalogue: Catalogue, rules: Mapping[str, Keep], known: Mapping[str, 
 
 def _accepted(point: Point, known: Mapping[str, Pins]) -> frozenset[tuple[str, str]]:
     return frozenset(
-        (each.name, each.vault)
-        for each in point.summary.stored_sources
-        if (each.name, each.vault) in point.gone
-        and each.vault in known
-        and known[each.vault].accepted.get(each.archive) == each.archive_id
+        (source.name, source.vault)
+        for source in point.summary.stored_sources
+        if (source.name, source.vault) in point.gone
+        and source.vault in known
+        and known[source.vault].accepted.get(source.archive) == source.archive_id
     )
 
 
 def _with(listing: VaultListing, pins: Pins) -> VaultListing:
-    """What the vault holds, and what it held."""
     present = {archive.name: archive.archive_id for archive in listing.archives}
     both = {**pins.archives, **present}
     comments = {**pins.comments, **listing.comments}
@@ -143,35 +126,35 @@ def _look(
     vault = listing.vault
     rollbacks = rollback.accepted(cluster, listing, verifier)
     points = [point for point in points if not any(record.lost(point.id) for record in rollbacks)]
-    concerned = [_whole(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)]
-    due = retention.keep(concerned, rules, vault)
-    # What was seen here and nobody can judge, as under a key that is not believed any more, is missed as well.
-    removable = {point.id for point in concerned} - due.keys() | {*pins.removed}
+    candidates = [_whole(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)]
+    retained = retention.keep(candidates, rules, vault)
+    # A recorded point that cannot be evaluated, such as one signed with an untrusted key, is never removable.
+    removable = {point.id for point in candidates} - retained.keys() | {*pins.removed}
     present = {archive.name: archive.archive_id for archive in listing.archives}
-    here = names.sealed(cluster, present)
+    listed_points = names.sealed(cluster, present)
     sealed = dict(pins.archives)
-    for point in concerned:
+    for point in candidates:
         sealed |= _sealed_in(point, vault)
-    lacking = {name: archive_id for name, archive_id in sealed.items() if present.get(name) != archive_id}
+    mismatched = {name: archive_id for name, archive_id in sealed.items() if present.get(name) != archive_id}
 
-    def missed() -> Iterator[Vanished]:
-        for name, archive_id in sorted(lacking.items()):
+    def unexplained() -> Iterator[Vanished]:
+        for name, archive_id in sorted(mismatched.items()):
             parts = names.parse(name)
             if parts is None or pins.accepted.get(name) == archive_id:
                 continue
             if name not in present and rollback.explained(rollbacks, name):
                 continue
-            if name in present or parts.point in here or parts.point not in removable:
+            if name in present or parts.point in listed_points or parts.point not in removable:
                 yield Vanished(vault, parts.point, name, CHANGED if name in present else GONE, archive_id)
 
     accepted = {name: archive_id for name, archive_id in pins.accepted.items() if present.get(name) != archive_id}
-    return Looked(tuple(missed()), frozenset(due) - {*pins.removed}, accepted)
+    return Looked(tuple(unexplained()), frozenset(retained) - {*pins.removed}, accepted)
 
 
 def _sealed_in(point: Point, vault: str) -> dict[str, str]:
-    return {each.archive: each.archive_id for each in point.summary.stored_sources if each.vault == vault}
+    return {source.archive: source.archive_id for source in point.summary.stored_sources if source.vault == vault}
 
 
 def _whole(point: Point, vault: str) -> Point:
-    """The point as it was before anything of it vanished from this vault."""
-    return replace(point, gone=frozenset(each for each in point.gone if each[1] != vault))
+    """Return the point as if none of its archives were missing from this vault."""
+    return replace(point, gone=frozenset(copy for copy in point.gone if copy[1] != vault))

@@ -1,1 +1,1 @@
-"""PostgreSQL: connections, its own programs, proofs, dumps and a scratch server."""
+"""PostgreSQL connections, dumps, loads, fingerprints and scratch servers."""

@@ -1,8 +1,6 @@
-"""Where a database is dumped: the one who counts in it, and the program that dumps it, in one snapshot.
+"""Protocols for dumping and restoring a database, and their implementation for connection strings.
 
-A database that is reached by its connection string can be restored the same way: ``drkit.postgres.destination``.
-A server is reached over the network by a connection string (``ByDsn``), or from inside its own pod
-(``drkit.cluster.server.InPod``).
+``drkit.cluster.server`` implements the same protocols inside a pod.
 """
 
 from __future__ import annotations
@@ -42,46 +40,44 @@ class Producer(Protocol):
     """A program whose output is a dump."""
 
     def fileno(self) -> int:
-        """Its output."""
         ...
 
     def cut(self) -> None:
-        """End it: whoever reads its output comes to the end of it. Safe from another thread."""
+        """Kill the program, so that readers get EOF. Thread-safe."""
         ...
 
     def finish(self) -> None:
-        """See that it ended well. Raises ``SourceFailed`` with its last words where it did not."""
+        """Wait for the program. Raises ``SourceFailed`` with the end of stderr if it failed."""
         ...
 
 
 class Access(Protocol):
-    """A database, and how it is reached."""
+    """A database that can be dumped."""
 
     @property
     def shown(self) -> str:
-        """For messages."""
         ...
 
     @property
     def address(self) -> str:
-        """Tells two servers apart where nothing better does."""
+        """Identifies the server if its system identifier is unreadable."""
         ...
 
     @property
     def dump_format(self) -> str:
-        """What ``dump`` writes: ``CUSTOM`` or ``DIRECTORY``."""
+        """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT``."""
         ...
 
     def connect(self) -> OwnSession:
-        """A new session. Raises ``SourceFailed``."""
+        """Open a session. Raises ``SourceFailed``."""
         ...
 
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[Producer]:
-        """Start pg_dump with these arguments beside what the format takes; leaving the body ends it.
+        """Start pg_dump with additional arguments. Leaving the block terminates pg_dump.
 
         Raises:
-            SourceFailed: it cannot be started, or failed already.
-            PreflightFailed: there is no pg_dump for a server of this major version.
+            SourceFailed: pg_dump failed or cannot be started.
+            PreflightFailed: no pg_dump supports this major version.
         """
         ...
 
@@ -93,17 +89,15 @@ class PsycopgSession:
         self._connection = connection
 
     def execute(self, query: str, /) -> Rows:
-        """Run one statement to its end."""
-        import psycopg  # noqa: PLC0415 - see Dsn.connect
+        import psycopg  # noqa: PLC0415 - slow import
 
         try:
             return self._connection.execute(query)
         except psycopg.Error as error:
-            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from None
+            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
 
     def scan(self, scans: Sequence[Scan]) -> None:
-        """Run COPY TO statements and record their totals."""
-        import psycopg  # noqa: PLC0415 - see Dsn.connect
+        import psycopg  # noqa: PLC0415 - slow import
 
         try:
             for scan in scans:
@@ -112,18 +106,16 @@ class PsycopgSession:
             raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
 
     def cancel(self) -> None:
-        """End the statement that runs."""
-        with suppress(Exception):  # it has ended, or the connection has: nothing is left to be ended
+        with suppress(Exception):  # the statement or the connection has already ended
             self._connection.cancel_safe(timeout=5)
 
     def close(self) -> None:
-        """End the session."""
         self._connection.close()
 
 
 def _scan(libpq: psycopg.pq.abc.PGconn, scan: Scan) -> None:
     """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
-    from psycopg import errors, pq  # noqa: PLC0415 - see Dsn.connect
+    from psycopg import errors, pq  # noqa: PLC0415 - slow import
 
     def wait(event: int) -> None:
         poll = select.poll()
@@ -160,43 +152,38 @@ def _add_received_rows(libpq: psycopg.pq.abc.PGconn, scan: Scan) -> bool:
 
 @dataclass(frozen=True)
 class ByDsn:
-    """A database by its connection string, to be dumped or restored; the programs are this machine's."""
+    """A database that local client programs dump or restore through a connection string."""
 
     dsn: Dsn
     staging: Path | None
-    """A directory for a parallel dump; left out, nothing touches the disk."""
+    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
     bin_dirs: tuple[Path, ...]
 
     @property
     def shown(self) -> str:
-        """For messages."""
         return self.dsn.shown
 
     @property
     def address(self) -> str:
-        """Its host and port."""
         parameters = self.dsn.parameters
         return f"{parameters.get('host') or parameters.get('hostaddr') or ''}:{parameters.get('port', '5432')}"
 
     @property
     def dump_format(self) -> str:
-        """A stream, or by way of the disk."""
         return CUSTOM if self.staging is None else DIRECTORY
 
     def connect(self) -> PsycopgSession:
-        """A new session."""
-        import psycopg  # noqa: PLC0415 - see Dsn.connect
+        import psycopg  # noqa: PLC0415 - slow import
 
         try:
             return PsycopgSession(self.dsn.connect())
         except psycopg.Error as error:
             raise SourceFailed(
-                f"{self.shown}: {process.tail(str(error))}", "check the dsn, then: drkit check"
-            ) from None
+                f"{self.shown}: {process.tail(str(error))}", "check the dsn, then run: drkit check"
+            ) from error
 
     @contextmanager
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalProgram]:
-        """Start pg_dump."""
         program = programs.client("pg_dump", major, self.bin_dirs)
         with ExitStack() as stack:
             if self.staging is None:
@@ -209,45 +196,36 @@ class ByDsn:
 
     @property
     def database(self) -> str:
-        """Its name."""
         return self.dsn.database
 
     @property
     def application(self) -> str:
-        """What its sessions are called."""
         return self.dsn.application
 
     @property
     def doors(self) -> tuple[str, ...]:
-        """Itself, where it is there, and what every server has."""
         return (self.database, "postgres", "template1")
 
     def server(self) -> ByDsn:
-        """The server: whatever answers there."""
         return self
 
     def of(self, database: str) -> ByDsn:
-        """The same server, another database."""
         return replace(self, dsn=self.dsn.with_database(database))
 
-    def check(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - any format; its disk is out of sight
-        """See that pg_restore is here."""
+    def check(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
         self._pg_restore(major)
 
-    def whole(self, major: int, size: int) -> AbstractContextManager[Sink]:  # noqa: ARG002 - the stream has an end
-        """A load in one transaction."""
+    def whole(self, major: int, size: int) -> AbstractContextManager[Sink]:  # noqa: ARG002 - reads until EOF
         return load.loader(self._pg_restore(major), self.dsn)
 
-    def sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[sections.SectionLoad]:  # noqa: ARG002 - as above
-        """A load in sections, through so many sessions."""
+    def sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[sections.SectionLoad]:  # noqa: ARG002 - reads until EOF
         return sections.loader(dealt.ByConnection(self._pg_restore(major), self.dsn, jobs))
 
     def unpacked(self, major: int, dump: Path, how: str) -> None:
-        """Load a directory dump."""
         load.directory(self._pg_restore(major), self.dsn, dump, how)
 
-    def left(self, error: DrkitError) -> bool:  # noqa: ARG002 - see below
-        """A connection string does not say who is behind it."""
+    def left(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
+        """Return false: a connection string does not identify the server behind it."""
         return False
 
     def _pg_restore(self, major: int) -> list[str]:
@@ -258,20 +236,20 @@ class ByDsn:
             return process.spawn(argv, env=env, pass_fds=descriptors)
 
     def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
-        """A parallel directory dump, whole on disk before the vault sees a byte of it; then streamed as a tar."""
+        """Write a parallel directory dump to disk, then stream it as a tar."""
         argv = [program, "--format=directory", f"--jobs={_JOBS}", "--compress=0", f"--file={dump}", *arguments]
-        dumping = self._spawn(argv)
+        child = self._spawn(argv)
         try:
-            LocalProgram(dumping, self.shown, Path(program).name).finish()
+            LocalProgram(child, self.shown, Path(program).name).finish()
         finally:
-            process.stop(dumping)
-        # The same dump gives the same bytes, so that an unchanged database is deduplicated.
+            process.stop(child)
+        # A reproducible archive lets the vault deduplicate an unchanged database.
         tar = ["tar", "--create", "--file=-", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]
         return process.spawn([*tar, f"--directory={dump}", "."], env=process.clean_environment())
 
 
 class LocalProgram:
-    """A program of this machine whose output is a dump."""
+    """A ``DumpProcess`` on this machine."""
 
     def __init__(self, child: subprocess.Popen[bytes], shown: str, name: str) -> None:
         self._child, self._shown, self._name = child, shown, name
@@ -279,17 +257,14 @@ class LocalProgram:
         self._last_words = process.TailReader(child.stderr)
 
     def fileno(self) -> int:
-        """Its output."""
         assert self._child.stdout is not None  # noqa: S101 - spawn's default is a pipe
         return self._child.stdout.fileno()
 
     def cut(self) -> None:
-        """End it."""
         self._child.kill()
 
     def finish(self) -> None:
-        """See that it ended well."""
         status = self._child.wait()
         if status != 0:
-            what = "was killed" if status < 0 else f"ended with status {status}"
-            raise SourceFailed(f"{self._shown}: {self._name} {what}\n{process.tail(self._last_words.text())}")
+            outcome = "was killed" if status < 0 else f"ended with status {status}"
+            raise SourceFailed(f"{self._shown}: {self._name} {outcome}\n{process.tail(self._last_words.text())}")

@@ -1,4 +1,4 @@
-"""What a database holds, read from its catalog: the facts that a descriptor records and a restore compares."""
+"""Read a database's catalog, and restore the database-level properties that pg_dump omits."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.reln
  order by 1
 """
 
-# What a user's database has beyond an empty one: everything outside the system's schemas that no extension owns.
+# Objects outside the system schemas that no extension owns.
 _USER_OBJECTS = """
 with member as (select classid, objid from pg_catalog.pg_depend where deptype = 'e'),
      space as (select oid, nspname from pg_catalog.pg_namespace
@@ -67,34 +67,29 @@ select * from (
 
 @dataclass(frozen=True)
 class Server:
-    """A server and one database in it: versions, encoding and locale, extensions, and the server's identity."""
+    """Facts about a server and one of its databases."""
 
     version: str
     major: int
     encoding: str
     disk_bytes: int
-    """What the database takes on the server's disk."""
+    """The size of the database on disk."""
     extensions: dict[str, str]
     identity: str
-    """The system identifier; empty where the user may not read it."""
+    """The system identifier, or empty if the user may not read it."""
     clock_offset_seconds: float
-    """Its clock minus this machine's."""
+    """The server's clock minus the local clock."""
 
 
 def describe(session: Session, now: float) -> Server:
-    """Read the facts about the server and database at the other end.
-
-    Args:
-        session: an open session of drkit's own, outside of transactions.
-        now: this machine's time, seconds since 1970.
-    """
+    """Query the server's facts outside a transaction. ``now`` is the local Unix time."""
     row = session.execute(
         """select current_setting('server_version'), current_setting('server_version_num')::int / 10000,
                   pg_catalog.pg_encoding_to_char(encoding),
                   extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
              from pg_catalog.pg_database where datname = current_database()"""
     ).fetchone()
-    assert row is not None  # noqa: S101 - the database that answers is in its own list
+    assert row is not None  # noqa: S101 - the current database always exists
     extensions = session.execute("select extname, extversion from pg_catalog.pg_extension order by 1").fetchall()
     return Server(
         version=str(row[0]).split()[0],
@@ -108,7 +103,7 @@ def describe(session: Session, now: float) -> Server:
 
 
 def session(session: Session) -> dict[str, str]:
-    """The settings that show in a dump's text and that pg_dump does not pin itself; its session has them too."""
+    """Return the settings that affect a dump's text and that pg_dump does not set itself."""
     names = ("bytea_output", "xmlbinary")
     row = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names)).fetchone()
     assert row is not None  # noqa: S101 - an expression has one row
@@ -133,7 +128,6 @@ def find_table(session: Session, name: str) -> str | None:
 
 
 def _identity(session: Session) -> str:
-    """Tells two servers apart."""
     try:
         row = session.execute("select system_identifier::text from pg_catalog.pg_control_system()").fetchone()
     except StatementFailed:
@@ -142,12 +136,12 @@ def _identity(session: Session) -> str:
 
 
 def tables(session: Session) -> list[str]:
-    """The quoted names of all tables whose rows a dump holds, largest first."""
+    """Return the quoted names of all dumped tables, largest first."""
     return [str(name) for (name,) in session.execute(_TABLES)]
 
 
 def stands_still(session: Session) -> bool:
-    """Whether the server is a standby that somebody keeps from following its primary."""
+    """Return whether the server is a standby with paused WAL replay."""
     row = session.execute(
         """select case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_is_wal_replay_paused() else false end"""
     ).fetchone()
@@ -155,10 +149,9 @@ def stands_still(session: Session) -> bool:
 
 
 def rewritten(session: Session) -> list[str]:
-    """The tables that have another file now than the session's snapshot knows.
+    """Return the tables that were truncated or rewritten after the session's snapshot.
 
-    Whoever looks with a snapshot from before a TRUNCATE, or an ALTER TABLE that writes the table anew, finds it empty,
-    though it never was to anybody else (PostgreSQL, "Caveats" of concurrency control).
+    Such tables appear empty in the snapshot (PostgreSQL, "Concurrency Control", "Caveats").
     """
     rows = session.execute(
         """select oid::pg_catalog.regclass::text from pg_catalog.pg_class
@@ -169,31 +162,31 @@ def rewritten(session: Session) -> list[str]:
 
 
 def sequences(session: Session) -> list[tuple[str, int]]:
-    """Quoted name and step of all sequences that a dump holds, those that cycle apart."""
+    """Return the quoted name and increment of all dumped sequences that do not cycle."""
     return [(str(name), int(step)) for name, step in session.execute(_SEQUENCES)]
 
 
 def user_objects(session: Session) -> list[tuple[str, str]]:
-    """Kind and quoted name of everything that an empty database would not have."""
+    """Return the kind and quoted name of every object that an empty database would not have."""
     return [(str(kind), str(name)) for kind, name in session.execute(_USER_OBJECTS)]
 
 
 def roles(session: Session) -> list[str]:
-    """The roles that own something in the database or are named in its privileges and policies, and their members.
+    """Return the roles in the database's ownerships, privileges and policies, and their members.
 
-    Whoever logs in may have all rights from a role that it is a member of, and be named nowhere itself.
-    Dependencies on the bootstrap superuser are not recorded (it is pinned), so it always counts.
+    A login role may have all its privileges through membership. The bootstrap superuser is always included, because
+    PostgreSQL records no dependencies on it.
     """
     rows = session.execute(
-        """with recursive meant (oid) as (
+        """with recursive needed (oid) as (
                select oid from pg_catalog.pg_roles where oid = 10
                union select r.oid from pg_catalog.pg_shdepend d join pg_catalog.pg_roles r on r.oid = d.refobjid
                 where d.refclassid = 'pg_catalog.pg_authid'::regclass and r.rolname !~ '^pg_'
                   and (d.dbid = (select oid from pg_catalog.pg_database where datname = current_database())
                        or d.classid = 'pg_catalog.pg_database'::regclass
                           and d.objid = (select oid from pg_catalog.pg_database where datname = current_database()))
-               union select m.member from pg_catalog.pg_auth_members m join meant on m.roleid = meant.oid
+               union select m.member from pg_catalog.pg_auth_members m join needed on m.roleid = needed.oid
            )
-           select rolname from pg_catalog.pg_roles join meant using (oid) order by 1"""
+           select rolname from pg_catalog.pg_roles join needed using (oid) order by 1"""
     )
     return [str(name) for (name,) in rows]

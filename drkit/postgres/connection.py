@@ -1,4 +1,4 @@
-"""How a PostgreSQL database is reached, with the password kept out of arguments, environments and files."""
+"""Connect to PostgreSQL without exposing the password in arguments, environment variables or files."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     import psycopg
 
 APPLICATION = "drkit"
-"""What sessions are called in their server."""
+"""The default ``application_name``."""
 _CONNECT_SECONDS = 15
 _LENT = (
-    "a pooler in transaction mode answers there, and what is set for a dump or a load would stay in sessions that "
-    "applications get next: expected the server itself, or a pooler in session mode"
+    "this address is a pooler in transaction mode, which would leak drkit's session settings to applications: "
+    "connect to the server itself, or to a pooler in session mode"
 )
 _LOOKS = 3
-"""A pooler that gives its sessions in turn may give each client its own again, once."""
+"""A round-robin pooler may give each client its previous backend once."""
 
 SAFE_SETTINGS = {
     "search_path": "",
@@ -48,7 +48,7 @@ class Dsn:
     parameters: Mapping[str, str]
     password: str | None
     application: str = APPLICATION
-    """What its sessions are called in the server, and those of PostgreSQL's programs."""
+    """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
     """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
 
@@ -57,25 +57,23 @@ class Dsn:
 
     @property
     def database(self) -> str:
-        """The database's name; libpq's default is the user's."""
+        """The database name, which libpq defaults to the user name."""
         return self.parameters.get("dbname") or self.parameters.get("user") or ""
 
     @property
     def shown(self) -> str:
-        """For messages: ``user@host:port/database``."""
         host = self.parameters.get("host") or self.parameters.get("hostaddr") or "local socket"
         port = self.parameters.get("port", "5432")
         return f"{self.parameters.get('user', '')}@{host}:{port}/{self.database}"
 
     def with_database(self, name: str) -> Dsn:
-        """The same server and user, another database."""
         return replace(self, parameters={**self.parameters, "dbname": name})
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
-        """A new connection, of which each statement is a transaction of its own.
+        """Open a connection in autocommit mode.
 
         Raises:
-            psycopg.OperationalError: the server refused or does not answer, or a pooler in transaction mode does.
+            psycopg.OperationalError: the connection failed, or leads to a pooler in transaction mode.
         """
         connection = self._connect()
         try:
@@ -89,14 +87,9 @@ class Dsn:
         return connection
 
     def _see_own(self, connection: psycopg.Connection[Any]) -> None:
-        """See that nobody else gets the session that a connection has.
+        import psycopg  # noqa: PLC0415 - slow import
 
-        Raises:
-            psycopg.OperationalError: a pooler lends it.
-        """
-        import psycopg  # noqa: PLC0415 - see _connect
-
-        # A pooler tells its clients of no real session: only behind one there is more to ask.
+        # A pooler reports a fake backend PID, so a match means a direct connection.
         if _session(connection) == connection.info.backend_pid:
             return
         with self._connect() as other:
@@ -104,7 +97,7 @@ class Dsn:
                 raise psycopg.OperationalError(_LENT)
 
     def _connect(self) -> psycopg.Connection[tuple[Any, ...]]:
-        import psycopg  # noqa: PLC0415 - a quarter of a second that `drkit --help` need not pay
+        import psycopg  # noqa: PLC0415 - slow import
 
         parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **self.parameters}
         if self.password is not None:
@@ -117,41 +110,39 @@ class Dsn:
 
 
 def _is_lent(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:
-    """Whether a pooler lends sessions of the server for a transaction: one client's is then another's soon."""
-    own = _session(connection)
+    """Return whether backends move between the two connections."""
+    own_pid = _session(connection)
     for _ in range(_LOOKS):
         with other.transaction():
-            if _session(other) == own or _session(connection) != own:
+            if _session(other) == own_pid or _session(connection) != own_pid:
                 return True
     return False
 
 
 def _session(connection: psycopg.Connection[Any]) -> int:
-    """Which session of the server answers."""
     row = connection.execute("select pg_catalog.pg_backend_pid()").fetchone()
     assert row is not None  # noqa: S101 - a function call has one row
     return int(row[0])
 
 
 def parse(text: str, what: str) -> Dsn:
-    """Read a connection string, an address (``postgresql://…``) or keywords (``host=… dbname=…``).
+    """Parse a connection string in URI or keyword format.
 
     Args:
-        text: the connection string.
-        what: its name in messages, such as ``databases.billing.dsn``.
+        setting: the name for error messages, such as ``databases.billing.dsn``.
 
     Raises:
-        ConfigurationError: libpq does not understand it.
+        ConfigurationError: the string is invalid.
     """
-    import psycopg  # noqa: PLC0415 - see Dsn.connect
-    from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415 - see Dsn.connect
+    import psycopg  # noqa: PLC0415 - slow import
+    from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415 - slow import
 
     try:
-        # A NUL would end the string for libpq, in silence.
+        # libpq would silently truncate the string at a NUL.
         text = text.replace("\0", "\N{REPLACEMENT CHARACTER}=")
         parameters = {key: str(value) for key, value in conninfo_to_dict(text).items() if value is not None}
     except psycopg.ProgrammingError:
-        # libpq's words repeat the string, password and all.
+        # libpq's error quotes the string, including the password.
         raise ConfigurationError(
             f"{what}: not a PostgreSQL connection string", "expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
         ) from None
@@ -163,33 +154,31 @@ def parse(text: str, what: str) -> Dsn:
 
 @contextmanager
 def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
-    """Environment and descriptors with which PostgreSQL's programs reach ``dsn``.
+    """Yield the environment and file descriptors that a client program needs to connect to ``dsn``.
 
-    The password is in a file that exists in memory alone and only while someone has it open; libpq reads it as a
-    password file (libpq, "The Password File").
+    The password is passed in an in-memory file (libpq, "The Password File").
     """
     env = process.clean_environment()
     env.update(_variables(dsn))
     env["PGAPPNAME"] = dsn.application
     env.setdefault("PGCONNECT_TIMEOUT", str(_CONNECT_SECONDS))
-    # Times are written in the session's zone: in one zone everywhere, equal contents give equal dumps.
+    # Timestamps are dumped in the session's time zone. A fixed zone makes dumps reproducible.
     env["PGTZ"] = "UTC"
     if dsn.password is None:
         yield env, ()
         return
-    memory = os.memfd_create("pgpass")
+    passfile = os.memfd_create("pgpass")
     try:
-        os.fchmod(memory, 0o600)
+        os.fchmod(passfile, 0o600)
         escaped = dsn.password.replace("\\", "\\\\").replace(":", "\\:")
-        os.write(memory, f"*:*:*:*:{escaped}\n".encode())
-        yield {**env, "PGPASSFILE": f"/proc/self/fd/{memory}"}, (memory,)
+        os.write(passfile, f"*:*:*:*:{escaped}\n".encode())
+        yield {**env, "PGPASSFILE": f"/proc/self/fd/{passfile}"}, (passfile,)
     finally:
-        os.close(memory)
+        os.close(passfile)
 
 
 def _variables(dsn: Dsn) -> dict[str, str]:
-    """Libpq's environment variable for each parameter that has one."""
-    from psycopg import pq  # noqa: PLC0415 - see Dsn.connect
+    from psycopg import pq  # noqa: PLC0415 - slow import
 
     names = {option.keyword.decode(): option.envvar for option in pq.Conninfo.get_defaults()}
     variables = {}

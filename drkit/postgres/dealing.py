@@ -1,8 +1,7 @@
-"""The rows of a data script, dealt to several sessions at once: one COPY keeps one processor of the server busy.
+"""Load table rows through several sessions in parallel, since one COPY uses only one server core.
 
-A script is what ``pg_restore --section=data --file=-`` prints: settings, ``COPY … FROM stdin`` blocks, sequence
-values, large objects. In COPY's text format a line is a row (PostgreSQL, "COPY", "Text Format"), so a table's lines
-may go to any session, and the order of rows in a table means nothing.
+The input is the script from ``pg_restore --section=data --file=-``. In COPY's text format each line is a row
+(PostgreSQL, "COPY", "Text Format") and row order is irrelevant, so any session can load any line.
 """
 
 from __future__ import annotations
@@ -28,43 +27,39 @@ _QUOTED = re.compile(rb"\"[^\"]*\"|'[^']*'")
 _END = b"\\.\n"
 _FOR_EVERY_SESSION = (b"SET ", b"SELECT pg_catalog.set_config(")
 _COMMENT = (b"--", b"\\restrict ", b"\\unrestrict ")
-"""Lines that are for people, or for psql alone."""
+"""Comments and psql meta-commands."""
 _WAITING = 4
-"""Blocks that may wait for a session, so that memory stays small."""
 _STOP_SECONDS = 10.0
 
 
 class _Abandoned(Exception):
-    """Leaves a COPY without completing it."""
+    """Aborts a COPY."""
 
 
 class Worker(Protocol):
-    """What a dealer gives its pieces to, each in order."""
+    """Executes statements and COPY data in order."""
 
     @property
     def error(self) -> Exception | None:
-        """What went wrong."""
         ...
 
     def execute(self, statement: bytes) -> None:
-        """Run a statement."""
         ...
 
     def copy(self, statement: bytes, rows: bytes) -> None:
-        """Give rows, or a part of one, to a COPY."""
+        """Queue data for a COPY statement. The data may end within a row."""
         ...
 
     def waiting(self) -> int:
-        """How many pieces it has yet to take."""
         ...
 
     def finish(self) -> None:
-        """Wait until everything is done."""
+        """Wait until the queue is processed."""
         ...
 
 
 class Session(threading.Thread):
-    """One connection and what is to be done on it, in order. Statements run alone; rows of a table share one COPY."""
+    """A ``CopyWorker`` with its own connection. Consecutive blocks of a table share one COPY."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(name="load", daemon=True)
@@ -75,25 +70,21 @@ class Session(threading.Thread):
         self.start()
 
     def execute(self, statement: bytes) -> None:
-        """Run a statement."""
         self._todo.put((statement, None))
 
     def copy(self, statement: bytes, rows: bytes) -> None:
-        """Give rows, or a part of one, to a COPY."""
         self._todo.put((statement, rows))
 
     def waiting(self) -> int:
-        """How many blocks it has yet to take."""
         return self._todo.qsize()
 
     def finish(self) -> None:
-        """Wait until everything is done."""
         self._todo.put(None)
         self.join()
         self._connection.close()
 
     def stop(self) -> None:
-        """End it, whatever it is doing."""
+        """Cancel the running statement and stop the thread."""
         self.error = self.error or _Abandoned()
         with suppress(Exception):
             self._connection.cancel()
@@ -104,12 +95,12 @@ class Session(threading.Thread):
             self._connection.close()
 
     def run(self) -> None:
-        """Take what comes; after an error only to throw it away, so that nobody waits."""
+        """Process the queue. After an error, keep draining it so that the producer does not block."""
         try:
             task = self._next()
             while task is not None:
                 task = self._one(*task)
-        except Exception as error:  # noqa: BLE001 - reported by whoever waits for this session
+        except Exception as error:  # noqa: BLE001 - reported by the dispatcher
             self.error = self.error or error
             while not self._ended:
                 self._next()
@@ -120,7 +111,7 @@ class Session(threading.Thread):
         return task
 
     def _one(self, statement: bytes, rows: bytes | None) -> tuple[bytes, bytes | None] | None:
-        """Run one statement, with all rows that follow for it; returns the task after it."""
+        """Run a statement with all of its queued rows, and return the next task."""
         if rows is None:
             self._connection.execute(statement)
             return self._next()
@@ -134,7 +125,7 @@ class Session(threading.Thread):
 
 
 class Dealer:
-    """Takes a data script in blocks of any size and gives each piece to a session."""
+    """Distributes a streamed data script over workers. Both methods raise ``RestoreFailed``."""
 
     def __init__(self, sessions: Sequence[Worker]) -> None:
         self._sessions = sessions
@@ -145,11 +136,6 @@ class Dealer:
         self._statement = b""
 
     def feed(self, block: bytes) -> None:
-        """Take the next bytes.
-
-        Raises:
-            RestoreFailed: the server refused something.
-        """
         self._see_errors()
         data = self._pending + block
         more = True
@@ -158,13 +144,9 @@ class Dealer:
         self._pending = data
 
     def end(self) -> None:
-        """See that the script and every session came to their ends.
-
-        Raises:
-            RestoreFailed: they did not.
-        """
+        """Check that the script was complete, and wait for the workers."""
         if self._copy is not None or self._pending or self._statement:
-            raise RestoreFailed("pg_restore's script ended in the middle")
+            raise RestoreFailed("pg_restore's script is truncated")
         for session in self._sessions:
             session.finish()
         self._see_errors()
@@ -175,13 +157,13 @@ class Dealer:
                 raise RestoreFailed(f"loading failed: {tail(str(session.error))}")
 
     def _rows(self, copy: bytes, data: bytes) -> tuple[bytes, bool]:
-        """Deal rows up to the end mark, keeping back what may be its beginning."""
+        """Dispatch rows up to the end marker, holding back bytes that may start the marker."""
         if self._line_begins and data.startswith(_END):
             end = 0
         else:
-            # Most blocks have no backslash at all, which is known a hundred times sooner.
-            found = data.find(b"\n" + _END) if b"\\" in data else -1
-            end = -1 if found < 0 else found + 1
+            # Most blocks have no backslash, and checking for one is 100 times faster.
+            index = data.find(b"\n" + _END) if b"\\" in data else -1
+            end = -1 if index < 0 else index + 1
         if end >= 0:
             self._deal(copy, data[:end])
             self._copy = None
@@ -193,7 +175,7 @@ class Dealer:
         return data, False
 
     def _deal(self, copy: bytes, piece: bytes) -> None:
-        """The rest of a row goes where its beginning went, whole rows to the session with the least to do."""
+        """Send the rest of a split row to the same worker, and new rows to the least busy worker."""
         if not self._line_begins:
             rest = piece.find(b"\n") + 1 or len(piece)
             self._give(copy, piece[:rest])
@@ -213,7 +195,7 @@ class Dealer:
         line, rest = data[: end + 1], data[end + 1 :]
         if not self._statement and (line == b"\n" or line.startswith(_COMMENT)):
             return rest, True
-        # A name in double quotes and a string in single ones may hold newlines.
+        # Quoted identifiers and strings may contain newlines.
         self._statement += line
         if not line.endswith(b";\n") or _quote_is_open(self._statement):
             return rest, True
@@ -221,13 +203,13 @@ class Dealer:
         if _COPY.match(statement):
             self._copy, self._line_begins = statement, True
         else:
-            everywhere = statement.startswith(_FOR_EVERY_SESSION)
-            for session in self._sessions if everywhere else self._sessions[:1]:
+            broadcast = statement.startswith(_FOR_EVERY_SESSION)
+            for session in self._sessions if broadcast else self._sessions[:1]:
                 session.execute(statement)
         return rest, True
 
 
 def _quote_is_open(statement: bytes) -> bool:
-    """Whether a name or a string goes on; a doubled quote inside ends one and begins the next, which is the same."""
+    """Return whether a quote is unclosed. A doubled quote counts as closing and reopening."""
     rest = _QUOTED.sub(b"", statement)
     return b'"' in rest or b"'" in rest

@@ -1,4 +1,4 @@
-"""A dump's sections by this machine's pg_restore, the rows dealt to several sessions (``drkit.postgres.dealing``)."""
+"""Run the sections of a dump with the local pg_restore."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from drkit.postgres.dealing import Dealer, Session
 from drkit.postgres.load import DEADLINE, arguments, session
 from drkit.postgres.sections import DEFINITIONS, LATER, ROWS, remaining
 from drkit.sink import Sink
-from drkit.vault import gate
+from drkit.sources.passing import write_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -26,60 +26,51 @@ _LIST_SECONDS = 600.0
 
 
 class ByConnection:
-    """The ``Sections`` of a database by its connection string.
-
-    Args:
-        program: pg_restore.
-        dsn: the database.
-        jobs: how many sessions load at a time.
-    """
+    """A ``SectionRunner`` that uses the local pg_restore and ``jobs`` parallel sessions."""
 
     def __init__(self, program: Sequence[str], dsn: Dsn, jobs: int) -> None:
         self._program, self._dsn, self._jobs = program, dsn, jobs
 
     def definitions(self) -> Sink:
-        """Make the tables."""
         with session(self._dsn) as (env, descriptors):
             return Sink(arguments(self._program, self._dsn.database, DEFINITIONS), env, descriptors)
 
     def rows(self) -> DealtRows:
-        """Load the rows."""
         return DealtRows(self._program, self._dsn, self._jobs)
 
     def later(self, head: bytes) -> None:
-        """Indexes, constraints, triggers and privileges; pg_restore keeps to their order, several at a time."""
         with _in_memory(head) as (archive, path):
-            wanted = remaining(self._listed(LATER, archive, path), self._listed([], archive, path))
-            if not wanted:
+            entries = remaining(self._listed(LATER, archive, path), self._listed([], archive, path))
+            if not entries:
                 return
             with (
-                _in_memory("\n".join(wanted).encode()) as (chosen, chosen_path),
+                _in_memory("\n".join(entries).encode()) as (use_list, use_list_path),
                 session(self._dsn) as (env, descriptors),
             ):
-                extra = [f"--jobs={self._jobs}", f"--use-list={chosen_path}", path]
-                done = process.run(
+                extra = [f"--jobs={self._jobs}", f"--use-list={use_list_path}", path]
+                result = process.run(
                     arguments(self._program, self._dsn.database, extra),
                     deadline=DEADLINE,
                     env=env,
-                    pass_fds=(*descriptors, archive, chosen),
+                    pass_fds=(*descriptors, archive, use_list),
                 )
-        if done.status != 0:
-            raise RestoreFailed(f"pg_restore ended with status {done.status}\n{process.tail(done.stderr)}")
+        if result.status != 0:
+            raise RestoreFailed(f"pg_restore ended with status {result.status}\n{process.tail(result.stderr)}")
 
     def _listed(self, extra: Sequence[str], archive: int, path: str) -> list[str]:
-        done = process.run(
+        result = process.run(
             [*self._program, "--list", *extra, path],
             deadline=_LIST_SECONDS,
             env=process.clean_environment(),
             pass_fds=[archive],
         )
-        if done.status != 0:
-            raise RestoreFailed(f"pg_restore --list ended with status {done.status}\n{process.tail(done.stderr)}")
-        return done.stdout.decode(errors="replace").splitlines()
+        if result.status != 0:
+            raise RestoreFailed(f"pg_restore --list ended with status {result.status}\n{process.tail(result.stderr)}")
+        return result.stdout.decode(errors="replace").splitlines()
 
 
 class DealtRows:
-    """The rows of an archive, through so many sessions at a time."""
+    """A ``DataLoader`` that uses ``jobs`` parallel sessions."""
 
     def __init__(self, program: Sequence[str], dsn: Dsn, jobs: int) -> None:
         self._error: Exception | None = None
@@ -98,31 +89,20 @@ class DealtRows:
             self._cleanup = cleanup.pop_all()
 
     def write(self, block: bytes) -> None:
-        """Take the next bytes.
-
-        Raises:
-            RestoreFailed: the server or pg_restore refused something.
-        """
         self._see_error()
         try:
             self._script.write(block)
         except RestoreFailed:
-            self._see_error()  # what made it end counts for more
+            self._see_error()  # prefer the root cause
             raise
 
     def finish(self) -> None:
-        """See that all rows are there.
-
-        Raises:
-            RestoreFailed: they are not.
-        """
         self._script.finish()
         self._join()
         self._see_error()
         self._dealer.end()
 
     def stop(self) -> None:
-        """End it in any case."""
         self._cleanup.close()
 
     def _join(self) -> None:
@@ -134,9 +114,9 @@ class DealtRows:
             with self._script.output() as script:
                 while block := os.read(script.fileno(), _BLOCK):
                     self._dealer.feed(block)
-        except Exception as error:  # noqa: BLE001 - raised again by the thread that feeds
+        except Exception as error:  # noqa: BLE001 - re-raised by the writing thread
             self._error = error
-            self._script.child.terminate()  # or it would wait for ever to be read
+            self._script.child.terminate()  # otherwise pg_restore blocks on its output
 
     def _see_error(self) -> None:
         if isinstance(self._error, RestoreFailed):
@@ -147,10 +127,10 @@ class DealtRows:
 
 @contextmanager
 def _in_memory(content: bytes) -> Iterator[tuple[int, str]]:
-    """A file that is on no disk: its descriptor, and the path by which a child that inherits it opens it."""
-    memory = os.memfd_create("drkit")
+    """Yield the descriptor of an in-memory file, and its path for a child that inherits the descriptor."""
+    descriptor = os.memfd_create("drkit")
     try:
-        gate.write_all(memory, memoryview(content))
-        yield memory, f"/proc/self/fd/{memory}"
+        write_all(descriptor, memoryview(content))
+        yield descriptor, f"/proc/self/fd/{descriptor}"
     finally:
-        os.close(memory)
+        os.close(descriptor)

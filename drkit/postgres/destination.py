@@ -1,8 +1,4 @@
-"""Where a database is restored: who asks and tells its server, and the programs that load it.
-
-A server is reached over the network by a connection string (``drkit.postgres.access.ByDsn``), or from inside its own
-pod (``drkit.cluster.server.InPod``). The steps of a restore, ``drkit.restore.databases``, are the same for both.
-"""
+"""Protocols for restoring a database."""
 
 from __future__ import annotations
 
@@ -17,115 +13,91 @@ if TYPE_CHECKING:
 
 
 class Load(Protocol):
-    """Takes a dump in custom format, block by block."""
+    """Loads a custom-format dump from a stream. Both methods raise ``RestoreFailed``."""
 
     def write(self, block: bytes) -> None:
-        """Take the next bytes. Raises ``RestoreFailed`` where the server or a program refused something."""
         ...
 
     def finish(self) -> None:
-        """Load what remains, and see that everything ended well. Raises ``RestoreFailed`` where it did not."""
+        """Complete the load and check that it succeeded."""
         ...
 
 
 class Server(Protocol):
-    """One running server, and a database in it, which need not be there yet."""
+    """A running server and a database to restore into, which need not exist yet.
+
+    In all methods, ``major`` is the higher of the server's and the dump's major version, and ``size`` is the dump's
+    size in bytes.
+    """
 
     @property
     def shown(self) -> str:
-        """For messages."""
         ...
 
     @property
     def database(self) -> str:
-        """The database's name."""
         ...
 
     @property
     def application(self) -> str:
-        """What sessions are called in the server: by that a restore knows its own (``drkit.restore.remains``)."""
+        """The ``application_name`` by which a restore recognizes its own sessions."""
         ...
 
     @property
     def doors(self) -> tuple[str, ...]:
-        """The databases to ask about the whole server in: the first that lets us in."""
+        """The databases to try, in order, for server-wide queries."""
         ...
 
     def of(self, database: str) -> Server:
-        """The same server, another database."""
         ...
 
     def connect(self) -> OwnSession:
-        """A new session. Raises ``SourceFailed``."""
+        """Open a session. Raises ``SourceFailed``."""
         ...
 
     def check(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
-        """See that the programs and the room for a load are there, touching nothing.
+        """Check for the required programs and disk space, without changing anything.
 
         Args:
-            major: of the server or of the dump, whichever is higher.
-            dump_format: the dump's.
-            disk_bytes: what the database took on its old server; nothing where nobody knows.
+            disk_bytes: the size of the original database, if known.
 
         Raises:
-            PreflightFailed: they are not.
+            PreflightFailed: a requirement is not met.
         """
         ...
 
     def whole(self, major: int, size: int) -> AbstractContextManager[Load]:
-        """A load in one transaction: cut short at any instant, it leaves nothing.
-
-        Args:
-            major: see ``check``.
-            size: how many bytes the dump has.
-        """
+        """Start a load that leaves nothing behind if it is interrupted."""
         ...
 
     def sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[Load]:
-        """A load into a database that nobody else uses, as fast as it goes; cut short, it leaves a part.
-
-        Args:
-            major: see ``check``.
-            size: how many bytes the dump has.
-            jobs: how many things are done at a time.
-        """
+        """Start a faster, non-atomic load into a database that is not in use."""
         ...
 
     def unpacked(self, major: int, dump: Path, how: str) -> None:
-        """Load a directory dump that was unpacked on this machine.
+        """Load a local directory dump. Raises ``RestoreFailed``.
 
         Args:
-            major: see ``check``.
-            dump: its directory.
-            how: ``--single-transaction`` or ``--jobs=…``.
-
-        Raises:
-            RestoreFailed: pg_restore did not end well.
+            mode_option: ``--single-transaction`` or ``--jobs=…``.
         """
         ...
 
     def left(self, error: DrkitError) -> bool:
-        """Whether it has gone, or another has taken its place: what was begun on it can be begun on that one.
-
-        Args:
-            error: what was met on it.
-        """
+        """Return whether the server was lost or replaced, so that the work can restart on its successor."""
         ...
 
 
 class Destination(Protocol):
-    """A database of the target. Which server it is on may change in the course of a restore."""
+    """A target database, whose server may change during a restore."""
 
     @property
     def shown(self) -> str:
-        """For messages."""
         ...
 
     @property
     def database(self) -> str:
-        """The database's name."""
         ...
 
     def server(self) -> Server:
-        """The server that it is on now. Raises ``SourceFailed`` where there is none."""
+        """Return the current server. Raises ``SourceFailed`` if there is none."""
         ...

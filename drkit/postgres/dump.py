@@ -1,4 +1,4 @@
-"""One database as one consistent stream: pg_dump in a snapshot that drkit holds, and counts in, itself."""
+"""Stream a database with pg_dump, and take its fingerprint in the same snapshot."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _TABLES_IN_A_LOCK = 500
 
 
 class TablesBusy(StartAgain):
-    """Another session waits to change a table between our lock and pg_dump's; a new snapshot resolves it."""
+    """Another session locked or changed a table while the dump started. Retry with a new snapshot."""
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What a dump's descriptor entry says beside the bytes."""
+    """The metadata of a dump, as stored in the descriptor."""
 
     proof: proof.Proof
     versions: dict[str, Any]
@@ -36,14 +36,14 @@ class Facts:
     disk_bytes: int
     properties: properties.Properties
     session: dict[str, str]
-    """Settings of pg_dump's session that show in a dump's text."""
+    """The session settings that affect the dump's text."""
     clock_offset_seconds: float
     server_identity: str
 
 
 @dataclass
 class DatabaseDump:
-    """A running dump of one database; a ``Stream`` for the vault. Made by ``start``; always ``close`` it."""
+    """A running dump, created by ``start_dump``. The caller must ``close`` it."""
 
     access: Access
     server: catalog.Server
@@ -59,26 +59,25 @@ class DatabaseDump:
     _count_error: Exception | None = None
 
     def fileno(self) -> int:
-        """The dump's bytes."""
-        assert self._producer is not None  # noqa: S101 - started by start()
+        assert self._producer is not None  # noqa: S101 - set by _begin()
         return self._producer.fileno()
 
     def finish(self) -> None:
-        """See that pg_dump ended well and that the counts are there."""
-        assert self._producer is not None  # noqa: S101 - started by start()
+        """Wait for pg_dump and the row counts. Raises ``SourceFailed`` if either failed."""
+        assert self._producer is not None  # noqa: S101 - set by _begin()
         try:
             self._producer.finish()
         except SourceFailed as error:
             # A failed count aborts the transaction, and with it the snapshot: then the count has the real cause.
             if self._count_error is None or "SET TRANSACTION SNAPSHOT" not in error.message:
                 raise self._judged(error) from None
-        assert self._counter is not None  # noqa: S101 - started by start()
+        assert self._counter is not None  # noqa: S101 - set by _begin()
         self._counter.join()
         if self._count_error is not None:
             raise SourceFailed(f"{self.access.shown}: counting rows failed: {self._count_error}") from self._count_error
 
     def facts(self) -> Facts:
-        """What to put into the descriptor; valid after ``finish``."""
+        """Return the metadata for the descriptor. Valid after ``finish``."""
         return Facts(
             proof=self._proof,
             versions={"postgresql": self.server.version, "extensions": self.server.extensions},
@@ -92,13 +91,12 @@ class DatabaseDump:
         )
 
     def cut(self) -> None:
-        """Let it fail now, where the server has gone without a word. Safe from another thread."""
+        """Make the dump fail now, for a server that disappeared silently. Thread-safe."""
         self._session.cancel()
         if self._producer is not None:
             self._producer.cut()
 
     def close(self) -> None:
-        """End what still runs and leave nothing behind, whatever happened."""
         self._cleanup.close()
         self._session.cancel()
         if self._counter is not None:
@@ -106,11 +104,11 @@ class DatabaseDump:
         self._session.close()
 
     def _begin(self) -> None:
-        """Take a snapshot, keep every table from being dropped in it, and start pg_dump on it."""
+        """Export a snapshot, lock all tables, and start pg_dump and the row counts."""
         if catalog.stands_still(self._session):
             raise SourceFailed(
-                f"{self.access.shown}: a standby whose replay is paused: it would be backed up as it was then",
-                "let it go on (select pg_wal_replay_resume()), or name the primary",
+                f"{self.access.shown}: WAL replay is paused on this standby, so the backup would be stale",
+                "resume replay (select pg_wal_replay_resume()), or back up the primary",
             )
         self._session.execute("begin isolation level repeatable read, read only")
         row = self._session.execute("select pg_catalog.pg_export_snapshot()").fetchone()
@@ -121,7 +119,7 @@ class DatabaseDump:
         self._lock(catalog.tables(self._session))
         if rewritten := catalog.rewritten(self._session):
             raise TablesBusy(
-                f"{self.access.shown}: truncated or rewritten by somebody while the dump began: {', '.join(rewritten)}"
+                f"{self.access.shown}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}"
             )
         arguments = [f"--snapshot={row[0]}", f"--lock-wait-timeout={_LOCK_SECONDS * 1000}", "--no-password"]
         # Otherwise the database's own settings choose both.
@@ -134,22 +132,22 @@ class DatabaseDump:
         self._counter.start()
 
     def _lock(self, names: list[str]) -> None:
-        """ACCESS SHARE, as pg_dump takes it: held until the rows are counted, so that a DROP waits for us."""
+        """Take ACCESS SHARE locks like pg_dump, so that a DROP waits until the rows are counted."""
         self._session.execute(f"set local lock_timeout = '{_LOCK_SECONDS}s'")
-        for begin in range(0, len(names), _TABLES_IN_A_LOCK):
-            some = ", ".join(f"only {name}" for name in names[begin : begin + _TABLES_IN_A_LOCK])
-            self._session.execute(f"lock table {some} in access share mode")
+        for offset in range(0, len(names), _TABLES_IN_A_LOCK):
+            batch = ", ".join(f"only {name}" for name in names[offset : offset + _TABLES_IN_A_LOCK])
+            self._session.execute(f"lock table {batch} in access share mode")
         self._session.execute("set local lock_timeout = 0")
 
     def _count(self) -> None:
         try:
             self._proof = {**self._proof, **proof.take(self._session, content=self.content)}
-        except Exception as error:  # noqa: BLE001 - carried to finish(), which raises it in the thread that can act on it
+        except Exception as error:  # noqa: BLE001 - re-raised by finish()
             self._count_error = error
 
     def _judged(self, error: SourceFailed) -> SourceFailed:
         if "LOCK TABLE" in error.message and "timeout" in error.message:
-            return TablesBusy(f"{self.access.shown}: tables stayed locked by others\n{error.message}")
+            return TablesBusy(f"{self.access.shown}: tables stayed locked by other sessions\n{error.message}")
         return error
 
 
@@ -157,13 +155,12 @@ def start(access: Access, *, content: bool) -> DatabaseDump:
     """Start dumping a database.
 
     Args:
-        access: how it is reached.
-        content: whether the proof shall hold a checksum for each table.
+        content: include a checksum of each table in the fingerprint.
 
     Raises:
-        TablesBusy: as it says; worth another attempt.
+        TablesBusy: concurrent DDL interfered; a retry may succeed.
         SourceFailed: the database cannot be reached or dumped.
-        PreflightFailed: there is no pg_dump that fits.
+        PreflightFailed: no compatible pg_dump is installed.
     """
     session = access.connect()
     dump: DatabaseDump | None = None
@@ -180,6 +177,6 @@ def start(access: Access, *, content: bool) -> DatabaseDump:
             session.close()
         if isinstance(error, StatementFailed):
             busy = error.sqlstate in (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE)
-            raise (TablesBusy if busy else SourceFailed)(f"{access.shown}: {process.tail(str(error))}") from None
+            raise (TablesBusy if busy else SourceFailed)(f"{access.shown}: {process.tail(str(error))}") from error
         raise
     return dump

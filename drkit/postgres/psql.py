@@ -1,8 +1,4 @@
-"""A session held by a psql at the other end of a stream, for servers that are reached from their own pod alone.
-
-psql prints what it is asked as JSON, row by row, so that what comes back is typed and no text can be taken for
-another; after each statement it prints a random marker and how the statement ended.
-"""
+"""A session over psql."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ if TYPE_CHECKING:
 ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password")
 _BLOCK = 64 * 1024
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
-"""Limits an answer that is held in memory: the administrator of a namespace controls the programs in its pods."""
+"""Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
 _QUERIES = ("select", "with", "values", "table")
 
 
@@ -37,11 +33,9 @@ class Answer:
         self._rows = deque(rows)
 
     def fetchone(self) -> Row | None:
-        """The next row; nothing where there is none."""
         return self._rows.popleft() if self._rows else None
 
     def fetchall(self) -> list[Row]:
-        """The rows that are left."""
         return list(self)
 
     def __iter__(self) -> Iterator[Row]:
@@ -50,35 +44,38 @@ class Answer:
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """An object of JSON before it is known whether it is a row, whose columns may have equal names, or a value."""
+    """A JSON object as a list of pairs, because a row may have duplicate column names."""
 
 
 def script(query: str, marker: str) -> str:
-    """What psql is told, so that it answers ``query`` with rows in JSON and says how it ended. Pure."""
+    """Return psql input that prints the query's rows as JSON, then its status between two markers."""
     if query.split(maxsplit=1)[0].lower() in _QUERIES:
-        query = f"select pg_catalog.row_to_json(drkit_row) from ({query}\n) as drkit_row"  # noqa: S608 - the caller's own
-    ending = f"\\echo {marker} :ERROR :SQLSTATE\n\\echo :LAST_ERROR_MESSAGE\n\\echo {marker}\n"
-    return f"{query}\n;\n{ending}"
+        query = f"select pg_catalog.row_to_json(drkit_row) from ({query}\n) as drkit_row"  # noqa: S608 - the query is trusted
+    trailer = f"\\echo {marker} :ERROR :SQLSTATE\n\\echo :LAST_ERROR_MESSAGE\n\\echo {marker}\n"
+    return f"{query}\n;\n{trailer}"
 
 
 def row(line: str) -> Row:
-    """A row from its JSON. Pure."""
+    """Parse one line of ``row_to_json`` output."""
     return tuple(_value(value) for _, value in json.loads(line, object_pairs_hook=_Pairs))
 
 
 def _value(value: Any) -> Any:
     if isinstance(value, _Pairs):
-        return {name: _value(each) for name, each in value}
-    return [_value(each) for each in value] if isinstance(value, list) else value
+        return {name: _value(item) for name, item in value}
+    return [_value(item) for item in value] if isinstance(value, list) else value
 
 
 class PsqlSession:
-    """A session over a running psql that has ``ARGUMENTS``.
+    """A ``ManagedSession`` over psql, for servers that are reachable only inside their pod.
+
+    psql prints rows as JSON, which keeps values typed and unambiguous. A random marker and the status follow each
+    statement.
 
     Args:
-        running: the psql.
-        cut: cuts it off, from another thread.
-        end: ends it and what was opened for it.
+        running: a psql started with ``PSQL_ARGUMENTS``.
+        abort: drops the connection, from any thread.
+        cleanup: terminates psql and releases its resources.
     """
 
     def __init__(self, running: Execution, cut: Callable[[], None], end: Callable[[], None]) -> None:
@@ -88,11 +85,6 @@ class PsqlSession:
         self._bytes_left = math.inf
 
     def execute(self, query: str, /) -> Answer:
-        """Run one statement to its end.
-
-        Raises:
-            StatementFailed: the server refused it, or psql has ended.
-        """
         marker = f"drkit-{secrets.token_hex(16)}"
         self._bytes_left = MAX_OUTPUT_BYTES
         self._send(script(query, marker))
@@ -109,12 +101,12 @@ class PsqlSession:
             StatementFailed: the server refused one, or psql has ended. The session is unusable afterwards.
         """
         marker = f"drkit-{secrets.token_hex(16)}"
-        end = marker.encode()
+        cleanup = marker.encode()
         self._send("".join(script(scan.statement, marker) + "\\echo :ROW_COUNT\n" for scan in scans))
         for scan in scans:
             # Rows are printed only for a checksum. Tables have any size, and their rows are not kept.
             self._bytes_left = MAX_OUTPUT_BYTES if scan.checksum is None else math.inf
-            while not (line := self._raw_line()).startswith(end):
+            while not (line := self._raw_line()).startswith(cleanup):
                 scan.add([line + b"\n"])
             self._check_status(line.decode(), marker)
             # psql reports a count only for rows that it did not print.
@@ -124,8 +116,8 @@ class PsqlSession:
     def _send(self, text: str) -> None:
         try:
             self._running.write(text.encode())
-        except SourceFailed:
-            raise self._ended() from None
+        except SourceFailed as error:
+            raise self._ended() from error
 
     def _check_status(self, status: str, marker: str) -> None:
         _, failed, state = status.split()
@@ -134,11 +126,10 @@ class PsqlSession:
             raise StatementFailed("\n".join(message), state)
 
     def cancel(self) -> None:
-        """End psql, and with it the statement that runs."""
+        """Terminate psql, which cancels the running statement."""
         self._cut()
 
     def close(self) -> None:
-        """End it."""
         self._end()
 
     def _line(self) -> str:
@@ -151,7 +142,7 @@ class PsqlSession:
                 raise self._ended()
             self._bytes_left -= len(block)
             if self._bytes_left < 0:
-                raise StatementFailed(f"psql answered one statement with more than {MAX_OUTPUT_BYTES} bytes")
+                raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
             self._rest.append(block)
             if b"\n" in block:
                 *lines, rest = b"".join(self._rest).split(b"\n")
@@ -160,11 +151,9 @@ class PsqlSession:
         return self._lines.popleft()
 
     def _ended(self) -> StatementFailed:
-        """Why nothing more comes of it."""
         try:
             self._running.finish()
         except SourceFailed as error:
             return StatementFailed(error.message, lost=error.passes)
-        # By itself psql ends well only where its input does. That is also what an API server says of programs whose
-        # node has lost its power.
-        return StatementFailed("psql ended before it had answered", lost=True)
+        # psql exits cleanly only at EOF, but the API server also reports success when the node loses power.
+        return StatementFailed("psql exited before returning a result", lost=True)

@@ -1,25 +1,22 @@
-"""Names and values in statements, for servers with which no library speaks: psql in a pod. Pure.
-
-https://www.postgresql.org/docs/17/sql-syntax-lexical.html says how each is written.
-"""
+"""Quote SQL identifiers and literals."""
 
 from __future__ import annotations
 
 
 def identifier(name: str) -> str:
-    """A name in double quotes, so that it can hold anything.
+    """Quote an SQL identifier (https://www.postgresql.org/docs/17/sql-syntax-lexical.html).
 
     Raises:
-        ValueError: no name has a NUL in it.
+        ValueError: the name contains a NUL.
     """
     return '"' + _whole(name).replace('"', '""') + '"'
 
 
 def literal(value: str | int) -> str:
-    """A text or a whole number. A text with backslashes means the same under every ``standard_conforming_strings``.
+    """Return an SQL literal that is independent of ``standard_conforming_strings``.
 
     Raises:
-        ValueError: no text has a NUL in it.
+        ValueError: the string contains a NUL.
     """
     if isinstance(value, int):
         return str(value)
@@ -29,5 +26,5 @@ def literal(value: str | int) -> str:
 
 def _whole(text: str) -> str:
     if "\0" in text:
-        raise ValueError("a NUL in a name or a text of PostgreSQL's")
+        raise ValueError("PostgreSQL names and strings cannot contain a NUL")
     return text

@@ -1,4 +1,4 @@
-"""Roles and globals of a server: dumped by pg_dumpall, put back without touching what the target has."""
+"""Dump a server's roles with pg_dumpall, and restore them without changing existing roles."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
 
 @dataclass(frozen=True)
 class Globals:
-    """The SQL that makes a server's roles, and whether it holds their passwords (as hashes)."""
+    """The SQL that creates a server's roles, and whether it includes password hashes."""
 
     sql: bytes
     passwords: bool
 
 
 def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> Globals:
-    """Roles, memberships and settings of the server, with password hashes where the user may read them.
+    """Dump roles, memberships and settings, with password hashes if the user may read them.
 
     Raises:
-        SourceFailed: not even the part without passwords can be read.
-        PreflightFailed: there is no pg_dumpall that fits.
+        SourceFailed: pg_dumpall failed even without passwords.
+        PreflightFailed: no compatible pg_dumpall is installed.
     """
     program = programs.client("pg_dumpall", server_major, bin_dirs)
     base = [
@@ -53,48 +53,47 @@ def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) ->
         f"--database=dbname={_quoted(dsn.database)}",
     ]
     with libpq_environment(dsn) as (env, descriptors):
-        done = process.run(base, deadline=_DEADLINE, env=env, pass_fds=descriptors)
-        if done.status == 0:
-            return Globals(done.stdout, passwords=True)
-        # Only a superuser reads pg_authid; everybody reads pg_roles.
-        without = process.run([*base, "--no-role-passwords"], deadline=_DEADLINE, env=env, pass_fds=descriptors)
-    if without.status != 0:
+        result = process.run(base, deadline=_DEADLINE, env=env, pass_fds=descriptors)
+        if result.status == 0:
+            return Globals(result.stdout, passwords=True)
+        # Only a superuser may read pg_authid, but pg_roles is public.
+        fallback = process.run([*base, "--no-role-passwords"], deadline=_DEADLINE, env=env, pass_fds=descriptors)
+    if fallback.status != 0:
         raise SourceFailed(
-            f"{dsn.shown}: pg_dumpall ended with status {without.status}\n{process.tail(without.stderr)}"
+            f"{dsn.shown}: pg_dumpall ended with status {fallback.status}\n{process.tail(fallback.stderr)}"
         )
-    return Globals(without.stdout, passwords=False)
+    return Globals(fallback.stdout, passwords=False)
 
 
 def _quoted(value: str) -> str:
-    """A value in a libpq keyword string."""
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
 def statements(sql: str) -> Iterator[str]:
-    """The statements of a script, without comments and psql's own commands; quotes may hold anything."""
-    begin = position = 0
+    """Yield the statements of a script, without comments and psql meta-commands."""
+    start = position = 0
     while position < len(sql):
         character = sql[position]
         if character in "'\"":
             position = _after_quote(sql, position)
-        elif sql.startswith("--", position) or (character == "\\" and not sql[begin:position].strip()):
+        elif sql.startswith("--", position) or (character == "\\" and not sql[start:position].strip()):
             end = sql.find("\n", position)
             end = len(sql) if end < 0 else end
             sql = sql[:position] + sql[end:]
         elif character == ";":
-            yield sql[begin:position].strip()
-            begin = position = position + 1
+            yield sql[start:position].strip()
+            start = position = position + 1
         else:
             position += 1
 
 
 def digest(sql: bytes) -> str:
-    r"""SHA-256 (hex) over the statements alone: each script has a random token in it (``\restrict``)."""
+    r"""Return the hex SHA-256 of the statements, ignoring the script's random ``\restrict`` token."""
     return hashlib.sha256("\n".join(statements(sql.decode(errors="replace"))).encode()).hexdigest()
 
 
 def _after_quote(sql: str, position: int) -> int:
-    """The position after the quoted text that begins at ``position``; backslashes escape only after an E."""
+    """Return the position after the quoted text. Backslashes are escapes only in ``E'…'`` strings."""
     quote = sql[position]
     escapes = quote == "'" and position > 0 and sql[position - 1] in "Ee"
     position += 1
@@ -115,36 +114,36 @@ def _unquoted(identifier: str) -> str:
 
 
 def for_missing(sql: str, existing: Iterable[str], only: Iterable[str] | None = None) -> list[str]:
-    """The statements of a globals script that concern roles which the target lacks; existing roles are never changed.
+    """Return the statements that create the roles missing from the target.
 
     Args:
         sql: the output of ``pg_dumpall --globals-only``.
-        existing: the target's roles.
-        only: make no others than these; all when left out.
+        existing: the target's roles, which are never changed.
+        only: if given, create no roles but these.
     """
-    there = set(existing)
-    found = list(statements(sql))
-    made = {
+    present = set(existing)
+    script = list(statements(sql))
+    missing = {
         _unquoted(match[1])
-        for statement in found
+        for statement in script
         if (match := _ABOUT_ONE_ROLE.match(statement)) and statement.lstrip().startswith("CREATE")
-    } - there
+    } - present
     if only is not None:
-        made &= set(only)
-    kept = []
-    for statement in found:
-        about = _ABOUT_ONE_ROLE.match(statement)
-        # Settings for one database come back with that database.
-        if about and _unquoted(about[1]) in made and not about["rest"].startswith(" IN DATABASE "):
-            kept.append(statement)
+        missing &= set(only)
+    selected = []
+    for statement in script:
+        definition = _ABOUT_ONE_ROLE.match(statement)
+        # Per-database settings are restored with their database.
+        if definition and _unquoted(definition[1]) in missing and not definition["rest"].startswith(" IN DATABASE "):
+            selected.append(statement)
         membership = _MEMBERSHIP.match(statement)
-        if membership and _unquoted(membership[2]) in made and _unquoted(membership[1]) in there | made:
-            # The grantor may be missing here; the one who restores is the grantor then.
-            kept.append(_GRANTED_BY.sub("", statement))
-    return kept
+        if membership and _unquoted(membership[2]) in missing and _unquoted(membership[1]) in present | missing:
+            # The original grantor may not exist, so the restoring user becomes the grantor.
+            selected.append(_GRANTED_BY.sub("", statement))
+    return selected
 
 
 def created_by(statements_to_run: Iterable[str]) -> list[str]:
-    """The names of the roles that these statements make."""
+    """Return the names of the roles that the statements create."""
     matches = (_ABOUT_ONE_ROLE.match(text) for text in statements_to_run if text.lstrip().startswith("CREATE"))
     return [_unquoted(match[1]) for match in matches if match]

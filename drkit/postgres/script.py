@@ -1,8 +1,7 @@
-"""Digests of a data script, table by table: what the archive holds against what the scratch server holds.
+"""Per-table digests of a data script, for comparing a dump with its restored copy.
 
-Both scripts are written by PostgreSQL's own programs, ``pg_restore --data-only`` from the archive and ``pg_dump
---data-only`` from the server that it was restored into. A freshly loaded table is read back in the order in which it
-was loaded, so equal contents give equal bytes.
+The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server. A
+freshly loaded table is read back in load order, so equal contents give equal bytes.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ _SEQUENCE = re.compile(rb"^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+),
 
 @dataclass(frozen=True)
 class Digest:
-    """What a script puts into one table: the number of lines and the SHA-256 of their bytes (hex)."""
+    """The line count and hex SHA-256 of one table's data."""
 
     lines: int
     sha256: str
 
 
 class ScriptDigester:
-    """Takes a script in blocks of any size; memory is bounded by the longest line outside the data and a block."""
+    """Digests a streamed script. Memory use is bounded by one block plus the longest statement."""
 
     def __init__(self) -> None:
         self.tables: dict[str, Digest] = {}
@@ -40,7 +39,6 @@ class ScriptDigester:
         self._statement = b""
 
     def feed(self, block: bytes) -> None:
-        """Take the next bytes."""
         data = self._pending + block
         while data:
             data, more = self._in_table(data) if self._table is not None else self._outside(data)
@@ -49,37 +47,37 @@ class ScriptDigester:
         self._pending = data
 
     def result(self) -> dict[str, Digest]:
-        """The digest for each table, with large objects and sequences under names of their own.
+        """Return the digests of all tables, large objects and sequences.
 
         Raises:
             ValueError: the script ended inside a table's data.
         """
         if self._table is not None:
-            raise ValueError(f"the data of {self._table} does not end")
-        found = dict(self.tables)
-        found["(large objects)"] = Digest(self._large_object_lines, self._large_objects.hexdigest())
+            raise ValueError(f"the data of {self._table} is truncated")
+        digests = dict(self.tables)
+        digests["(large objects)"] = Digest(self._large_object_lines, self._large_objects.hexdigest())
         for name, value in self.sequences.items():
-            found[f"(sequence {name})"] = Digest(1, value)
-        return found
+            digests[f"(sequence {name})"] = Digest(1, value)
+        return digests
 
     def _in_table(self, data: bytes) -> tuple[bytes, bool]:
-        """Hash data up to its end mark, keeping back what may be the mark's beginning."""
+        """Hash rows up to the end marker, holding back bytes that may start the marker."""
         if self._lines == 0 and data.startswith(_END):
             end = 0
         else:
-            found = data.find(b"\n" + _END)
-            end = -1 if found < 0 else found + 1
+            index = data.find(b"\n" + _END)
+            end = -1 if index < 0 else index + 1
         if end >= 0:
             self._take(data[:end])
-            assert self._table is not None  # noqa: S101 - the caller asked only because it is
+            assert self._table is not None  # noqa: S101 - checked by the caller
             self.tables[self._table] = Digest(self._lines, self._hash.hexdigest())
             self._table = None
             return data[end + len(_END) :], True
-        # Whole lines only, and never the newline that the mark would need before it.
-        cut = data.rfind(b"\n", 0, max(0, len(data) - len(_END) - 1))
-        if cut > 0:
-            self._take(data[:cut])
-            data = data[cut:]
+        # Hash only complete lines, and keep the newline that may precede the marker.
+        boundary = data.rfind(b"\n", 0, max(0, len(data) - len(_END) - 1))
+        if boundary > 0:
+            self._take(data[:boundary])
+            data = data[boundary:]
         return data, False
 
     def _take(self, piece: bytes) -> None:
@@ -91,7 +89,7 @@ class ScriptDigester:
         if end < 0:
             return data, False
         line, rest = data[: end + 1], data[end + 1 :]
-        # A quoted name can hold newlines: these two statements go on until their quotes are closed.
+        # Quoted names may contain newlines, so these statements continue until their quotes close.
         self._statement += line
         if self._statement.startswith((b"COPY ", b"SELECT pg_catalog.setval(")) and self._statement.count(b'"') % 2:
             return rest, True
@@ -112,15 +110,15 @@ class ScriptDigester:
 
 
 def differences(archive: dict[str, Digest], server: dict[str, Digest]) -> list[str]:
-    """Each part in which the two scripts differ, as a sentence; empty where they are equal."""
-    wrong = []
+    """Describe each mismatch between the archive and the restored database."""
+    problems = []
     for name in sorted(archive.keys() | server.keys()):
         if name not in server:
-            wrong.append(f"{name} is in the archive and not in the restored database")
+            problems.append(f"{name} is in the archive and not in the restored database")
         elif name not in archive:
-            wrong.append(f"{name} is in the restored database and not in the archive")
+            problems.append(f"{name} is in the restored database and not in the archive")
         elif archive[name] != server[name]:
-            wrong.append(
+            problems.append(
                 f"{name}: the restored contents differ ({archive[name].lines} lines, {server[name].lines} restored)"
             )
-    return wrong
+    return problems

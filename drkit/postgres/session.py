@@ -1,4 +1,4 @@
-"""What the code that reads a database needs of a connection: ask a statement, get rows. psycopg's is one."""
+"""SQL sessions: the protocols, quoting, and an implementation over psql."""
 
 from __future__ import annotations
 
@@ -23,12 +23,11 @@ UNTRANSLATABLE_CHARACTER = "22P05"
 
 
 class StatementFailed(Exception):
-    """The server refused a statement, or the connection to it was lost.
+    """The server rejected a statement, or the connection was lost.
 
     Args:
-        message: what was said.
-        sqlstate: empty where the server said nothing.
-        lost: the way to it was cut, or its machine does not answer: it may be there again after a while.
+        sqlstate: empty if the server reported no error.
+        lost: whether the connection or the host failed, which may be transient.
     """
 
     def __init__(self, message: str, sqlstate: str = "", *, lost: bool = False) -> None:
@@ -38,41 +37,35 @@ class StatementFailed(Exception):
 
 
 class Rows(Protocol):
-    """What a statement answered."""
+    """The rows that a statement returned."""
 
     def fetchone(self) -> Row | None:
-        """The next row; nothing where there is none."""
         ...
 
     def fetchall(self) -> Sequence[Row]:
-        """The rows that are left."""
         ...
 
     def __iter__(self) -> Iterator[Row]: ...
 
 
 class Session(Protocol):
-    """A connection on which one statement follows another."""
+    """A connection that runs one statement at a time. A psycopg connection satisfies this protocol."""
 
     def execute(self, query: str, /) -> Rows:
-        """Run one statement to its end.
-
-        Numbers, texts, truth values, nulls, arrays and JSON come as what they are in Python.
-        """
+        """Run a statement. Numbers, strings, booleans, nulls, arrays and JSON become Python values."""
         ...
 
 
 class OwnSession(Session, Protocol):
-    """A session of drkit's own beside a dump; it raises ``StatementFailed``."""
+    """A session that drkit opens and closes. Failures raise ``StatementFailed``."""
 
     def scan(self, scans: Sequence[Scan]) -> None:
         """Run COPY TO statements and record their totals."""
         ...
 
     def cancel(self) -> None:
-        """End the statement that runs, from another thread."""
+        """Cancel the running statement. Thread-safe."""
         ...
 
     def close(self) -> None:
-        """End the session."""
         ...

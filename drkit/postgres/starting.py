@@ -1,4 +1,4 @@
-"""Starting a PostgreSQL server of our own: the user that it runs as, and waiting until it answers."""
+"""Helpers for starting a local PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ START_SECONDS = 60.0
 
 
 def unprivileged() -> str | None:
-    """``postgres`` or ``nobody`` where drkit is root, which PostgreSQL refuses to be; elsewhere nothing."""
+    """Return the user to run PostgreSQL as if drkit is root, which PostgreSQL refuses; otherwise ``None``."""
     if os.geteuid() != 0:
         return None
     try:
@@ -30,20 +30,20 @@ def unprivileged() -> str | None:
 
 
 def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> None:
-    """Return when the server answers.
+    """Wait until the server accepts connections.
 
     Raises:
-        DrkitError: it ended, or did not answer in time; with the last lines of its log.
+        DrkitError: the server exited or timed out. The message includes the end of its log.
     """
-    import psycopg  # noqa: PLC0415 - see Dsn.connect
+    import psycopg  # noqa: PLC0415 - slow import
 
-    until = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + START_SECONDS
     while True:
         try:
             dsn.connect().close()
-        except psycopg.OperationalError:
-            if server.poll() is not None or time.monotonic() > until:
-                raise DrkitError(f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}") from None
-            time.sleep(0.05)  # PostgreSQL says nowhere when it is ready, other than by answering
+        except psycopg.OperationalError as error:
+            if server.poll() is not None or time.monotonic() > deadline:
+                raise DrkitError(f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}") from error
+            time.sleep(0.05)  # a successful connection is the only sign of readiness
         else:
             return

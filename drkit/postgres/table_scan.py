@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from drkit.postgres.session import OwnSession
 
 _BATCH = 50
-"""Tables per round trip. Their statements fit into a pipe's buffer, so sending them never waits for the answers."""
+"""Tables per round trip. Their statements fit into a pipe's buffer, so sending them never waits for the results."""
 
 # A table is "own" if table, schema and database all belong to the user: then no other role can change or replace it.
 _TABLES = """
@@ -41,7 +41,7 @@ class Scan:
     statement: str
     rows: int = 0
     checksum: int | None = None
-    """The sum of the first 64 bits of each row's MD5, because rows have no order. ``None`` if it is not wanted."""
+    """The sum of the first 64 bits of each row's MD5, because rows have no order. ``None`` disables it."""
 
     def add(self, lines: Sequence[bytes | memoryview]) -> None:
         """Add rows in COPY's text format, each with its newline."""
@@ -65,26 +65,26 @@ def counts(session: OwnSession, names: Sequence[str]) -> dict[str, dict[str, Any
     superuser = session.execute("select pg_catalog.current_setting('is_superuser')").fetchone() == ("on",)
     target = "'/dev/null' (encoding 'SQL_ASCII')" if superuser else _to_client(session)
     tables = {name: (column, is_own) for name, column, is_own in session.execute(_TABLES)}
-    own, scans = [], {}
+    own_tables, scans = [], {}
     for name in names:
         column, is_own = tables.get(name, (None, False))
-        if is_own and not superuser:  # a query spares the transfer
-            own.append(name)
+        if is_own and not superuser:  # a query avoids the transfer
+            own_tables.append(name)
         else:
             columns = f"({column})" if column else ""
             scans[name] = Scan(statement=f"copy {name} {columns} to {target}")
     _run(session, scans)
-    found = {name: {"rows": scan.rows} for name, scan in scans.items()}
-    for batch in batches(own):
+    totals = {name: {"rows": scan.rows} for name, scan in scans.items()}
+    for batch in batches(own_tables):
         queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
-        found |= {batch[index]: {"rows": rows} for index, rows in session.execute(" union all ".join(queries))}
-    return found
+        totals |= {batch[index]: {"rows": rows} for index, rows in session.execute(" union all ".join(queries))}
+    return totals
 
 
 def batches(names: Sequence[str]) -> Iterator[Sequence[str]]:
     """Split names into groups that share one round trip to the server."""
-    for begin in range(0, len(names), _BATCH):
-        yield names[begin : begin + _BATCH]
+    for offset in range(0, len(names), _BATCH):
+        yield names[offset : offset + _BATCH]
 
 
 def _run(session: OwnSession, scans: dict[str, Scan]) -> None:

@@ -1,1 +1,1 @@
-"""What would go wrong with a cluster, and for how long: its settings, their windows, and the audit's rules."""
+"""Availability audit: rules, timing settings and the outages predicted from them."""

@@ -1,4 +1,9 @@
-"""AddOns of k3s that the user owns: each server skips the packaged manifest, and has one of drkit's in its place."""
+"""Ownership of k3s AddOns (``own: true``): each server deploys drkit's manifest instead of the packaged one.
+
+k3s ignores ``NAME.yaml`` if ``NAME.yaml.skip`` exists, and deploys every other manifest in the directory as an AddOn
+(docs.k3s.io/installation/packaged-components). The objects therefore still exist after a restore, and k3s upgrades no
+longer change them.
+"""
 
 from __future__ import annotations
 
@@ -28,77 +33,71 @@ if TYPE_CHECKING:
 
 MANIFESTS: Final = f"{k3s.DATA_DIRECTORY}/server/manifests"
 _OWNER: Final = "objectset.rio.cattle.io/owner-name"
-"""Where k3s notes on an object of which AddOn it is."""
+"""The annotation in which k3s records the AddOn of an object."""
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?\Z")
 _MODE: Final = 0o600
-_WHY: Final = b"drkit harden: patches in drkit.yaml say own: true\n"
+_WHY: Final = b"Created by drkit harden: a patch in drkit.yaml sets own: true\n"
 
 
 @dataclass(frozen=True)
 class Addon:
-    """An AddOn that patches own.
-
-    Attributes:
-        name: k3s's for it: the packaged manifest's, without ``.yaml``.
-        wished: the patches of objects of it.
-    """
+    """An AddOn that patches own. ``name`` is the packaged manifest's file name without ``.yaml``."""
 
     name: str
     wished: tuple[Wish, ...]
 
     @property
     def number(self) -> int:
-        """The place of the first of its patches."""
+        """The index of the AddOn's first patch."""
         return self.wished[0].number
 
     @property
     def patches(self) -> str:
-        """A short name for what the patches wish."""
-        return owned.of_patches(each.obj for each in self.wished)
+        return owned.of_patches(patch.obj for patch in self.wished)
 
 
 def look(config: Config, api: HttpApi) -> tuple[Found, ...]:
-    """Which servers would still deploy the packaged manifest, or have none in its place. Changes nothing.
+    """Check each server's skip files and replacement manifests without changing them.
 
     Raises:
-        ConfigurationError: a patch is of a kind that the cluster does not serve.
-        KubeUnreachable: the API does not answer.
+        ConfigurationError: the cluster does not serve the kind of a patch.
+        KubeUnreachable: the API is unreachable.
     """
-    nodes, found = _servers(config, api), addons(config, api)
-    return (*skip_on(nodes, found, dry_run=True), *own_on(nodes, found, api, dry_run=True))
+    nodes, owned_addons = _servers(config, api), addons(config, api)
+    return (*skip_on(nodes, owned_addons, dry_run=True), *own_on(nodes, owned_addons, api, dry_run=True))
 
 
 def skip(config: Config, api: HttpApi) -> tuple[Found, ...]:
-    """Tell each server to leave alone what is owned; twice comes to the same as once. Raises what ``look`` does."""
+    """Make every server skip the packaged manifests of owned AddOns. Idempotent; raises like ``check_addons``."""
     return tuple(skip_on(_servers(config, api), addons(config, api), dry_run=False))
 
 
 def own(config: Config, api: HttpApi) -> tuple[Found, ...]:
-    """Give each server the manifests of what is owned, once the patches are applied; likewise."""
+    """Install the replacement manifests after the patches are applied. Idempotent; raises like ``check_addons``."""
     return tuple(own_on(_servers(config, api), addons(config, api), api, dry_run=False))
 
 
 def _servers(config: Config, api: HttpApi) -> list[Node]:
-    if not any(isinstance(each, ObjectPatch) and each.own for each in config.patches):
+    if not any(isinstance(patch, ObjectPatch) and patch.own for patch in config.patches):
         return []
-    servers = [each for each in clusters.machines_of(config.cluster, api) if each.is_server]
-    return [reach(each.name, each.address, config.cluster.ssh) for each in servers]
+    servers = [machine for machine in clusters.machines_of(config.cluster, api) if machine.is_server]
+    return [reach(server.name, server.address, config.cluster.ssh) for server in servers]
 
 
 def addons(config: Config, api: Api) -> tuple[Addon, ...]:
-    """The AddOns that patches own. Raises what ``look`` does."""
-    found: dict[str, Addon] = {}
-    for wish in wishes(config.patches, api.discover().resources):
-        if wish.own:
-            name = _addon_of(wish, api)
-            known = found.get(name, Addon(name, ()))
-            found[name] = replace(known, wished=(*known.wished, wish))
-    return tuple(found.values())
+    """Return the AddOns that patches own. Raises like ``check_addons``."""
+    by_name: dict[str, Addon] = {}
+    for patch in wishes(config.patches, api.discover().resources):
+        if patch.own:
+            name = _addon_of(patch, api)
+            addon = by_name.get(name, Addon(name, ()))
+            by_name[name] = replace(addon, wished=(*addon.wished, patch))
+    return tuple(by_name.values())
 
 
 def _addon_of(wish: Wish, api: Api) -> str:
     name: str = wish.obj["metadata"]["name"]
-    with suppress(KubeRefused):  # the patch itself tells that the object is not there
+    with suppress(KubeRefused):  # applying the patch reports a missing object
         name = (api.get(wish.path)["metadata"].get("annotations") or {}).get(_OWNER) or name
     return name.removeprefix(owned.PREFIX)
 
@@ -106,72 +105,57 @@ def _addon_of(wish: Wish, api: Api) -> str:
 def skip_on(
     nodes: Sequence[Node], found: Iterable[Addon], *, dry_run: bool, directory: str = MANIFESTS
 ) -> Iterator[Found]:
-    """See to the packaged manifests on each server.
+    """Create missing ``.skip`` files, and yield a result for each AddOn and server."""
 
-    Args:
-        nodes: the servers.
-        found: see ``addons``.
-        dry_run: whether nothing is to be changed.
-        directory: where k3s has its manifests.
-    """
-
-    def skipped(node: Node, addon: Addon) -> Found:
+    def ensure(node: Node, addon: Addon) -> Found:
         manifest = f"{directory}/{addon.name}.yaml"
-        done = Found(addon.number, f"{addon.name}.yaml.skip on {node.name}", DRIFTED if dry_run else APPLIED)
+        result = Found(addon.number, f"{addon.name}.yaml.skip on {node.name}", DRIFTED if dry_run else APPLIED)
         if node.read(f"{manifest}.skip") is not None:
-            return replace(done, state=KEPT)
+            return replace(result, state=KEPT)
         _packaged(node, manifest)
         if not dry_run:
             node.write(f"{manifest}.skip", _WHY, mode=_MODE)
-        return done
+        return result
 
     for addon in found:
-        yield from (_told(skipped, node, addon, f"{addon.name}.yaml.skip") for node in nodes)
+        yield from (_told(ensure, node, addon, f"{addon.name}.yaml.skip") for node in nodes)
 
 
 def own_on(
     nodes: Sequence[Node], found: Iterable[Addon], api: Api, *, dry_run: bool, directory: str = MANIFESTS
 ) -> Iterator[Found]:
-    """See to the manifests of one's own on each server; likewise.
+    """Write outdated replacement manifests from the live objects, and yield a result for each AddOn and server."""
 
-    Args:
-        nodes: the servers.
-        found: see ``addons``.
-        api: has the patched objects as they shall be.
-        dry_run: whether nothing is to be changed.
-        directory: where k3s has its manifests.
-    """
-
-    def made(node: Node, addon: Addon) -> Found:
+    def ensure(node: Node, addon: Addon) -> Found:
         path, manifest = f"{directory}/{owned.PREFIX}{addon.name}.yaml", f"{directory}/{addon.name}.yaml"
-        done = Found(addon.number, f"{owned.PREFIX}{addon.name}.yaml on {node.name}", DRIFTED if dry_run else APPLIED)
+        result = Found(addon.number, f"{owned.PREFIX}{addon.name}.yaml on {node.name}", DRIFTED if dry_run else APPLIED)
         packaged = _packaged(node, manifest)
         patches, base = owned.marks(node.read(path) or b"")
         if patches == addon.patches:
-            another = f"k3s packages another {addon.name}.yaml by now: remove {path}, and drkit harden takes that up"
-            return replace(done, state=KEPT, note="" if base == owned.digest(packaged) else another)
+            note = f"the packaged {addon.name}.yaml has changed: to adopt it, remove {path} and run drkit harden"
+            return replace(result, state=KEPT, note="" if base == owned.digest(packaged) else note)
         if not dry_run:
-            objects = [api.get(each.path) for each in addon.wished]
+            objects = [api.get(patch.path) for patch in addon.wished]
             node.write(path, owned.manifest(addon.name, packaged, addon.patches, objects), mode=_MODE)
-        return done
+        return result
 
     for addon in found:
-        yield from (_told(made, node, addon, f"{owned.PREFIX}{addon.name}.yaml") for node in nodes)
+        yield from (_told(ensure, node, addon, f"{owned.PREFIX}{addon.name}.yaml") for node in nodes)
 
 
 def _packaged(node: Node, manifest: str) -> bytes:
-    found = node.read(manifest)
-    if found is None:
-        raise SourceFailed(f"there is no {manifest}: own is for what k3s deploys itself")
-    return found
+    content = node.read(manifest)
+    if content is None:
+        raise SourceFailed(f"{manifest} not found: own: true only applies to manifests that k3s packages")
+    return content
 
 
 def _told(see: Callable[[Node, Addon], Found], node: Node, addon: Addon, file: str) -> Found:
-    """What became of a file; why it is refused, where it is."""
-    what = f"{file} on {node.name}"
-    if not _NAME.match(addon.name):  # it may come from the API, and becomes a path
-        return Found(addon.number, what, REFUSED, why="no AddOn of k3s has such a name")
+    """Run an action for one file, and turn errors into a ``refused`` result."""
+    subject = f"{file} on {node.name}"
+    if not _NAME.match(addon.name):  # the name may come from the API and becomes a path
+        return Found(addon.number, subject, REFUSED, why="invalid AddOn name")
     try:
         return see(node, addon)
     except (DrkitError, DeadlineExceeded, ValueError) as error:
-        return Found(addon.number, what, REFUSED, why=str(error))
+        return Found(addon.number, subject, REFUSED, why=str(error))

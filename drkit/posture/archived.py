@@ -1,11 +1,11 @@
-"""A snapshot out of a recovery point: what its archives of manifests and of the topology hold."""
+"""A cluster snapshot read from a recovery point: manifests, topology and server certificates."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as at
+from drkit.cluster import fields
 from drkit.errors import NoSuchPoint
 from drkit.manifests import read as exports
 from drkit.points import catalogue as catalogues
@@ -43,30 +43,30 @@ if TYPE_CHECKING:
     from drkit.vault.port import Vault
 
 _OBJECTS: Final = "manifests"
-_NO_SERVER: Final = "none is among the servers' files of this point"
+_NO_SERVER: Final = "the server files of this recovery point contain no certificates"
 
 
 def chosen(catalogue: Catalogue, point: str) -> Point:
-    """The point that is meant; of ``latest`` the newest that tells what the cluster was.
+    """Return the recovery point to audit.
 
-    Databases are backed up more often than that, in points of their own.
+    ``latest`` selects the newest point with manifests, because database-only points are more frequent.
 
     Raises:
-        NoSuchPoint: there is none.
+        NoSuchPoint: no point matches.
     """
-    telling = (each for each in catalogue.points if any(source.kind == _OBJECTS for source in each.stored_sources))
-    newest = next(telling, None) if point == "latest" else None
+    with_manifests = (candidate for candidate in catalogue.points if any(source.kind == _OBJECTS for source in candidate.stored_sources))
+    newest = next(with_manifests, None) if point == "latest" else None
     return newest or catalogue.find(point)
 
 
 def from_point(
     point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
 ) -> Snapshot:
-    """A cluster as a recovery point has it.
+    """Return a snapshot of the cluster as it is stored in a recovery point.
 
     Raises:
-        NoSuchPoint: it has no manifests.
-        VerificationFailed: an archive is not what was sealed.
+        NoSuchPoint: the point has no manifests.
+        VerificationFailed: an archive does not match its descriptor.
     """
     copies = Copies(point.usable(catalogues.open_descriptor(point, vaults, verifier, warn).sources))
     return copies.with_fallback(lambda: _from_sources(point, list(copies.values()), vaults), warn)
@@ -76,63 +76,62 @@ def _from_sources(point: Point, sources: list[SourceEntry], vaults: Mapping[str,
     stored = {source.kind: source for source in sources}
     if _OBJECTS not in stored:
         raise NoSuchPoint(
-            f"{point.id} has no manifests, and nothing else tells what the cluster was",
-            "take one that has: drkit points",
+            f"cannot audit recovery point {point.id}: it has no manifests",
+            "choose a point with manifests: drkit points",
         )
-    why = "a recovery point does not tell"
-    listed, kept = _read_objects(vaults, stored[_OBJECTS])
+    reason = "not recorded in the recovery point"
+    objects, secrets = _read_objects(vaults, stored[_OBJECTS])
     snapshot = Snapshot(
         taken=point.created,
-        listed=listed,
-        unknown=dict.fromkeys((ETCD, REPLICATION), why)
+        listed=objects,
+        unknown=dict.fromkeys((ETCD, REPLICATION), reason)
         | {
             DRILLS: NO_DRILL,
-            BACKUPS: "the audit of a recovery point is none of the backups",
-            PATCHES: "patches are tried on a live cluster",
+            BACKUPS: "backups are only checked in an audit of the live cluster",
+            PATCHES: "patches can only be checked on a live cluster",
         },
     )
-    snapshot = _with_certificates(_told_by(snapshot, kept), vaults, sources)
+    snapshot = _with_certificates(_told_by(snapshot, secrets), vaults, sources)
     if "topology" in stored:
         snapshot = replace(snapshot, topology=sealed.topology(vaults, stored["topology"]))
     if not snapshot.topology.get("hetzner"):
-        snapshot = snapshot.without([PROVIDER, BALANCER], "its topology was made without asking a provider")
+        snapshot = snapshot.without([PROVIDER, BALANCER], "the topology of this point has no provider data")
     datastore = stored["datastore"].details.get("datastore", "") if "datastore" in stored else ""
     snapshot = replace(snapshot, datastore=datastore if isinstance(datastore, str) else "")
-    return snapshot if snapshot.datastore else snapshot.without([DATASTORE], why)
+    return snapshot if snapshot.datastore else snapshot.without([DATASTORE], reason)
 
 
 def _read_objects(
     vaults: Mapping[str, Vault], source: SourceEntry
 ) -> tuple[dict[str, tuple[Object, ...]], dict[tuple[str, str], Object]]:
-    """The objects, and the Secrets by namespace and name, of which a snapshot keeps next to nothing."""
-    found: dict[str, list[Object]] = {}
+    """Return the audited objects by kind and, separately, the Secrets by namespace and name."""
+    by_kind: dict[str, list[Object]] = {}
     secrets: dict[tuple[str, str], Object] = {}
     with open_checked(vaults[source.vault], source) as reader:
         for resource, obj in exports.objects(reader.read, source.details):
             if kind_of(resource) in KINDS:
-                found.setdefault(kind_of(resource), []).append(obj)
+                by_kind.setdefault(kind_of(resource), []).append(obj)
             elif kind_of(resource) == "secrets":
-                secrets[at.namespace(obj), at.name(obj)] = obj
-    return {kind: tuple(each) for kind, each in found.items()}, secrets
+                secrets[fields.namespace(obj), fields.name(obj)] = obj
+    return {kind: tuple(objects) for kind, objects in by_kind.items()}, secrets
 
 
 def _told_by(snapshot: Snapshot, secrets: Mapping[tuple[str, str], Object]) -> Snapshot:
-    """The same, with the certificates that ingresses serve and the services of PostgreSQL that workloads name."""
-    known = dependencies.services(snapshot)
-    serving = sorted(facts.secrets_of(snapshot.of(INGRESSES)) & secrets.keys())
-    naming = sorted(dependencies.secrets_behind(snapshot) & secrets.keys()) if known else ()
+    """Add the ingress certificates and the PostgreSQL services that workloads refer to."""
+    services = dependencies.services(snapshot)
+    tls_secrets = sorted(facts.secrets_of(snapshot.of(INGRESSES)) & secrets.keys())
+    config_secrets = sorted(dependencies.secrets_behind(snapshot) & secrets.keys()) if services else ()
     return replace(
         snapshot,
-        certificates=tuple(one for each in serving for one in facts.served_by(secrets[each])),
-        named={"/".join(each): dependencies.named_by(secrets[each], known) for each in naming},
+        certificates=tuple(certificate for key in tls_secrets for certificate in facts.served_by(secrets[key])),
+        named={"/".join(key): dependencies.named_by(secrets[key], services) for key in config_secrets},
     )
 
 
 def _with_certificates(snapshot: Snapshot, vaults: Mapping[str, Vault], sources: Sequence[SourceEntry]) -> Snapshot:
-    """The same, with the certificates among the servers' files, and what these do not tell."""
-    found = tuple(archived_servers.certificates(vaults, sources))
-    servers = [at.name(node) for node in snapshot.of("nodes") if is_server(node)]
-    untold = archived_servers.untold(sources, servers)
-    if found:
-        return replace(snapshot, certificates=(*found, *snapshot.certificates), untold=untold)
-    return replace(snapshot.without([CERTIFICATES], "; ".join(untold[:-1]) or _NO_SERVER), untold=untold[-1:])
+    server_certificates = tuple(archived_servers.certificates(vaults, sources))
+    servers = [fields.name(node) for node in snapshot.of("nodes") if is_server(node)]
+    gaps = archived_servers.untold(sources, servers)
+    if server_certificates:
+        return replace(snapshot, certificates=(*server_certificates, *snapshot.certificates), untold=gaps)
+    return replace(snapshot.without([CERTIFICATES], "; ".join(gaps[:-1]) or _NO_SERVER), untold=gaps[-1:])

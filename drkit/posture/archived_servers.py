@@ -19,23 +19,19 @@ if TYPE_CHECKING:
 
 _KIND: Final = "server-files"
 _WANTED: Final = re.compile(r"(?:^|/)server/(tls/(?:[^/]+/)*(?:[^/]+\.crt|dynamic-cert\.json))$")
-AGENTS: Final = "certificates of kubelets and kube-proxies are in no recovery point: k3s makes them anew on a new node"
+AGENTS: Final = "kubelet and kube-proxy certificates are not backed up: k3s reissues them on a new node"
 SEALED: Final = (
-    "its certificates are among the server's files, which this point does not hold; the authorities in the datastore"
-    " are encrypted with the cluster's token, which is among those files as well"
+    "certificates not checked: this point has no server files for the node, and the CAs in the datastore"
+    " are encrypted with the cluster's token, which is one of those files"
 )
-"""k3s: pkg/cluster/encrypt.go and storage.go; what the datastore holds is what a server has in ``tls`` when it runs."""
+"""The datastore holds an encrypted copy of the CAs in ``tls`` (k3s: pkg/cluster/encrypt.go, storage.go)."""
 
 
 def certificates(vaults: Mapping[str, Vault], stored: Iterable[SourceEntry]) -> Iterator[Certificate]:
-    """Those of every server whose files are there, its authorities included.
-
-    Args:
-        vaults: where the archives are.
-        stored: the sources that a point has.
+    """Yield the certificates and CAs of every server whose files are among the sources.
 
     Raises:
-        VerificationFailed: an archive is not what was sealed.
+        VerificationFailed: an archive does not match its descriptor.
     """
     for source in stored:
         if source.kind == _KIND:
@@ -43,14 +39,9 @@ def certificates(vaults: Mapping[str, Vault], stored: Iterable[SourceEntry]) -> 
 
 
 def untold(stored: Iterable[SourceEntry], servers: Iterable[str]) -> tuple[str, ...]:
-    """What the point does not tell of certificates: sentences.
-
-    Args:
-        stored: the sources that a point has.
-        servers: the nodes with a control plane.
-    """
-    there = {_node(source) for source in stored if source.kind == _KIND}
-    return (*(f"{name}: {SEALED}" for name in sorted(set(servers) - there)), AGENTS)
+    """Return messages about the certificates that a recovery point does not contain."""
+    backed_up = {_node(source) for source in stored if source.kind == _KIND}
+    return (*(f"{name}: {SEALED}" for name in sorted(set(servers) - backed_up)), AGENTS)
 
 
 def _node(source: SourceEntry) -> str:
@@ -58,7 +49,7 @@ def _node(source: SourceEntry) -> str:
 
 
 def _files(vault: Vault, source: SourceEntry) -> dict[str, bytes]:
-    """The certificates in an archive, by their paths below k3s's ``server`` directory; of the rest nothing is kept."""
+    """Return the certificate files of an archive by their path below k3s's ``server`` directory."""
     with open_checked(vault, source) as reader:
         return {
             match[1]: content.whole(LARGEST_FILE_BYTES)

@@ -1,4 +1,4 @@
-"""An audit: rules, level and outlook of one snapshot. Pure."""
+"""Evaluation of a cluster snapshot: rule findings, availability level and predicted outages."""
 
 from __future__ import annotations
 
@@ -24,16 +24,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Audit:
-    """What was found.
+    """The result of an audit.
 
     Attributes:
-        cluster: its name.
-        of: ``live``, or the recovery point's id.
-        taken: when the cluster was as it was judged; RFC 3339, UTC.
-        what_if: what was asked for instead of the settings as they are; empty where nothing was.
-        checked: every rule, the most severe first.
-        before: the outlook without ``what_if``; empty where nothing was asked for.
-        untold: what nobody looked at, and no rule says: sentences.
+        origin: ``live``, or the id of the recovery point.
+        taken: time of the snapshot (RFC 3339, UTC).
+        what_if: the ``--what-if`` overrides; empty if there are none.
+        rule_results: one result per rule, most severe first.
+        baseline: the outages without the overrides; empty if there are no overrides.
+        limitations: messages about what could not be inspected, apart from skipped rules.
     """
 
     cluster: str
@@ -48,18 +47,17 @@ class Audit:
     untold: tuple[str, ...] = ()
 
     def findings(self) -> Iterator[tuple[Rule, Finding]]:
-        """All of them, the most severe first."""
-        for each in self.checked:
-            for finding in each.findings:
-                yield each.rule, finding
+        """Yield all findings, most severe first."""
+        for result in self.checked:
+            for finding in result.findings:
+                yield result.rule, finding
 
     def at_least(self, severity: str) -> int:
-        """How many findings are of this severity or worse."""
-        worst = SEVERITIES[: SEVERITIES.index(severity) + 1]
-        return sum(rule.severity in worst for rule, _ in self.findings())
+        """Count the findings of this severity or worse."""
+        severities = SEVERITIES[: SEVERITIES.index(severity) + 1]
+        return sum(rule.severity in severities for rule, _ in self.findings())
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {
             "cluster": self.cluster,
             "of": self.of,
@@ -67,7 +65,7 @@ class Audit:
             "what_if": self.what_if,
             "level": self.level.as_json(),
             "findings": [{**rule.as_json(), **finding.as_json()} for rule, finding in self.findings()],
-            "unchecked": [{"id": each.rule.id, "why": each.unchecked} for each in self.checked if each.unchecked],
+            "unchecked": [{"id": result.rule.id, "why": result.unchecked} for result in self.checked if result.unchecked],
             "untold": list(self.untold),
             "predictions": [row.as_json() for row in self.outlook],
             "before": [row.as_json() for row in self.before],
@@ -76,32 +74,30 @@ class Audit:
 
 
 def audit(snapshot: Snapshot, cluster: str, of: str = "live", wished: str = "", checks: Sequence[Check] = ()) -> Audit:
-    """Judge a snapshot.
+    """Audit a cluster snapshot.
 
     Args:
-        snapshot: the cluster.
-        cluster: its name.
-        of: what the snapshot is of.
-        wished: settings to judge it by instead of its own, as ``--what-if`` takes them.
-        checks: those of load balancers that its topology does not know.
+        origin: ``live``, or the id of the recovery point.
+        overrides: settings that replace the cluster's own, in ``--what-if`` syntax.
+        checks: health checks of load balancers that are not in the snapshot's topology.
 
     Raises:
-        UsageError: ``wished`` is not understood.
+        UsageError: ``overrides`` is invalid.
     """
     if checks:
-        known = {name: why for name, why in snapshot.unknown.items() if name != BALANCER}
-        snapshot = replace(snapshot, unknown=known)
-    found = read(snapshot, checks)
-    judged = what_if(found, wished)
+        unknown = {name: reason for name, reason in snapshot.unknown.items() if name != BALANCER}
+        snapshot = replace(snapshot, unknown=unknown)
+    actual = read(snapshot, checks)
+    effective = what_if(actual, wished)
     return Audit(
         cluster=cluster,
         of=of,
         taken=to_text(snapshot.taken),
         what_if=wished,
-        settings=judged,
+        settings=effective,
         level=level(snapshot),
-        checked=check(snapshot, judged),
-        outlook=outlook(judged),
-        before=outlook(found) if wished else (),
+        checked=check(snapshot, effective),
+        outlook=outlook(effective),
+        before=outlook(actual) if wished else (),
         untold=snapshot.untold,
     )

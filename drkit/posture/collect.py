@@ -1,4 +1,7 @@
-"""A snapshot of a live cluster. What cannot be found out is named with why."""
+"""Collection of a snapshot from a live cluster, its provider, its vaults and its past drills.
+
+A part that cannot be collected is marked as unknown, with the reason.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from drkit.cluster import cnpg
-from drkit.cluster import fields as at
+from drkit.cluster import fields
 from drkit.cluster.kube import get_if_there
 from drkit.cluster.server import InPod
 from drkit.config import secrets
@@ -61,17 +64,17 @@ _LAG: Final = """select application_name, coalesce(extract(epoch from replay_lag
 
 
 def live(config: Config, now: datetime) -> Snapshot:
-    """The cluster as it is, without what is known of its backups.
+    """Return a snapshot of the live cluster, without the state of its backups.
 
     Raises:
-        ConfigurationError: there is no way to its API.
-        SourceFailed: its API does not answer, or refuses to list.
+        ConfigurationError: no access to the Kubernetes API is configured.
+        SourceFailed: the API is unreachable or refuses a list request.
     """
     api = clusters.connect(config.cluster)
     if api is None:
         raise ConfigurationError(
-            "cluster.kubeconfig is not set, and an audit asks the cluster's API",
-            "name the file in drkit.yaml; or judge a backup: drkit audit --point latest",
+            "cannot audit the live cluster: cluster.kubeconfig is not set",
+            "set it in drkit.yaml, or audit a backup: drkit audit --point latest",
         )
     snapshot = _with_drills(with_provider(objects(api, now), config), config.cluster.name)
     snapshot = with_servers(snapshot, config.cluster)
@@ -79,81 +82,80 @@ def live(config: Config, now: datetime) -> Snapshot:
 
 
 def with_patches(snapshot: Snapshot, api: HttpApi, config: Config) -> Snapshot:
-    """The same, with what of the declared patches the cluster has lost; why not, where that cannot be tried."""
+    """Return the snapshot with the state of each declared patch added."""
     try:
-        found = (*harden.look(api, config.patches), *addons.look(config, api)) if config.patches else ()
+        results = (*harden.look(api, config.patches), *addons.look(config, api)) if config.patches else ()
     except DrkitError as error:
         return snapshot.without([PATCHES], error.message)
-    if any(each.state == FORBIDDEN for each in found):
-        return snapshot.without([PATCHES], "patches are tried by a dry run, and this account lacks the verb patch")
-    return replace(snapshot, patches=found)
+    if any(result.state == FORBIDDEN for result in results):
+        return snapshot.without([PATCHES], "this account needs the verb patch to check patches with a dry run")
+    return replace(snapshot, patches=results)
 
 
 def objects(api: Api, now: datetime) -> Snapshot:
-    """The cluster's objects, and nothing else.
+    """Return a snapshot that contains only Kubernetes objects.
 
     Raises:
-        SourceFailed: the API does not answer, or refuses to list.
+        SourceFailed: the API is unreachable or refuses a list request.
     """
-    found: dict[str, tuple[Object, ...]] = {}
+    by_kind: dict[str, tuple[Object, ...]] = {}
     for resource in api.discover().resources:
         kind = kind_of(resource)
         if kind in KINDS:
-            found[kind] = tuple(each for page in api.pages(resource.path) for each in page["items"])
-    return Snapshot(taken=now, listed=found, unknown={DRILLS: NO_DRILL})
+            by_kind[kind] = tuple(item for page in api.pages(resource.path) for item in page["items"])
+    return Snapshot(taken=now, listed=by_kind, unknown={DRILLS: NO_DRILL})
 
 
 def _with_drills(snapshot: Snapshot, cluster: str) -> Snapshot:
-    """The same, with what the newest drill of each scenario measured."""
-    found = tuple(each for verdict in history.proving_verdicts(cluster) for each in drilled(verdict, cluster))
-    if not found:
+    """Add the measurements from the newest drill of each scenario."""
+    measurements = tuple(measurement for verdict in history.proving_verdicts(cluster) for measurement in drilled(verdict, cluster))
+    if not measurements:
         return snapshot
-    known = {name: why for name, why in snapshot.unknown.items() if name != DRILLS}
-    return replace(snapshot, drills=found, unknown=known)
+    unknown = {name: reason for name, reason in snapshot.unknown.items() if name != DRILLS}
+    return replace(snapshot, drills=measurements, unknown=unknown)
 
 
 def with_provider(snapshot: Snapshot, config: Config) -> Snapshot:
-    """The same, with what of the provider's project belongs to the cluster; why not, where it cannot be asked."""
+    """Return the snapshot with the cluster's Hetzner resources added."""
     token, key = config.cluster.token, "cluster.token"
     if token is None:
         token, key = config.drills.token, "drills.token"
     if token is None:
-        return snapshot.without([PROVIDER, BALANCER], "no cluster.token: the provider was not asked")
-    nodes = sorted((topology_nodes.from_api(node) for node in snapshot.of("nodes")), key=lambda each: str(each["name"]))
+        return snapshot.without([PROVIDER, BALANCER], "the provider was not queried: cluster.token is not set")
+    nodes = sorted((topology_nodes.from_api(node) for node in snapshot.of("nodes")), key=lambda node: str(node["name"]))
     try:
         project = hetzner.read(secrets.fetch(token, key), hetzner.endpoint())
     except SourceFailed as error:
         return snapshot.without([PROVIDER, BALANCER], error.message)
-    around = select.belonging(project, {node["name"] for node in nodes}, topology_nodes.addresses(nodes))
-    return replace(snapshot, topology={"format": 1, "nodes": nodes, "hetzner": around})
+    resources = select.belonging(project, {node["name"] for node in nodes}, topology_nodes.addresses(nodes))
+    return replace(snapshot, topology={"format": 1, "nodes": nodes, "hetzner": resources})
 
 
 def _with_served(snapshot: Snapshot, api: Kube) -> Snapshot:
-    """The same, with the certificates that ingresses name; of their Secrets nothing else is kept."""
-    found: list[Certificate] = []
+    certificates: list[Certificate] = []
     for namespace, name in sorted(facts.secrets_of(snapshot.of(INGRESSES))):
         try:
             secret = get_if_there(api, _secret(namespace, name))
         except KubeRefused as error:
             return snapshot.without([SERVED], error.message)
-        if secret is not None:  # an ingress may name one that is not there yet
-            found += facts.served_by(secret)
-    return replace(snapshot, certificates=(*snapshot.certificates, *found))
+        if secret is not None:  # an Ingress may refer to a Secret that does not exist yet
+            certificates += facts.served_by(secret)
+    return replace(snapshot, certificates=(*snapshot.certificates, *certificates))
 
 
 def with_named(snapshot: Snapshot, api: Api) -> Snapshot:
-    """The same, with which services of PostgreSQL those Secrets name that workloads behind ingresses are made of.
+    """Return the snapshot with the PostgreSQL services that the Secrets of ingress backends refer to.
 
-    An account that may not read them is told of windows as though pages asked no database.
+    Unreadable Secrets are skipped, so predictions then miss the dependency on the database.
     """
-    known, found = dependencies.services(snapshot), {}
-    wanted = dependencies.secrets_behind(snapshot) if known else set()
-    for namespace, name in sorted(wanted):
+    services, by_secret = dependencies.services(snapshot), {}
+    secret_names = dependencies.secrets_behind(snapshot) if services else set()
+    for namespace, name in sorted(secret_names):
         with suppress(KubeRefused):
             secret = get_if_there(api, _secret(namespace, name))
             if secret is not None:
-                found[f"{namespace}/{name}"] = dependencies.named_by(secret, known)
-    return replace(snapshot, named=found)
+                by_secret[f"{namespace}/{name}"] = dependencies.named_by(secret, services)
+    return replace(snapshot, named=by_secret)
 
 
 def _secret(namespace: str, name: str) -> str:
@@ -161,15 +163,15 @@ def _secret(namespace: str, name: str) -> str:
 
 
 def _with_lag(snapshot: Snapshot, api: Kube) -> Snapshot:
-    found: list[Lag] = []
+    lags: list[Lag] = []
     problems = []
     for cluster in snapshot.of("clusters.postgresql.cnpg.io"):
-        named = cnpg.PostgresCluster(at.namespace(cluster), at.name(cluster))
+        database = cnpg.PostgresCluster(fields.namespace(cluster), fields.name(cluster))
         try:
-            found += _lags(api, named)
+            lags += _lags(api, database)
         except DrkitError as error:
-            problems.append(f"{named}: {error.message}")
-    snapshot = replace(snapshot, replication=tuple(found))
+            problems.append(f"{database}: {error.message}")
+    snapshot = replace(snapshot, replication=tuple(lags))
     return snapshot.without([REPLICATION], "; ".join(problems)) if problems else snapshot
 
 
@@ -185,19 +187,19 @@ def _lags(api: Kube, cluster: cnpg.PostgresCluster) -> list[Lag]:
 
 
 def with_backups(snapshot: Snapshot, config: Config, vaults: Mapping[str, Vault], verifier: Verifier) -> Snapshot:
-    """The same, with what the vaults hold; why not, where they do not answer."""
+    """Return the snapshot with the state of the backups added."""
     try:
-        catalogue = catalogues.read(config.cluster.name, vaults, verifier)
-        newest = _newest(catalogue, vaults, verifier)
+        catalog = catalogues.read(config.cluster.name, vaults, verifier)
+        newest = _newest(catalog, vaults, verifier)
     except NoRepository:
-        catalogue, newest = catalogues.Catalogue(), None
+        catalog, newest = catalogues.Catalogue(), None
     except DrkitError as error:
         return snapshot.without([BACKUPS], error.message)
-    # A vault that could not be read is none that is empty.
-    if catalogue.problems:
-        return snapshot.without([BACKUPS], "; ".join(each.message for each in catalogue.problems))
-    known = kept.backups(config, catalogue, snapshot.taken, newest, _connections(config))
-    return replace(snapshot, backups=known)
+    # An unreadable vault must not be mistaken for an empty one.
+    if catalog.problems:
+        return snapshot.without([BACKUPS], "; ".join(problem.message for problem in catalog.problems))
+    backup_state = kept.backups(config, catalog, snapshot.taken, newest, _connections(config))
+    return replace(snapshot, backups=backup_state)
 
 
 def _newest(catalogue: Catalogue, vaults: Mapping[str, Vault], verifier: Verifier) -> Descriptor | None:
@@ -211,6 +213,6 @@ def _connections(config: Config) -> Iterable[tuple[str, str, int]]:
             try:
                 parameters = dsn_of(database, "databases").parameters
             except DrkitError:
-                continue  # a secret that cannot be read is the backup's own error
+                continue  # the backup reports unreadable secrets
             port = parameters.get("port", "")
             yield database.name, parameters.get("host", ""), int(port) if port.isdigit() else _POSTGRESQL

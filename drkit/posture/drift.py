@@ -1,4 +1,4 @@
-"""What of the declared patches a cluster has lost: compared with what server-side apply would make of it. Pure."""
+"""The patches declared in drkit.yaml: drift detection, server-side apply, and the report of the results."""
 
 from __future__ import annotations
 
@@ -20,13 +20,12 @@ if TYPE_CHECKING:
     from drkit.manifests.diff import ObjectChange
 
 _CLUSTERS_OWN: Final = frozenset({"creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"})
-"""Of ``metadata``: what the API server writes, and nobody declares."""
 
 _REVISION: Final = "deployment.kubernetes.io/revision"
-"""An annotation that the cluster counts up by itself, a moment after a Deployment was changed."""
+"""The controller increments this annotation shortly after a Deployment changes."""
 
 _VALUES: Final = "valuesContent"
-"""Where k3s's HelmChart and HelmChartConfig have YAML as text."""
+"""The field of HelmChart and HelmChartConfig that holds YAML as text."""
 
 KEPT, DRIFTED, APPLIED, CONFLICT, REFUSED, FORBIDDEN = (
     "kept",
@@ -40,17 +39,17 @@ KEPT, DRIFTED, APPLIED, CONFLICT, REFUSED, FORBIDDEN = (
 
 @dataclass(frozen=True)
 class Found:
-    """What became of a patch, or would.
+    """The result of checking or applying a patch.
 
     Attributes:
-        number: its place under ``patches``, from 0.
-        what: its object: ``Deployment kube-system/coredns``.
-        state: ``kept`` (nothing to do), ``drifted`` (to be applied), ``applied``, ``conflict`` (others have set its
-            fields, and ``take_over`` is not declared), ``refused``, or ``forbidden`` (this account may not even try).
-        change: the difference; None where there is none, or none is known.
-        owners: who had set fields otherwise: ``kubectl: .spec.replicas``.
-        why: why it is refused.
-        note: what undoes it, as far as that is to be seen.
+        number: zero-based index under ``patches``.
+        subject: the object, such as ``Deployment kube-system/coredns``.
+        state: ``kept`` (unchanged), ``drifted``, ``applied``, ``conflict`` (other managers own the fields and
+            ``take_over`` is not set), ``refused``, or ``forbidden`` (denied by RBAC).
+        change: the difference; None if there is none or it is unknown.
+        owners: the conflicting field managers, such as ``kubectl: .spec.replicas``.
+        reason: why the patch was refused.
+        note: a warning, for example about a controller that will revert the patch.
     """
 
     number: int
@@ -63,16 +62,14 @@ class Found:
 
     @property
     def is_right(self) -> bool:
-        """Whether the cluster has what was declared."""
         return self.state in {KEPT, APPLIED}
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """The paths of the fields that differ; none where the whole object lacks."""
-        return tuple(each.path for each in self.change.fields) if self.change else ()
+        """The paths of the fields that differ; empty if the object is missing."""
+        return tuple(field.path for field in self.change.fields) if self.change else ()
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {
             "patch": self.number,
             "object": self.what,
@@ -85,50 +82,49 @@ class Found:
 
 
 def drift(kind: Resource, live: Object | None, wished: Object) -> ObjectChange | None:
-    """What applying a patch would change in an object.
+    """Return the change that a patch would make to an object, or None.
 
     Args:
-        kind: the object's.
-        live: as it is; None where it is not there.
-        wished: as a dry-run of server-side apply says that it would be, defaults and all.
+        live: the current object; None if it does not exist.
+        desired: the result of a server-side apply dry run, including defaults.
     """
     before = [] if live is None else [(kind, _declarable(live))]
     return next(iter(compare(before, [(kind, _declarable(wished))])), None)
 
 
 def undone_by(live: Object) -> str:
-    """Who makes an object out of another one, and so takes a patch away again; empty where nobody is known to."""
+    """Return a warning if a controller or a Helm chart would revert a patch, else an empty string."""
     metadata = live.get("metadata") or {}
     for owner in metadata.get("ownerReferences") or []:
         if owner.get("controller"):
-            return f"{owner.get('kind')} {owner.get('name')} makes this object: patch that one, or it undoes this"
+            return f"{owner.get('kind')} {owner.get('name')} controls this object and reverts patches: patch the owner"
     release = (metadata.get("annotations") or {}).get("meta.helm.sh/release-name")
     if release:
-        return f"the chart {release} sets it again when it is upgraded: if k3s deploys it, declare {{chart: {release}}}"
+        return f"upgrading the chart {release} reverts this patch: if k3s deploys it, declare {{chart: {release}}}"
     return ""
 
 
 def drifted(found: Iterable[Found]) -> tuple[Found, ...]:
-    """Those that the cluster does not have as declared."""
-    return tuple(each for each in found if not each.is_right)
+    """Return the results of the patches that are not in effect."""
+    return tuple(result for result in found if not result.is_right)
 
 
 def _declarable(obj: Object) -> Object:
     metadata: Mapping[str, Any] = obj.get("metadata") or {}
-    kept = {name: value for name, value in metadata.items() if name not in _CLUSTERS_OWN}
-    annotations = {name: value for name, value in (kept.pop("annotations", None) or {}).items() if name != _REVISION}
+    declared = {name: value for name, value in metadata.items() if name not in _CLUSTERS_OWN}
+    annotations = {name: value for name, value in (declared.pop("annotations", None) or {}).items() if name != _REVISION}
     if annotations:
-        kept["annotations"] = annotations
-    found = {**{name: value for name, value in obj.items() if name != "status"}, "metadata": kept}
-    spec = found.get("spec")
+        declared["annotations"] = annotations
+    stripped = {**{name: value for name, value in obj.items() if name != "status"}, "metadata": declared}
+    spec = stripped.get("spec")
     if isinstance(spec, dict) and isinstance(spec.get(_VALUES), str):
-        found["spec"] = {**spec, _VALUES: _values(spec[_VALUES])}
-    return found
+        stripped["spec"] = {**spec, _VALUES: _values(spec[_VALUES])}
+    return stripped
 
 
 def _values(text: str) -> Any:
-    """A chart's values field by field: what changed is to be told, and what is named a secret among it is not."""
+    """Parse chart values, so that a diff can show single fields and mask secret ones."""
     try:
         return json.loads(json.dumps(bounded_yaml.load(text, YAML(typ="safe", pure=True)), default=str))
     except (YAMLError, TypeError, ValueError, RecursionError):
-        return f"no YAML, {hashlib.sha256(text.encode()).hexdigest()[:16]}"
+        return f"invalid YAML, {hashlib.sha256(text.encode()).hexdigest()[:16]}"

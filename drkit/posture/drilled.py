@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.snapshot import Drilled
 
 if TYPE_CHECKING:
@@ -12,24 +12,23 @@ if TYPE_CHECKING:
 
 
 def drilled(verdict: Any, cluster: str) -> Iterator[Drilled]:
-    """The series of a verdict that had a prediction; none of another cluster's.
+    """Yield the series of a verdict that have a prediction. Verdicts of other clusters yield nothing.
 
     Args:
-        verdict: ``Verdict.as_json()``, as it is kept in a file, of a run that proves something.
-        cluster: the name of the cluster that is judged.
+        verdict: the stored JSON verdict of a valid drill.
     """
-    if look.text(verdict, "cluster") != cluster:
+    if fields.text(verdict, "cluster") != cluster:
         return
-    for series in look.items(verdict, "series"):
-        predicted, longest = look.number(series, "predicted"), look.number(series, "longest")
-        if predicted is None or longest is None or look.at(series, "session") is True:
+    for series in fields.items(verdict, "series"):
+        predicted, longest = fields.number(series, "predicted"), fields.number(series, "longest")
+        if predicted is None or longest is None or fields.at(series, "session") is True:
             continue
-        errors = [look.number(each, "error") or 0.0 for each in look.items(series, "outages")]
+        errors = [fields.number(outage, "error") or 0.0 for outage in fields.items(series, "outages")]
         yield Drilled(
-            run=look.text(verdict, "run"),
-            probe=look.text(series, "probe"),
+            run=fields.text(verdict, "run"),
+            probe=fields.text(series, "probe"),
             predicted=predicted,
-            predicted_error=look.number(series, "predicted_error") or 0.0,
+            predicted_error=fields.number(series, "predicted_error") or 0.0,
             measured=longest,
-            measured_error=max(errors, default=look.number(series, "every") or 0.0),
+            measured_error=max(errors, default=fields.number(series, "every") or 0.0),
         )

@@ -1,4 +1,4 @@
-"""What a drill is expected to measure, by the settings of the cluster as they are now: what its record begins with."""
+"""Predicted outages and request paths of a drill's probes, stored in the first entry of the drill record."""
 
 from __future__ import annotations
 
@@ -22,26 +22,23 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Expected:
-    """``Begin.predicted`` and ``Begin.paths``, each by the name of the probe."""
+    """Predicted outages and request paths, each by probe name."""
 
     windows: dict[str, Any] = field(default_factory=dict)
     paths: dict[str, Any] = field(default_factory=dict)
 
 
 def expected(api: Api, hosts: Iterable[Node], config: Config, drill: Drill) -> Expected:
-    """Predict the windows of a drill's probes, and trace their requests.
+    """Predict the outages of a drill's probes and trace their requests.
 
     Args:
-        api: the cluster's.
-        hosts: its servers, which say how k3s was told to be; one that does not is taken to have the defaults.
-        config: who has the load balancer, a provider or a lab.
-        drill: the drill.
+        hosts: the servers to read k3s arguments from. Defaults are assumed for unreachable servers.
 
     Raises:
-        SourceFailed: the API does not answer, or refuses to list.
-        PreflightFailed: the lab's load balancer cannot be asked.
+        SourceFailed: the API is unreachable or refuses a list request.
+        PreflightFailed: the lab's load balancer cannot be queried.
     """
     snapshot = collect.with_named(collect.with_provider(collect.objects(api, SystemClock().now()), config), api)
-    found = settings(servers.with_words(snapshot, hosts), lab.checks(config))
-    paths = {probe.name: trace(snapshot, found, drill, probe).as_json() for probe in drill.probes}
-    return Expected(windows=for_drill(found, drill), paths=paths)
+    timing = settings(servers.with_words(snapshot, hosts), lab.checks(config))
+    paths = {probe.name: trace(snapshot, timing, drill, probe).as_json() for probe in drill.probes}
+    return Expected(windows=for_drill(timing, drill), paths=paths)

@@ -1,4 +1,4 @@
-"""Keeps the declared patches in a cluster: looks by a dry-run of server-side apply, and applies what is lost."""
+"""Checking and applying the patches declared in drkit.yaml, using server-side apply."""
 
 from __future__ import annotations
 
@@ -17,40 +17,35 @@ if TYPE_CHECKING:
     from drkit.config.patches import ChartPatch, ObjectPatch
 
 MANAGER: Final = "drkit-patches"
-"""Another field manager than the one that applied the objects: it says nothing of the fields that it leaves out."""
+"""Differs from the manager that restores objects. Otherwise a patch would remove the fields that it omits."""
 _OURS: Final = frozenset({MANAGER, FIELD_MANAGER})
 _FORBIDDEN: Final = 403
 _BY_RIGHTS: Final = ("cannot get resource", "cannot patch resource")
-"""What admission refuses has the same status."""
-_ABSENT: Final = "it is not there"
+"""Distinguish RBAC denials from admission denials, which have the same status."""
+_ABSENT: Final = "object not found"
 
 
 def look(api: Api, patches: Iterable[ObjectPatch | ChartPatch]) -> tuple[Found, ...]:
-    """What applying the patches would change, one by one. Changes nothing.
+    """Return what each patch would change, using a dry run.
 
     Raises:
-        ConfigurationError: one of them is of a kind that the cluster does not serve.
-        KubeUnreachable: the API does not answer.
+        ConfigurationError: the cluster does not serve the kind of a patch.
+        KubeUnreachable: the API is unreachable.
     """
-    return tuple(_put(api, wish, dry_run=True, take_over=False) for wish in _wished(api, patches))
+    return tuple(_put(api, patch, dry_run=True, take_over=False) for patch in _wished(api, patches))
 
 
 def apply(api: Api, patches: Iterable[ObjectPatch | ChartPatch], *, take_over: bool = False) -> tuple[Found, ...]:
-    """Apply the patches that the cluster lacks; comes to the same when it is done again, or by two at once.
-
-    One that is refused keeps no other from being applied.
+    """Apply the patches. Safe to repeat and to run concurrently. A refused patch does not stop the others.
 
     Args:
-        api: the cluster's.
-        patches: as they are declared.
-        take_over: whether others' fields become drkit's even where that is not declared, as in a cluster that drkit
-            has just made.
+        take_over: force conflicts even for patches that do not declare it, as in a newly restored cluster.
 
     Raises:
-        ConfigurationError: one of them is of a kind that the cluster does not serve; nothing was changed.
-        KubeUnreachable: the API does not answer.
+        ConfigurationError: the cluster does not serve the kind of a patch; nothing was changed.
+        KubeUnreachable: the API is unreachable.
     """
-    return tuple(_put(api, wish, dry_run=False, take_over=take_over) for wish in _wished(api, patches))
+    return tuple(_put(api, patch, dry_run=False, take_over=take_over) for patch in _wished(api, patches))
 
 
 def _wished(api: Api, patches: Iterable[ObjectPatch | ChartPatch]) -> tuple[Wish, ...]:
@@ -64,7 +59,7 @@ def _put(api: Api, wish: Wish, *, dry_run: bool, take_over: bool) -> Found:
             return Found(wish.number, str(wish), REFUSED, why=_ABSENT)
         return _applied(api, wish, live, dry_run=dry_run, take_over=take_over or wish.take_over or wish.own)
     except KubeRefused as error:
-        state = FORBIDDEN if error.status == _FORBIDDEN and any(each in error.said for each in _BY_RIGHTS) else REFUSED
+        state = FORBIDDEN if error.status == _FORBIDDEN and any(phrase in error.said for phrase in _BY_RIGHTS) else REFUSED
         return Found(wish.number, str(wish), state, why=refusal.text(error))
 
 
@@ -78,7 +73,7 @@ def _applied(api: Api, wish: Wish, live: Object | None, *, dry_run: bool, take_o
         owners = refusal.owners(error)
         if not (take_over or _are_ours(refusal.owners_of(error))):
             state, dry_run = CONFLICT, True
-        # Tried by force even where it stays: the difference is to be shown.
+        # Force the dry run of a conflicting patch too, in order to show the difference.
         after = api.apply(wish.path, wish.obj, dry_run=dry_run, take_over=True, manager=MANAGER)
     change = drift(wish.kind, live, after)
     note = "" if live is None else undone_by(live)

@@ -23,7 +23,7 @@ _HETZNER: Final = (".your-storagebox.de", ".your-backup.de", ".hetzner.com", ".h
 
 
 def place(url: str) -> str:
-    """Whose a vault is: a provider, as far as its host's name tells; else the host; ``here`` for a directory."""
+    """Return a vault's provider if the host name reveals it, else the host, or ``here`` for a local directory."""
     host = urlsplit(url).hostname or "" if "://" in url else ""
     if not host:
         return "here"
@@ -31,10 +31,10 @@ def place(url: str) -> str:
 
 
 def _limit(config: Config, kind: str) -> float:
-    """How old a source's newest backup may be, in seconds; by its schedule, as `drkit status` judges it."""
+    """Return the maximum backup age in seconds, based on the schedule as in ``drkit status``."""
     vault = config.vaults.get(group(kind))
-    between = limits.every(vault.schedule) if vault and vault.schedule else None
-    return limits.allowed(between, limits.UNSCHEDULED_SECONDS)
+    interval = limits.every(vault.schedule) if vault and vault.schedule else None
+    return limits.allowed(interval, limits.UNSCHEDULED_SECONDS)
 
 
 def backups(
@@ -44,32 +44,28 @@ def backups(
     newest: Descriptor | None,
     connections: Iterable[tuple[str, str, int]] = (),
 ) -> Backups:
-    """Judge what the vaults hold.
+    """Return the state of the backups in a catalog.
 
     Args:
-        config: what is configured.
-        catalogue: what the vaults hold.
-        now: the time.
-        newest: the newest point's descriptor, if there is one that can be read.
-        connections: see ``Backups``.
+        newest: the descriptor of the newest recovery point, if readable.
     """
-    found = stand(config, catalogue, now, newest)
+    status = stand(config, catalogue, now, newest)
     verified = [from_text(point.verified.at) for point in catalogue.points if point.verified]
     return Backups(
         sources=tuple(
             Kept(
-                each.source,
-                None if each.age is None else float(each.age),
-                _limit(config, each.kind),
-                from_text(each.proven) if each.proven else None,
+                source.source,
+                None if source.age is None else float(source.age),
+                _limit(config, source.kind),
+                from_text(source.proven) if source.proven else None,
             )
-            for each in found.sources
-            if not each.gone  # no run brings back what is not there any more
+            for source in status.sources
+            if not source.gone  # a removed source cannot be backed up again
         ),
         complete=not catalogue.points or not catalogue.points[0].incomplete_in,
         verified=max(verified, default=None),
         escrow=len(config.escrow.recipients),
         places=tuple(sorted(place(vault.url) for vault in config.vaults.values())),
-        volumes=tuple(f"{each.get('namespace', '')}/{each.get('claim', '')}" for each in found.volumes),
+        volumes=tuple(f"{volume.get('namespace', '')}/{volume.get('claim', '')}" for volume in status.volumes),
         connections=tuple(connections),
     )

@@ -1,4 +1,4 @@
-"""How a lab's load balancer checks its targets, which no provider tells."""
+"""Health check settings of the lab's load balancer, for outage predictions."""
 
 from __future__ import annotations
 
@@ -13,23 +13,22 @@ if TYPE_CHECKING:
 
 
 def checks(config: Config) -> tuple[Check, ...]:
-    """The checks of the configured lab's load balancer; none where the configuration names no lab.
+    """Return the health checks of the lab's load balancer; empty if no lab is configured.
 
     Raises:
-        PreflightFailed: the lab, or its Docker engine, is not there.
+        PreflightFailed: the lab or its Docker engine is unavailable.
     """
     if not config.drills.in_lab:
         return ()
-    # Docker's client is there only where labs are.
-    from docker.errors import DockerException  # noqa: PLC0415 - see above
+    from docker.errors import DockerException  # noqa: PLC0415 - the Docker client is optional
 
-    from drkit.lab import engine, machines, traffic  # noqa: PLC0415 - see above
-    from drkit.lab.topology import Role  # noqa: PLC0415 - see above
+    from drkit.lab import engine, machines, traffic  # noqa: PLC0415 - the Docker client is optional
+    from drkit.lab.topology import Role  # noqa: PLC0415 - the Docker client is optional
 
     name = config.cluster.name
     try:
-        connected = engine.connect()
-        found = machines.lab_of(connected, name).the(Role.BALANCER)
-        return lab_checks(traffic.setting(connected.containers.get(found.name)), found.member)
+        client = engine.connect()
+        container = machines.lab_of(client, name).the(Role.BALANCER)
+        return lab_checks(traffic.setting(client.containers.get(container.name)), container.member)
     except DockerException as error:
-        raise PreflightFailed(f"the lab {name} cannot be asked: {error}", "drkit lab status") from None
+        raise PreflightFailed(f"cannot query the lab {name}: {error}", "drkit lab status") from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.snapshot import is_etcd_member, is_server
 
 if TYPE_CHECKING:
@@ -14,40 +14,40 @@ if TYPE_CHECKING:
 TITLES: Final = (
     "a single node",
     "one control plane, several workers",
-    "one control plane, several workers, a datastore of its own",
+    "one control plane, several workers, a separate datastore",
     "three servers with embedded etcd",
-    "isolated members of etcd",
+    "dedicated etcd nodes",
 )
 _BEARS: Final = (
-    "the loss of nothing; a backup is all there is",
-    "the loss of a worker, as far as workloads are spread; not that of the control plane",
-    "the loss of a worker, and that of the control plane's machine without its state",
+    "no node loss; recovery depends on backups",
+    "the loss of a worker if workloads are spread, but not the loss of the control plane",
+    "the loss of a worker; cluster state also survives the loss of the control-plane node",
     "the loss of any one node",
-    "the loss of any one node; load on the API does not slow etcd down, and the other way round",
+    "the loss of any one node; the API server and etcd do not compete for resources",
 )
 _NEXT: Final = (
-    ("join workers: two or more, so that each workload has a second place", "keep workloads off the server by a taint"),
+    ("add at least two workers, so that workloads can fail over", "taint the server to keep workloads off it"),
     (
-        "give the datastore machines of its own: an external PostgreSQL, or members of etcd without a control plane",
-        "or go to level 3 at once, which small clusters do: two more servers with embedded etcd",
+        "move the datastore to its own machines: an external PostgreSQL, or etcd-only nodes",
+        "or go straight to level 3, as most small clusters do: add two servers with embedded etcd",
     ),
     (
-        "run three servers with embedded etcd, in an odd number and on different hosts",
-        "lead agents and kubeconfigs to all of them: by a load balancer on 6443, or a name with all addresses",
+        "run three servers (always an odd number) with embedded etcd on different hosts",
+        "point agents and kubeconfigs at all servers: use a load balancer on port 6443, or round-robin DNS",
     ),
     (
-        "run etcd on three machines of its own (disable-apiserver, disable-controller-manager, disable-scheduler)",
-        "and the control plane on two others or more (disable-etcd)",
-        "worth it where the API is under load; three servers bear the same losses",
+        "run etcd on three dedicated machines (disable-apiserver, disable-controller-manager, disable-scheduler)",
+        "run the control plane on at least two other machines (disable-etcd)",
+        "this only pays off under heavy API load; three servers tolerate the same failures",
     ),
     (),
 )
-SEVERAL: Final = "several servers, a datastore of its own"
-"""Level 2 where the loss of a server is borne as well; likewise what follows."""
-_BEAR: Final = "the loss of any one node; that of the datastore as far as it has a second place itself"
+SEVERAL: Final = "several servers, a separate datastore"
+"""Title of the variant of level 2 that also tolerates the loss of a server."""
+_BEAR: Final = "the loss of any one node, including a datastore node if the datastore is replicated"
 _AFTER: Final = (
-    "see that the datastore bears a loss: a PostgreSQL with a replica that takes over, or three members of etcd",
-    "or run three servers with embedded etcd, in an odd number and on different hosts",
+    "make the datastore highly available: use PostgreSQL with automatic failover, or three etcd members",
+    "or run three servers (always an odd number) with embedded etcd on different hosts",
 )
 _QUORUM: Final = 3
 _APART: Final = 2
@@ -56,13 +56,13 @@ _EXTERNAL: Final = frozenset({"external-etcd", "postgresql"})
 
 @dataclass(frozen=True)
 class Level:
-    """A level.
+    """A cluster's level of high availability.
 
     Attributes:
-        number: from 0 to 4.
-        bears: what may be lost without anybody noticing for long.
-        why: what was seen.
-        next: what the next one takes; empty at the top.
+        number: 0 to 4.
+        bears: the failures that the cluster tolerates.
+        why: the observations that determine the level.
+        next: steps to the next level; empty at level 4.
     """
 
     number: int
@@ -72,30 +72,29 @@ class Level:
     next: tuple[str, ...]
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return asdict(self)
 
 
 def level(snapshot: Snapshot) -> Level:
-    """The cluster's level, by its nodes' roles and what is known of its datastore."""
+    """Return the availability level that follows from the node roles and the datastore type."""
     nodes = snapshot.of("nodes")
     servers = [node for node in nodes if is_server(node)]
     members = [node for node in nodes if is_etcd_member(node)]
-    isolated = [node for node in members if not is_server(node)]
+    etcd_only = [node for node in members if not is_server(node)]
     number = 1
     if len(nodes) <= 1:
         number = 0
-    elif len(isolated) >= _QUORUM and len(servers) > 1:
+    elif len(etcd_only) >= _QUORUM and len(servers) > 1:
         number = 4
     elif len(servers) >= _QUORUM and len(members) >= _QUORUM:
         number = 3
-    elif isolated or snapshot.datastore in _EXTERNAL or (len(servers) > 1 and not (members or snapshot.datastore)):
-        number = _APART  # several servers without etcd share a datastore, also where nobody could look at it
-    title, bears, following = TITLES[number], _BEARS[number], _NEXT[number]
+    elif etcd_only or snapshot.datastore in _EXTERNAL or (len(servers) > 1 and not (members or snapshot.datastore)):
+        number = _APART  # several servers without etcd imply an external datastore
+    title, tolerates, next_steps = TITLES[number], _BEARS[number], _NEXT[number]
     if number == _APART and len(servers) > 1:
-        title, bears, following = SEVERAL, _BEAR, _AFTER
-    counted = f"nodes {len(nodes)}, with a control plane {len(servers)}, in etcd {len(members)}"
+        title, tolerates, next_steps = SEVERAL, _BEAR, _AFTER
+    summary = f"nodes {len(nodes)}, control-plane nodes {len(servers)}, etcd members {len(members)}"
     if snapshot.datastore:
-        counted += f"; datastore {snapshot.datastore}"
-    named = ", ".join(sorted(look.name(node) for node in servers))
-    return Level(number, title, bears, f"{counted} ({named})" if named else counted, following)
+        summary += f"; datastore {snapshot.datastore}"
+    server_names = ", ".join(sorted(fields.name(node) for node in servers))
+    return Level(number, title, tolerates, f"{summary} ({server_names})" if server_names else summary, next_steps)

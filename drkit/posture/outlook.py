@@ -26,25 +26,19 @@ if TYPE_CHECKING:
     from drkit.posture.settings import Settings
 
 LASTS: Final = 600.0
-"""Seconds that a failure is taken to last: what ends before is not just its own end."""
+"""The assumed duration of a failure: long enough to tell automatic recovery from the end of the failure."""
 _HTTPS: Final = 443
 
 
 @dataclass(frozen=True)
 class Row:
-    """What is expected of a probe in a failure.
-
-    Attributes:
-        probe: what is asked, for people.
-        failure: what fails, for people; the worst of its kind where there are several.
-    """
+    """The worst predicted outage of a probe for one kind of failure. ``probe`` and ``failure`` are display names."""
 
     probe: str
     failure: str
     prediction: Prediction
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts; ``lasting`` ones are over when the failure is, which was taken to last ``LASTS`` seconds."""
         return {
             "probe": self.probe,
             "failure": self.failure,
@@ -55,11 +49,11 @@ class Row:
 
 
 def outlook(settings: Settings) -> tuple[Row, ...]:
-    """All rows: probes in their order, and for each the failures."""
+    """Return a row for every combination of probe and single failure."""
     rows = []
     for probe, target in _targets(settings):
         for failure, candidates in _failures(settings, target):
-            worst = max((predict(settings, target, each) for each in candidates), key=_badness)
+            worst = max((predict(settings, target, candidate) for candidate in candidates), key=_badness)
             rows.append(Row(probe, failure, worst))
     return tuple(rows)
 
@@ -76,7 +70,7 @@ def _targets(settings: Settings) -> Iterator[tuple[str, Target]]:
             yield f"http {route.host}{route.path.rstrip('/')}", Target(HTTP, workload=route.workload, port=port)
     for database in settings.databases:
         name = str(database)
-        pooled = any(each.database == name for each in settings.poolers)
+        pooled = any(pooler.database == name for pooler in settings.poolers)
         for kind in (SQL_WRITE, SQL_READ):
             if pooled:
                 yield f"{kind} {name}, pooler", Target(kind, database=name, route=POOLER)
@@ -87,24 +81,24 @@ def _targets(settings: Settings) -> Iterator[tuple[str, Target]]:
 
 
 def _failures(settings: Settings, target: Target) -> Iterator[tuple[str, list[Failure]]]:
-    """The single failures that may concern a target, each with whom it may hit."""
-    primaries = [each.primary for each in settings.databases if str(each) == target.database and each.primary]
-    workers = [each for each in settings.agents or settings.servers if each not in primaries]
+    """Yield each kind of failure that can affect a target, with one case per node."""
+    primaries = [database.primary for database in settings.databases if str(database) == target.database and database.primary]
+    workers = [node for node in settings.agents or settings.servers if node not in primaries]
 
-    def on(kind: str, nodes: tuple[str, ...] | list[str]) -> list[Failure]:
-        return [Failure(kind, node=each, lasts=LASTS) for each in nodes]
+    def on_nodes(kind: str, nodes: tuple[str, ...] | list[str]) -> list[Failure]:
+        return [Failure(kind, node=node, lasts=LASTS) for node in nodes]
 
     kinds = [
-        ("a worker is lost", on(NODE_DOWN, workers)),
-        ("the primary's node is lost", on(NODE_DOWN, primaries)),
-        ("a control plane is lost", on(NODE_DOWN, settings.servers)),
-        ("a node is cut off from the others", on(NODE_ISOLATED, settings.agents or settings.servers)),
-        ("a node is drained", on(DRAINED, settings.agents or settings.servers)),
+        ("a worker is lost", on_nodes(NODE_DOWN, workers)),
+        ("the primary's node is lost", on_nodes(NODE_DOWN, primaries)),
+        ("a control plane is lost", on_nodes(NODE_DOWN, settings.servers)),
+        ("a node is isolated", on_nodes(NODE_ISOLATED, settings.agents or settings.servers)),
+        ("a node is drained", on_nodes(DRAINED, settings.agents or settings.servers)),
     ]
     owner = target.workload or target.database
     if owner:
         kinds.append(("a pod is deleted", [Failure(POD_DELETED, pod_of=owner, lasts=LASTS)]))
     if target.kind == HTTP:
         balanced = sorted({node for check in settings.checks for node in check.targets})
-        kinds.append(("a target is removed", on(TARGET_REMOVED, balanced)))
-    yield from ((name, found) for name, found in kinds if found)
+        kinds.append(("a target is removed", on_nodes(TARGET_REMOVED, balanced)))
+    yield from ((name, cases) for name, cases in kinds if cases)

@@ -26,73 +26,66 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 PREFIX: Final = "drkit-"
-"""What the names of such manifests begin with."""
 _K3S: Final = "objectset.rio.cattle.io/"
-"""What k3s notes on objects that it deploys; it notes that again."""
-_HEAD: Final = "# Of drkit harden (own: true in drkit.yaml), patches {patches}, from {name}.yaml {packaged}."
-_MARKS: Final = re.compile(rb"# Of drkit harden .*, patches ([0-9a-f]{16}), from \S+ ([0-9a-f]{16})\.\n")
+"""Prefix of the labels and annotations that k3s adds whenever it deploys an object."""
+_HEAD: Final = "# Written by drkit harden (own: true in drkit.yaml), patches {patches}, from {name}.yaml {packaged}."
+_MARKS: Final = re.compile(rb"# Written by drkit harden .*, patches ([0-9a-f]{16}), from \S+ ([0-9a-f]{16})\.\n")
 _DOCUMENTS: Final = re.compile(r"^---.*\n", re.MULTILINE)
 
 
 def digest(content: bytes) -> str:
-    """A short name for a content."""
+    """Return the first 16 hex digits of the SHA-256 hash."""
     return hashlib.sha256(content).hexdigest()[:16]
 
 
 def of_patches(wished: Iterable[Object]) -> str:
-    """A short name for what patches wish."""
+    """Return a digest of the patches' contents."""
     return digest(json.dumps(list(wished), sort_keys=True).encode())
 
 
 def marks(manifest: bytes) -> tuple[str, str]:
-    """Of which patches a manifest was made, and of which packaged one; empty words where it is none of drkit's."""
+    """Return the digests of the patches and of the packaged manifest; empty strings without drkit's header."""
     match = _MARKS.match(manifest)
     return (match[1].decode(), match[2].decode()) if match else ("", "")
 
 
 def manifest(name: str, packaged: bytes, patches: str, objects: Iterable[Object]) -> bytes:
-    """The packaged manifest with some of its objects as they are in the cluster.
-
-    Args:
-        name: the AddOn's.
-        packaged: its manifest.
-        patches: see ``of_patches``.
-        objects: those that are patched, as the API has them.
+    """Return the packaged manifest with the patched objects replaced by their live versions.
 
     Raises:
-        ValueError: the packaged manifest is none, or has not all of the objects.
+        ValueError: the packaged manifest is invalid or does not contain all the objects.
     """
-    patched = {_identity(each): each for each in objects}
+    patched = {_identity(obj): obj for obj in objects}
     parts = [_HEAD.format(patches=patches, name=name, packaged=digest(packaged)) + "\n"]
     for part in _DOCUMENTS.split(packaged.decode()):
-        found = patched.pop(_identity(_parsed(name, part)), None)
-        parts.append(part if found is None else emit(_wish(found)))
+        live = patched.pop(_identity(_parsed(name, part)), None)
+        parts.append(part if live is None else emit(_wish(live)))
     if patched:
-        raise ValueError(f"{name}.yaml has no {', '.join(sorted(' '.join(each[1:]) for each in patched))}")
+        raise ValueError(f"{name}.yaml has no {', '.join(sorted(' '.join(key[1:]) for key in patched))}")
     return "---\n".join(parts).encode()
 
 
 def _parsed(name: str, text: str) -> Mapping[str, Any]:
     try:
-        found = bounded_yaml.load(text, YAML(typ="safe", pure=True))
+        document = bounded_yaml.load(text, YAML(typ="safe", pure=True))
     except YAMLError as error:
-        raise ValueError(f"{name}.yaml is no manifest: {error}") from None
-    return found if isinstance(found, dict) else {}
+        raise ValueError(f"{name}.yaml is not a valid manifest: {error}") from error
+    return document if isinstance(document, dict) else {}
 
 
 def _identity(obj: Mapping[str, Any]) -> tuple[str, str, str, str]:
     metadata = obj.get("metadata")
-    named: Mapping[str, Any] = metadata if isinstance(metadata, dict) else {}
+    values: Mapping[str, Any] = metadata if isinstance(metadata, dict) else {}
     group = str(obj.get("apiVersion", "")).rpartition("/")[0]
-    return group, str(obj.get("kind", "")), str(named.get("namespace", "")), str(named.get("name", ""))
+    return group, str(obj.get("kind", "")), str(values.get("namespace", "")), str(values.get("name", ""))
 
 
 def _wish(obj: Object) -> Object:
-    """Without what the cluster and k3s add; the address of the cluster's DNS is a wish, and stays."""
-    found = {**strip(obj), **({"spec": obj["spec"]} if "spec" in obj else {})}
-    metadata = dict(found["metadata"])
+    """Strip fields that the cluster and k3s add. Keep the full spec, which has the DNS service's fixed address."""
+    stripped = {**strip(obj), **({"spec": obj["spec"]} if "spec" in obj else {})}
+    metadata = dict(stripped["metadata"])
     for key in ("annotations", "labels"):
-        kept = {name: value for name, value in (metadata.get(key) or {}).items() if not name.startswith(_K3S)}
+        declared = {name: value for name, value in (metadata.get(key) or {}).items() if not name.startswith(_K3S)}
         metadata.pop(key, None)
-        metadata |= {key: kept} if kept else {}
-    return {**found, "metadata": metadata}
+        metadata |= {key: declared} if declared else {}
+    return {**stripped, "metadata": metadata}

@@ -1,4 +1,4 @@
-"""What predictions are made of: whom a probe asks, what fails, and the ways on which its questions go lost. Pure."""
+"""The outage model: probe targets, failures, and the paths on which requests fail."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ POOLER, RW, RO, R = "pooler", "rw", "ro", "r"
 
 @dataclass(frozen=True)
 class Target:
-    """Whom a probe asks.
+    """The destination of a probe's requests.
 
     Attributes:
-        kind: the probe's, of ``drkit.drill.values.PROBE_KINDS``.
-        workload: of http and tcp: ``namespace/name`` of what answers; empty where that is not known.
-        port: likewise: the load balancer's port; 0 where none is in the way.
-        database: of sql: ``namespace/name`` of the cluster of PostgreSQL.
-        route: likewise: ``pooler``, or a service: ``rw``, ``ro``, ``r``.
-        server: of kube-api: the node whose server is asked.
+        kind: the probe kind.
+        workload: for http and tcp, the backend's ``namespace/name``; empty if unknown.
+        port: for http and tcp, the load balancer's port; 0 without a load balancer.
+        database: for sql, the PostgreSQL cluster's ``namespace/name``.
+        route: for sql, ``pooler`` or one of the services ``rw``, ``ro`` and ``r``.
+        server: for kube-api, the node of the API server.
     """
 
     kind: str
@@ -43,15 +43,14 @@ class Target:
 
 @dataclass(frozen=True)
 class Failure:
-    """What fails.
+    """A single failure to predict outages for.
 
     Attributes:
-        kind: of ``FAILURES``.
-        node: whom it hits, where that is a node.
-        pod_of: ``namespace/name`` of the workload or cluster of PostgreSQL whose pod is deleted; of a cluster, the
-            primary.
-        whole: whether all its pods are deleted at once.
-        lasts: seconds until it is undone.
+        kind: one of ``FAILURES``.
+        pod_owner: ``namespace/name`` of the workload whose pod is deleted, or of the PostgreSQL cluster whose primary
+            is deleted.
+        duration: seconds until the failure is reverted.
+        all_pods: whether all pods of the owner are deleted at once.
     """
 
     kind: str
@@ -63,14 +62,14 @@ class Failure:
 
 @dataclass(frozen=True)
 class Prediction:
-    """How long a probe would fail.
+    """The predicted outage of a probe.
 
     Attributes:
-        seconds: the middle of what is expected; 0 where nothing is.
-        error: how far off that may be, to either side.
-        parts: what the seconds go into, by the names of ``drkit.drill.verdict.PARTS``; together they are ``seconds``.
-        lasting: whether nothing ends it but the undo of what failed.
-        share: which part of the questions fails meanwhile, where it is known; 1 where all do.
+        seconds: the midpoint of the expected range; 0 if no outage is expected.
+        error: the margin on either side, in seconds.
+        parts: ``seconds`` broken down by cause.
+        lasting: whether the outage lasts until the failure is reverted.
+        share: the fraction of requests that fail.
     """
 
     seconds: float
@@ -80,13 +79,13 @@ class Prediction:
     share: float = 1.0
 
     def as_json(self) -> dict[str, Any]:
-        """As records of drills have it."""
+        """Return the form that drill records use."""
         return {"seconds": self.seconds, "error": self.error, "parts": [list(part) for part in self.parts]}
 
 
 @dataclass(frozen=True)
 class Asking:
-    """How a drill asks: a question every so many seconds, and how many successes in a row end an outage."""
+    """The seconds between probe requests, and the number of consecutive successes that end an outage."""
 
     every: float
     needed: int
@@ -94,11 +93,11 @@ class Asking:
 
 @dataclass(frozen=True)
 class Path:
-    """One way on which questions go lost: the steps until they do not, one after the other, and the share on it.
+    """A path on which a share of the requests fails, and the consecutive steps until it recovers.
 
     Attributes:
-        even: whether that share is dealt out in turn, as by a load balancer that goes round its targets, and not at
-            random: of several who ask, one may always meet the target that fails, and another never.
+        round_robin: whether requests are distributed in turn instead of at random. One client may then always hit the
+            failed target, and another never.
     """
 
     steps: tuple[tuple[str, Span], ...]
@@ -108,44 +107,42 @@ class Path:
 
     @property
     def total(self) -> Span:
-        """How long it takes."""
         return sum((span for _, span in self.steps), NOTHING)
 
 
 def until_undone(lasts: float, after: Span = NOTHING, share: float = 1.0, *, even: bool = False) -> Path:
-    """A way that nothing ends but the undo, and what comes after it."""
+    """Return a path that fails until the failure is reverted, plus the recovery time ``after``."""
     return Path(((OTHER, Span(lasts, lasts) + after),), share, lasting=True, even=even)
 
 
 def perhaps(path: Path) -> Path:
-    """A way that questions may go, or not: no setting says which."""
+    """Return the path with lower bounds of zero, for a path that requests may or may not take."""
     return replace(path, steps=tuple((name, Span(0, span.high)) for name, span in path.steps))
 
 
 def predicted(paths: Sequence[Path], back: Span | None = None, asking: Asking | None = None) -> Prediction:
-    """What ways that are lost at the same time come to: the longest counts.
+    """Combine paths that fail at the same time into one prediction. The longest path sets the duration.
 
-    Its parts are those of the longest way; where that is the load balancer's, what it takes longer than the longest
-    other one, for meanwhile the other was in force as well.
+    The breakdown follows the longest path. A load balancer is only charged the time by which it outlasts the other
+    paths.
 
     Args:
-        paths: the ways.
-        back: when what failed is there again, by itself or by its undo: nothing fails for longer.
-        asking: how a drill asks, whose outages end as soon as enough questions in a row come through by chance; None
-            for the whole time in which some go lost.
+        recovery: time until the failed component is back, which caps the outage.
+        sampling: if given, the outage may end early when enough consecutive requests succeed by chance, as in a drill.
+            If None, the outage lasts as long as any request fails.
     """
     if not paths:
         return Prediction(0.0, 0.0)
-    found = [(path, path.total if back is None or path.lasting else shorter(path.total, back)) for path in paths]
-    whole = reduce(longer, (total for _, total in found))
+    timed = [(path, path.total if back is None or path.lasting else shorter(path.total, back)) for path in paths]
+    outage = reduce(longer, (total for _, total in timed))
     if asking is not None:
-        whole = Span(_at_least(found, asking), whole.high)
-    others = [each for each in found if each[0].steps[-1][0] != BALANCER] or found
-    main, total = max(others, key=lambda each: each[1].middle)
-    parts = list(_until(min(total.middle, whole.middle), main.steps))
-    rest = whole.middle - total.middle
+        outage = Span(_at_least(timed, asking), outage.high)
+    others = [entry for entry in timed if entry[0].steps[-1][0] != BALANCER] or timed
+    main, total = max(others, key=lambda entry: entry[1].middle)
+    parts = list(_until(min(total.middle, outage.middle), main.steps))
+    rest = outage.middle - total.middle
     if rest > 0:
-        balanced = any(path.steps[-1][0] == BALANCER and each.high > total.high for path, each in found)
+        balanced = any(path.steps[-1][0] == BALANCER and span.high > total.high for path, span in timed)
         parts = _with(parts, BALANCER if balanced else parts[-1][0], rest)
     rounded = tuple((name, round(seconds, 3)) for name, seconds in parts if round(seconds, 3) > 0)
     succeeding = 1.0
@@ -153,7 +150,7 @@ def predicted(paths: Sequence[Path], back: Span | None = None, asking: Asking | 
         succeeding *= 1 - path.share
     return Prediction(
         seconds=round(sum(seconds for _, seconds in rounded), 3),
-        error=round(whole.error, 3),
+        error=round(outage.error, 3),
         parts=rounded,
         lasting=any(path.lasting for path in paths),
         share=round(1 - succeeding, 3),
@@ -161,39 +158,39 @@ def predicted(paths: Sequence[Path], back: Span | None = None, asking: Asking | 
 
 
 def _at_least(found: Sequence[tuple[Path, Span]], asking: Asking) -> float:
-    """For how long an outage goes on for sure: until chance is likely to end it before the ways that are left do.
+    """Return the seconds until a chance run of successes is likely to end the measured outage.
 
-    Where a share of the questions goes lost at random, a row of successes comes after so many questions in the mean:
-    (1 - q^n) / (p q^n), with p the share, q the rest and n the successes (Feller, An Introduction to Probability
-    Theory, volume 1, XIII.7). kube-proxy chooses at random (Kubernetes: pkg/proxy/iptables, ``statistic --mode
-    random``); a share that is dealt out in turn may spare whoever asks, and holds nobody up for sure.
+    If a share p of the requests fails at random and q = 1 - p, a run of n successes takes (1 - q^n) / (p q^n) requests
+    on average (Feller, An Introduction to Probability Theory, volume 1, XIII.7). kube-proxy picks endpoints at random
+    (Kubernetes: pkg/proxy/iptables, ``statistic --mode random``). Round-robin paths may never affect a given client, so
+    they do not count.
     """
-    sure = 0.0
+    minimum = 0.0
     for end in sorted({total.low for _, total in found}):
         lost = 1 - math.prod(1 - path.share for path, total in found if total.low >= end and not path.even)
-        if mean_wait(lost, asking) < end - sure:
+        if mean_wait(lost, asking) < end - minimum:
             break
-        sure = end
-    return sure
+        minimum = end
+    return minimum
 
 
 def mean_wait(lost: float, asking: Asking) -> float:
-    """Seconds until enough questions in a row have come through by chance, in the mean; ``lost`` is the share lost."""
-    row = (1 - lost) ** asking.needed
-    if row == 0:
+    """Return the mean number of seconds until enough consecutive requests succeed by chance."""
+    run_probability = (1 - lost) ** asking.needed
+    if run_probability == 0:
         return math.inf
-    return asking.every * ((1 - row) / (lost * row) if lost else 0.0)
+    return asking.every * ((1 - run_probability) / (lost * run_probability) if lost else 0.0)
 
 
 def _until(end: float, steps: Iterable[tuple[str, Span]]) -> Iterator[tuple[str, float]]:
-    """Steps as they come in the middle, until the end."""
-    at = 0.0
+    """Yield each step's midpoint duration, limited so that the sum does not exceed ``end``."""
+    elapsed = 0.0
     for name, span in steps:
-        yield name, max(0.0, min(span.middle, end - at))
-        at += span.middle
+        yield name, max(0.0, min(span.middle, end - elapsed))
+        elapsed += span.middle
 
 
 def _with(parts: list[tuple[str, float]], name: str, seconds: float) -> list[tuple[str, float]]:
-    if any(known == name for known, _ in parts):
-        return [(known, spent + seconds if known == name else spent) for known, spent in parts]
+    if any(part == name for part, _ in parts):
+        return [(part, spent + seconds if part == name else spent) for part, spent in parts]
     return [*parts, (name, seconds)]

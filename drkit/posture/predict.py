@@ -1,9 +1,8 @@
-"""How long a probe would fail, from the settings: windows with their parts and their error. Pure.
+"""Prediction of probe outages from a cluster's settings, for a drill or as a table of all single failures.
 
-A window is what a drill measures: from the first question that fails to the first of those that succeed again in a row,
-while part of the questions may succeed in between. Where so few go lost that enough in a row may come through by
-chance, a drill measures less than the trouble lasts, and the error says so. Times between questions are left to the
-drill's own error.
+An outage is defined as a drill measures it: from the first failed request to the first of a run of successes. Some
+requests may succeed in between. If few requests fail, such a run can occur by chance and the drill measures a shorter
+outage; the error margin covers this. The interval between requests is part of the drill's own margin.
 """
 
 from __future__ import annotations
@@ -47,21 +46,18 @@ FAULTS: Final[Mapping[str, str]] = {
     "delete-pod": POD_DELETED,
     "detach": TARGET_REMOVED,
 }
-"""What a drill's fault means to a cluster. Of others nothing is predicted."""
+"""Faults that are not listed here get no prediction."""
 _PORTS: Final = {"https": 443, "http": 80}
 
 
 def predict(settings: Settings, target: Target, failure: Failure, asking: Asking | None = None) -> Prediction:
-    """How long a target would fail; 0 seconds where it would not.
+    """Predict how long a failure makes a target unavailable; 0 seconds if the target is unaffected.
 
     Args:
-        settings: the cluster's.
-        target: whom a probe asks.
-        failure: what fails.
-        asking: how a drill asks, where that is to be predicted which it will measure.
+        sampling: pass this to predict what a drill will measure.
 
     Raises:
-        ValueError: there are no such probes.
+        ValueError: the probe kind is unknown.
     """
     return predicted(list(_paths(settings, target, failure)), _back(failure), asking)
 
@@ -78,67 +74,64 @@ def _paths(settings: Settings, target: Target, failure: Failure) -> Iterator[Pat
         case "sql-read" | "sql-write":
             yield from predict_sql.paths(settings, target, failure)
         case other:
-            raise ValueError(f"no probe asks {other}")
+            raise ValueError(f"unknown probe kind: {other}")
 
 
 def _behind(settings: Settings, target: Target, failure: Failure) -> Iterator[Path]:
-    """The ways of the databases that a page's workload is configured to ask: it may do so for a page, or not."""
+    """Yield the paths of the databases that a workload uses. A request may or may not need them."""
     for workload in settings.workloads:
         for service in workload.asks if str(workload) == target.workload else ():
-            asked = _database_of(settings, service)
-            if asked is not None:
-                yield from map(perhaps, predict_sql.paths(settings, asked, failure))
+            database = _database_of(settings, service)
+            if database is not None:
+                yield from map(perhaps, predict_sql.paths(settings, database, failure))
 
 
 def _database_of(settings: Settings, service: str) -> Target | None:
-    """Whom a write to a service of PostgreSQL asks."""
     for pooler in settings.poolers:
         if service == f"{pooler.namespace}/{pooler.name}":
             return Target(SQL_WRITE, database=pooler.database, route=POOLER)
     name, _, role = service.rpartition("-")
-    known = any(str(each) == name for each in settings.databases)
-    return Target(SQL_WRITE, database=name, route=role) if known else None
+    exists = any(str(database) == name for database in settings.databases)
+    return Target(SQL_WRITE, database=name, route=role) if exists else None
 
 
 def _back(failure: Failure) -> Span | None:
-    """When a node that was lost is there again; None where the failure is not one that lasts."""
+    """Return the time until a lost node is back, or None if no node is lost."""
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED}:
         return None
     return Span(failure.lasts, failure.lasts) + (windows.REBOOT if failure.kind == NODE_DOWN else windows.REMOVAL)
 
 
 def failure_of(settings: Settings, injection: Injection) -> Failure | None:
-    """What a drill's fault does; None where nothing is known of it.
+    """Return the failure that an injected fault causes, or None if the fault is not modeled.
 
-    Args:
-        settings: the cluster's.
-        injection: the fault; a pod's name tells whose it is: it begins with its workload's or its cluster's.
+    The owner of a deleted pod is found by the prefix of the pod's name.
     """
     kind = FAULTS.get(injection.fault)
     if kind is None:
         return None
     if kind != POD_DELETED:
         return Failure(kind, node=injection.target, lasts=injection.lasts)
-    known = [str(each) for each in (*settings.workloads, *settings.databases)]
-    known += [f"{each.namespace}/{each.name}" for each in settings.poolers]
-    owners = [each for each in known if injection.target.startswith(f"{each}-")]
+    names = [str(owner) for owner in (*settings.workloads, *settings.databases)]
+    names += [f"{owner.namespace}/{owner.name}" for owner in settings.poolers]
+    owners = [owner for owner in names if injection.target.startswith(f"{owner}-")]
     return Failure(kind, pod_of=max(owners, key=len), lasts=injection.lasts) if owners else None
 
 
 def _only(settings: Settings, injections: Sequence[Injection]) -> Failure | None:
-    """The failure that a drill's faults come to, where they are one."""
+    """Return the one failure that the injections amount to, or None."""
     if len(injections) == 1:
         return failure_of(settings, injections[0])
-    found = {failure_of(settings, each) for each in injections}
-    hit = next(iter(found)) if len(found) == 1 else None
-    if hit is None or hit.kind != POD_DELETED or any(each.after != injections[0].after for each in injections):
+    failures = {failure_of(settings, injection) for injection in injections}
+    failure = next(iter(failures)) if len(failures) == 1 else None
+    if failure is None or failure.kind != POD_DELETED or any(injection.after != injections[0].after for injection in injections):
         return None
-    whole = any(str(each) == hit.pod_of and len(each.nodes) == len(injections) for each in settings.workloads)
-    return replace(hit, whole=True) if whole else None
+    all_pods = any(str(workload) == failure.pod_of and len(workload.nodes) == len(injections) for workload in settings.workloads)
+    return replace(failure, whole=True) if all_pods else None
 
 
 def target_of(settings: Settings, probe: Probe) -> Target:
-    """Whom a drill's probe asks, by its options (``drkit.drill.choose_probes`` says which there are)."""
+    """Return the target that a probe's options describe."""
     if probe.kind in {SQL_READ, SQL_WRITE}:
         database = probe.options.get("cluster", "")
         return Target(probe.kind, database=database, route=_route(settings, database, probe.options.get("service", "")))
@@ -151,44 +144,39 @@ def target_of(settings: Settings, probe: Probe) -> Target:
 
 
 def _route(settings: Settings, database: str, service: str) -> str:
-    """By which of a cluster's services it is asked; all are ``namespace/name``."""
-    if any(service == f"{each.namespace}/{each.name}" for each in settings.poolers):
+    if any(service == f"{pooler.namespace}/{pooler.name}" for pooler in settings.poolers):
         return POOLER
     return {f"{database}-ro": RO, f"{database}-r": R}.get(service, RW)
 
 
 def _page(settings: Settings, probe: Probe) -> Target:
-    asked = probe.options.get("url") or f"tcp://{probe.options.get('address', '')}"
-    address = urlsplit(asked)
+    url = probe.options.get("url") or f"tcp://{probe.options.get('address', '')}"
+    address = urlsplit(url)
     try:
         port = address.port or _PORTS.get(address.scheme, 0)
     except ValueError:
         port = 0
     host, path = address.hostname or "", address.path or "/"
-    routes = [each for each in settings.routes if each.host in {host, ""} and path.startswith(each.path)]
-    chosen = [each for each in routes if each.host] or routes
-    ports = {each.port for each in settings.checks}
-    # Whoever reaches a load balancer under another port, as a lab's on this machine, means one for the same scheme.
-    balanced = port if port in ports else _PORTS.get(address.scheme, 0)
-    return Target(probe.kind, workload=chosen[0].workload if chosen else "", port=balanced)
+    routes = [route for route in settings.routes if route.host in {host, ""} and path.startswith(route.path)]
+    matching = [route for route in routes if route.host] or routes
+    ports = {check.port for check in settings.checks}
+    # A load balancer may be published on another port, as in the lab. Use the default port of the scheme then.
+    balancer_port = port if port in ports else _PORTS.get(address.scheme, 0)
+    return Target(probe.kind, workload=matching[0].workload if matching else "", port=balancer_port)
 
 
 def for_drill(settings: Settings, drill: Drill) -> dict[str, Any]:
-    """What is expected of a drill's probes, by name, as the record's first entry has it.
+    """Return the predicted outage of each probe by name, in the form that drill records use.
 
-    Only of drills with one fault, of which something is known, or with one that hits all pods of a workload at once:
-    two in a row would need what the first has changed.
-
-    Args:
-        settings: the cluster's.
-        drill: the drill. Not predicted are its control probe, which asks nobody, and what asks from the node that is
-            hit, which is cut off with it.
+    The result is empty unless the drill has a single modeled fault or deletes all pods of one workload at once: a
+    second fault would depend on the effects of the first. The control probe and probes that run on the affected node
+    are left out.
     """
     failure = _only(settings, drill.injections)
     if failure is None:
         return {}
-    probes = [each for each in drill.probes if each.kind != CONTROL and each.options.get("via") != HIT]
+    probes = [probe for probe in drill.probes if probe.kind != CONTROL and probe.options.get("via") != HIT]
     return {
-        each.name: predict(settings, target_of(settings, each), failure, Asking(each.every, drill.needed)).as_json()
-        for each in probes
+        probe.name: predict(settings, target_of(settings, probe), failure, Asking(probe.every, drill.needed)).as_json()
+        for probe in probes
     }

@@ -30,94 +30,93 @@ if TYPE_CHECKING:
 
 _SEEN = Span(0, 3)
 _STAND_IN_SYNCHRONOUS = Span(3, 12)
-"""Until Patroni no longer has commits wait for a replica: ``wal_sender_timeout`` of 5 s, and a loop of its own."""
+"""Time until Patroni stops waiting for a replica: ``wal_sender_timeout`` of 5 s plus one loop."""
 _PAIR = 2
 
 
 def paths(settings: Settings, target: Target, failure: Failure) -> list[Path]:
-    """The ways of sql-read and sql-write: through a pooler or a service to a server, and of a commit to a replica."""
-    database = next((each for each in settings.databases if str(each) == target.database), None)
+    """Return the failure paths of SQL probes: pooler or service, server, and synchronous replication."""
+    database = next((database for database in settings.databases if str(database) == target.database), None)
     if database is None:
         return []
     pooler = next(
-        (each for each in settings.poolers if each.database == target.database and each.role == RW),
+        (pooler for pooler in settings.poolers if pooler.database == target.database and pooler.role == RW),
         None,
     )
-    through = pooler if target.route == POOLER else None
-    found: list[Path] = []
-    if through is not None:
-        found = [*_pooled(settings, through, failure), *looked_up(settings, failure)]
-        found += _resolved(settings, database, through, failure)
+    via_pooler = pooler if target.route == POOLER else None
+    result: list[Path] = []
+    if via_pooler is not None:
+        result = [*_pooled(settings, via_pooler, failure), *looked_up(settings, failure)]
+        result += _resolved(settings, database, via_pooler, failure)
     if target.route in {RW, POOLER}:
-        found += _primary(settings, database, through, failure)
+        result += _primary(settings, database, via_pooler, failure)
     else:
-        found += _replicas(settings, database, target.route, failure)
+        result += _replicas(settings, database, target.route, failure)
     if target.kind == SQL_WRITE:
-        found += _synchronous(settings, database, through, failure)
-    return found
+        result += _synchronous(settings, database, via_pooler, failure)
+    return result
 
 
 def _pooled(settings: Settings, pooler: Pooler, failure: Failure) -> list[Path]:
-    """Poolers on the node: what is sent to them is lost until they are endpoints no more."""
+    """Model pooler pods that keep receiving requests until their endpoints are removed."""
     if failure.kind == POD_DELETED and failure.pod_of == f"{pooler.namespace}/{pooler.name}":
         share = 1 / max(1, len(pooler.nodes))
         return [Path(((ENDPOINTS, windows.REMOVAL if share < 1 else windows.START),), share)]
-    hit = sum(node == failure.node for node in pooler.nodes)
-    if not hit or failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED}:
+    affected = sum(node == failure.node for node in pooler.nodes)
+    if not affected or failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED}:
         return []
-    share = hit / len(pooler.nodes)
+    share = affected / len(pooler.nodes)
     if failure.kind == DRAINED:
         return [Path(((ENDPOINTS, windows.REMOVAL if share < 1 else windows.START),), share)]
-    lost = windows.noticed(settings, failure.node)
-    if share == 1 or lost is None:
+    detection = windows.noticed(settings, failure.node)
+    if share == 1 or detection is None:
         return [until_undone(failure.lasts, windows.START, share)]
-    return [Path(((DETECTION, lost), (ENDPOINTS, windows.REMOVAL)), share)]
+    return [Path(((DETECTION, detection), (ENDPOINTS, windows.REMOVAL)), share)]
 
 
 def _primary(settings: Settings, database: Database, pooler: Pooler | None, failure: Failure) -> list[Path]:
-    """The primary and its successor."""
-    hit = failure.pod_of == str(database) if failure.kind == POD_DELETED else failure.node == database.primary
-    if not hit or not (failure.node or failure.pod_of):
+    affected = failure.pod_of == str(database) if failure.kind == POD_DELETED else failure.node == database.primary
+    if not affected or not (failure.node or failure.pod_of):
         return []
-    again = reconnected(pooler)
+    reconnection = reconnected(pooler)
     if failure.kind == POD_DELETED:
         promotion = windows.DELETED if database.instances > 1 else windows.START
-        return [Path(((DETECTION, _SEEN), (PROMOTION, promotion), (RECONNECTION, again)))]
+        return [Path(((DETECTION, _SEEN), (PROMOTION, promotion), (RECONNECTION, reconnection)))]
     if failure.kind == DRAINED:
         promotion = windows.SWITCHOVER if database.instances > 1 else windows.START
-        return [Path(((PROMOTION, promotion), (RECONNECTION, again)))]
+        return [Path(((PROMOTION, promotion), (RECONNECTION, reconnection)))]
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED}:
         return []
-    lost = windows.primary_lost(settings, database, failure.node)
-    if lost is None or database.instances < _PAIR or set(database.nodes) == {failure.node}:
-        return [until_undone(failure.lasts, windows.REBOOT + again)]
-    return [Path(((DETECTION, lost), (PROMOTION, windows.PROMOTION), (RECONNECTION, again)))]
+    detection = windows.primary_lost(settings, database, failure.node)
+    if detection is None or database.instances < _PAIR or set(database.nodes) == {failure.node}:
+        return [until_undone(failure.lasts, windows.REBOOT + reconnection)]
+    return [Path(((DETECTION, detection), (PROMOTION, windows.PROMOTION), (RECONNECTION, reconnection)))]
 
 
 def _resolved(settings: Settings, database: Database, pooler: Pooler, failure: Failure) -> list[Path]:
-    """PgBouncer looks the new primary's service up, and part of CoreDNS was on the node as well.
+    """Model PgBouncer resolving the new primary after a CoreDNS pod was lost with the old one.
 
-    Packets to a lost endpoint go on to be sent there as long as it is one: a resolver that asks again from the same
-    port meets the same one (conntrack remembers it). That a look-up failed is remembered after that. Whether any is
-    made is open: addresses are remembered as well (pgbouncer.org/config.html: ``dns_nxdomain_ttl``, ``dns_max_ttl``).
+    Retries from the same port reach the same dead endpoint until it is removed, because of conntrack. The failed lookup
+    is then cached. PgBouncer also caches addresses, so there may be no lookup at all (pgbouncer.org/config.html:
+    ``dns_nxdomain_ttl``, ``dns_max_ttl``).
     """
     resolvers = coredns(settings)
     if resolvers is None or failure.kind not in {NODE_DOWN, NODE_ISOLATED} or failure.node != database.primary:
         return []
-    lost = windows.noticed(settings, failure.node)
+    detection = windows.noticed(settings, failure.node)
     share = sum(node == failure.node for node in resolvers.nodes) / max(1, len(resolvers.nodes))
-    if not share or lost is None:
+    if not share or detection is None:
         return []
-    again = Span(0, pooler.unresolved.value)
-    return [perhaps(Path(((DETECTION, lost), (ENDPOINTS, windows.REMOVAL), (RECONNECTION, again)), share))]
+    reconnection = Span(0, pooler.unresolved.value)
+    return [perhaps(Path(((DETECTION, detection), (ENDPOINTS, windows.REMOVAL), (RECONNECTION, reconnection)), share))]
 
 
 def reconnected(pooler: Pooler | None) -> Span:
-    """From a new primary until clients write to it.
+    """Return the time from a promotion until clients write to the new primary.
 
-    A service's clients come with their next connection. PgBouncer opens one connection to a server at a time: the one
-    that it tries when the primary changes has to fail first, then it waits before the next (pgbouncer.org/config.html:
-    ``server_connect_timeout``, ``server_login_retry``).
+    Clients of a service switch with their next connection. PgBouncer opens one server connection at a time: the pending
+    attempt must fail, and a pause follows (pgbouncer.org/config.html: ``server_connect_timeout``,
+    ``server_login_retry``).
     """
     if pooler is None:
         return windows.REMOVAL
@@ -125,18 +124,18 @@ def reconnected(pooler: Pooler | None) -> Span:
 
 
 def _replicas(settings: Settings, database: Database, route: str, failure: Failure) -> list[Path]:
-    """Replicas behind a service: ``ro`` leads to them alone, ``r`` to the primary as well."""
+    """Model the read services: ``ro`` selects only replicas, ``r`` also the primary."""
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED} or failure.node not in database.nodes:
         return []
     serving = [node for node in database.nodes if route == R or node != database.primary]
     if route == RO and failure.node == database.primary:
-        # The replica that is promoted leaves the service: where it was the only one, nobody is left there.
+        # The promoted replica leaves the service. If it was the only replica, the service has no endpoints.
         return [] if len(serving) > 1 else [until_undone(failure.lasts, windows.REBOOT)]
     share = sum(node == failure.node for node in serving) / len(serving)
-    lost = windows.noticed(settings, failure.node)
-    if share == 1 or lost is None:
+    detection = windows.noticed(settings, failure.node)
+    if share == 1 or detection is None:
         return [until_undone(failure.lasts, windows.REBOOT, share)]
-    return [Path(((DETECTION, lost), (ENDPOINTS, windows.REMOVAL)), share)]
+    return [Path(((DETECTION, detection), (ENDPOINTS, windows.REMOVAL)), share)]
 
 
 def commits_wait(database: Database, lost: int) -> bool:
@@ -165,13 +164,13 @@ def _synchronous(settings: Settings, database: Database, pooler: Pooler | None, 
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED} or count in {0, len(database.nodes)}:
         return []
     waits = failure.kind != DRAINED and commits_wait(database, count)
-    lost = windows.noticed(settings, failure.node)
-    if commits_block(database, count) or (waits and lost is None):
+    detection = windows.noticed(settings, failure.node)
+    if commits_block(database, count) or (waits and detection is None):
         return [until_undone(failure.lasts, windows.REBOOT)]
-    if not waits or lost is None:
+    if not waits or detection is None:
         return []
     if settings.operator is not None and settings.operator.stand_in:
         return [] if failure.node == database.primary else [Path(((REPLICATION, _STAND_IN_SYNCHRONOUS),))]
     # PgBouncer pauses after a login that failed for lack of slots.
-    again = windows.BACKLOG + Span(0, pooler.login_retry.value if pooler else 0)
-    return [Path(((REPLICATION, lost + windows.STANDBY_REMOVED), (RECONNECTION, again)))]
+    reconnection = windows.BACKLOG + Span(0, pooler.login_retry.value if pooler else 0)
+    return [Path(((REPLICATION, detection + windows.STANDBY_REMOVED), (RECONNECTION, reconnection)))]

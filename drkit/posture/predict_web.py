@@ -1,7 +1,7 @@
-"""Windows of pages, ports, names and the API. Pure; see ``drkit.posture.predict``.
+"""Failure paths for each kind of probe: HTTP and TCP, DNS, the Kubernetes API and PostgreSQL.
 
-What is left out: an ingress that asks another pod when one does not answer makes windows shorter; one that reaches its
-pods through kube-proxy on other nodes has the window of their nodes, which is the same as the application's.
+Two effects are not modeled. An ingress that retries on another pod shortens outages. An ingress that reaches its pods
+through kube-proxy on other nodes has the same outage as the application.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ if TYPE_CHECKING:
     from drkit.posture.settings import Settings, Workload
 
 _NOTICED = Span(0, 1)
-"""Until a load balancer follows a change of its targets."""
+"""Time until a load balancer applies a change of its targets."""
 _MAJORITY = 2
 
 
 def page(settings: Settings, target: Target, failure: Failure) -> list[Path]:
-    """The ways of http and tcp: through the load balancer to a node, and from there to a pod."""
-    found = next((each for each in settings.workloads if str(each) == target.workload), None)
-    asks = looked_up(settings, failure) if found is not None else []
-    return [*_balanced(settings, target, failure, found), *_served(settings, failure, found), *asks]
+    """Return the failure paths of HTTP and TCP probes: load balancer to node, and node to pod."""
+    backend = next((workload for workload in settings.workloads if str(workload) == target.workload), None)
+    lookups = looked_up(settings, failure) if backend is not None else []
+    return [*_balanced(settings, target, failure, backend), *_served(settings, failure, backend), *lookups]
 
 
 def _balanced(settings: Settings, target: Target, failure: Failure, behind: Workload | None) -> list[Path]:
-    check = next((each for each in settings.checks if each.port == target.port), None)
+    check = next((check for check in settings.checks if check.port == target.port), None)
     if check is None or failure.node not in check.targets:
         return []
     share = 1 / len(check.targets)
@@ -56,81 +56,79 @@ def _balanced(settings: Settings, target: Target, failure: Failure, behind: Work
 
 
 def _cut_off(failure: Failure, behind: Workload | None, share: float) -> list[Path]:
-    """A target that is cut off: its checks go on to succeed, and what it forwards to other nodes goes lost."""
-    lost = until_undone(failure.lasts, share=share, even=True)
+    """Model an isolated target: it passes health checks but cannot forward requests to other nodes."""
+    path = until_undone(failure.lasts, share=share, even=True)
     if behind is None or set(behind.nodes) != {failure.node}:
-        return [lost]
-    # Its own pod answers there, as far as it does so without a database that may be elsewhere.
-    return [perhaps(lost)] if behind.asks else []
+        return [path]
+    # The local pod still responds, unless it needs a database on another node.
+    return [perhaps(path)] if behind.asks else []
 
 
 def _served(settings: Settings, failure: Failure, workload: Workload | None) -> list[Path]:
-    """From a node to a pod, through a service."""
     if workload is None or failure.kind == TARGET_REMOVED:
         return []
     if failure.kind == POD_DELETED:
         return [_deleted(workload, whole=failure.whole)] if failure.pod_of == str(workload) else []
-    hit = sum(node == failure.node for node in workload.nodes)
-    return [_without(settings, failure, workload, hit / len(workload.nodes))] if hit else []
+    affected = sum(node == failure.node for node in workload.nodes)
+    return [_without(settings, failure, workload, affected / len(workload.nodes))] if affected else []
 
 
 def _without(settings: Settings, failure: Failure, workload: Workload, share: float) -> Path:
-    """A workload of which a share was on the node."""
+    """Model a workload that had ``share`` of its pods on the failed node."""
     if failure.kind == DRAINED:
         if share < 1:
             return Path(((ENDPOINTS, windows.REMOVAL),), share)
         return Path(((RESCHEDULING, windows.started(workload)),))
-    lost = windows.noticed(settings, failure.node)
-    if lost is None:
+    detection = windows.noticed(settings, failure.node)
+    if detection is None:
         return until_undone(failure.lasts, windows.REBOOT, share)
     if share < 1:
-        return Path(((DETECTION, lost), (ENDPOINTS, windows.REMOVAL)), share)
+        return Path(((DETECTION, detection), (ENDPOINTS, windows.REMOVAL)), share)
     eviction = workload.eviction.value
     if eviction > failure.lasts:
-        # It comes back before anything else is tried.
+        # The node returns before its pods are evicted.
         return until_undone(failure.lasts, windows.REBOOT)
-    return Path(((DETECTION, lost), (RESCHEDULING, Span(eviction, eviction) + windows.started(workload))))
+    return Path(((DETECTION, detection), (RESCHEDULING, Span(eviction, eviction) + windows.started(workload))))
 
 
 def _deleted(workload: Workload, *, whole: bool) -> Path:
-    """A pod that is deleted is no endpoint from then on, and may end before all nodes know; of all, new ones start."""
+    """Model a deleted pod, which may exit before all nodes have removed its endpoint."""
     if len(workload.nodes) > 1 and not whole:
         return Path(((ENDPOINTS, windows.REMOVAL),), 1 / len(workload.nodes))
     return Path(((ENDPOINTS, windows.REMOVAL), (RESCHEDULING, windows.started(workload))))
 
 
 def names(settings: Settings, failure: Failure) -> list[Path]:
-    """The ways of dns: from a node that the failure spares to CoreDNS."""
+    """Return the failure paths from an unaffected node to CoreDNS."""
     return _served(settings, failure, coredns(settings))
 
 
 def looked_up(settings: Settings, failure: Failure) -> list[Path]:
-    """What the loss of CoreDNS's pods does to whoever looks up names: anything between nothing and all.
+    """Return the optional paths by which the loss of CoreDNS pods affects clients that resolve names.
 
-    Who keeps its connections does not notice; who connects anew by name, as many do for each request, waits for a
-    resolver's timeout of 5 s (resolv.conf(5)) again and again, until its service has the pods no longer. Settings do
-    not say which of them it is. Where the only control plane goes with a pod, nobody is left who would take it from its
-    service, so that kube-proxy goes on to send it its share of the questions.
+    Clients with persistent connections are unaffected. Clients that resolve a name for each request hit the resolver
+    timeout of 5 s (resolv.conf(5)) until the endpoints are removed. The settings do not show which kind a client is. If
+    the only control-plane node is lost with a CoreDNS pod, that endpoint is never removed.
     """
     if failure.kind not in {POD_DELETED, NODE_DOWN}:
         return []
-    return [perhaps(each) for each in _served(settings, failure, coredns(settings))]
+    return [perhaps(path) for path in _served(settings, failure, coredns(settings))]
 
 
 def coredns(settings: Settings) -> Workload | None:
-    """The workload that resolves names."""
-    served = (each for each in settings.workloads if each.name == "coredns" and each.namespace == "kube-system")
-    return next(served, None)
+    """Return the CoreDNS workload, if there is one."""
+    matching = (workload for workload in settings.workloads if workload.name == "coredns" and workload.namespace == "kube-system")
+    return next(matching, None)
 
 
 def api(settings: Settings, target: Target, failure: Failure) -> list[Path]:
-    """The ways of kube-api: to one server, and from there to the datastore."""
+    """Return the failure paths of kube-api probes: API server and datastore."""
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED} or failure.node not in settings.servers:
         return []
-    left = settings.etcd - 1
-    without_quorum = settings.etcd > 1 and left < settings.etcd // 2 + 1
-    asked = target.server or settings.servers[0]
-    if asked == failure.node and (failure.kind == NODE_DOWN or settings.etcd >= _MAJORITY):
+    remaining = settings.etcd - 1
+    without_quorum = settings.etcd > 1 and remaining < settings.etcd // 2 + 1
+    server = target.server or settings.servers[0]
+    if server == failure.node and (failure.kind == NODE_DOWN or settings.etcd >= _MAJORITY):
         return [until_undone(failure.lasts, windows.REBOOT)]
     if without_quorum:
         return [until_undone(failure.lasts, windows.election(settings))]

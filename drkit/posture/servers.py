@@ -36,48 +36,48 @@ curl --silent --fail --max-time 5 http://127.0.0.1:2381/metrics ||
 exec curl --silent --show-error --fail --max-time 10 --cacert {_TLS}/etcd/server-ca.crt \\
     --cert {_TLS}/etcd/client.crt --key {_TLS}/etcd/client.key https://127.0.0.1:2379/metrics
 """
-"""k3s has etcd tell its figures on a port of its own, on loopback alone, and to who has a client's certificate."""
+"""The embedded etcd serves metrics on a loopback port, and on its client port with a client certificate."""
 _SECONDS: Final = 30.0
 _SIDE_BY_SIDE: Final = 4
 
 
 def with_servers(snapshot: Snapshot, cluster: Cluster) -> Snapshot:
-    """What the servers say over SSH; each that does not answer is named."""
+    """Return the snapshot with the facts of all servers added. Unreachable servers are reported in it."""
     machines = members.members(cluster.servers, snapshot.of("nodes"))
     servers = [machine for machine in machines if machine.is_server]
     with ThreadPoolExecutor(_SIDE_BY_SIDE, "servers") as pool:
-        found = list(pool.map(partial(_asked, cluster=cluster), servers))
-    words = {machine.name: each.words for machine, each in zip(servers, found, strict=True)}
-    problems = [each.problem for each in found if each.problem]
-    kinds = {each.datastore for each in found if each.datastore}
+        results = list(pool.map(partial(_asked, cluster=cluster), servers))
+    k3s_args = {machine.name: result.words for machine, result in zip(servers, results, strict=True)}
+    problems = [result.problem for result in results if result.problem]
+    kinds = {result.datastore for result in results if result.datastore}
     snapshot = replace(
         snapshot,
-        told=words,
+        told=k3s_args,
         datastore=kinds.pop() if len(kinds) == 1 else "",
-        etcd=tuple(each.etcd for each in found if each.etcd),
-        certificates=tuple(one for each in found for one in each.certificates),
+        etcd=tuple(result.etcd for result in results if result.etcd),
+        certificates=tuple(certificate for result in results for certificate in result.certificates),
     )
-    why = "; ".join(problems) or "no server was asked"
-    lacking = [] if snapshot.datastore else [DATASTORE]
-    # SQLite has no metrics of etcd's, and needs none.
-    lacking += [] if snapshot.etcd or snapshot.datastore not in {"", "embedded-etcd"} else [ETCD]
-    lacking += [] if snapshot.certificates else [CERTIFICATES]
-    # What the others say is judged all the same: that one was silent is no all-clear for it.
-    return snapshot.without(lacking, why) if lacking else replace(snapshot, untold=(*snapshot.untold, *problems))
+    reason = "; ".join(problems) or "no server was queried"
+    missing = [] if snapshot.datastore else [DATASTORE]
+    # etcd metrics are only expected from the embedded etcd.
+    missing += [] if snapshot.etcd or snapshot.datastore not in {"", "embedded-etcd"} else [ETCD]
+    missing += [] if snapshot.certificates else [CERTIFICATES]
+    # Audit the servers that responded, but report the others so that they do not appear healthy.
+    return snapshot.without(missing, reason) if missing else replace(snapshot, untold=(*snapshot.untold, *problems))
 
 
 def with_words(snapshot: Snapshot, hosts: Iterable[Node]) -> Snapshot:
-    """The same, with what k3s was told on these hosts; those that cannot be asked are left out."""
-    found = {}
+    """Return the snapshot with the k3s arguments of the hosts added. Unreachable hosts are skipped."""
+    by_node = {}
     for node in hosts:
         with suppress(DrkitError, DeadlineExceeded):
-            found[node.name] = told.words(look.collect(node, _TOLD), k3s.SERVER_UNIT)
-    return replace(snapshot, told=found)
+            by_node[node.name] = told.words(look.collect(node, _TOLD), k3s.SERVER_UNIT)
+    return replace(snapshot, told=by_node)
 
 
 @dataclass
 class _Server:
-    """What one server said, as far as it did."""
+    """The facts of one server; partial if ``problem`` is set."""
 
     words: tuple[str, ...] = ()
     datastore: str = ""
@@ -87,22 +87,22 @@ class _Server:
 
 
 def _asked(machine: Member, cluster: Cluster) -> _Server:
-    found = _Server()
+    result = _Server()
     node = reach(machine.name, machine.address, cluster.ssh)
     try:
-        found.words = told.words(look.collect(node, _TOLD), k3s.SERVER_UNIT)
-        found.datastore = str(look.decide(look.look(node)))
-        found.certificates = tuple(facts.certificates(machine.name, look.collect(node, _CERTIFICATES)))
-        if found.datastore == "embedded-etcd":
-            found.etcd = facts.etcd(machine.name, _ran(node, ("sh", "-c", _METRICS)))
+        result.words = told.words(look.collect(node, _TOLD), k3s.SERVER_UNIT)
+        result.datastore = str(look.decide(look.look(node)))
+        result.certificates = tuple(facts.certificates(machine.name, look.collect(node, _CERTIFICATES)))
+        if result.datastore == "embedded-etcd":
+            result.etcd = facts.etcd(machine.name, _ran(node, ("sh", "-c", _METRICS)))
     except (DrkitError, DeadlineExceeded) as error:
-        said = error.message if isinstance(error, DrkitError) else str(error)
-        found.problem = said if machine.name in said else f"{machine.name}: {said}"
-    return found
+        message = error.message if isinstance(error, DrkitError) else str(error)
+        result.problem = message if machine.name in message else f"{machine.name}: {message}"
+    return result
 
 
 def _ran(node: Node, argv: Sequence[str]) -> str:
-    done = node.run(argv, deadline=_SECONDS)
-    if done.status != 0:
-        raise SourceFailed(f"{node.name}: etcd's figures cannot be read: {tail(done.stderr)}")
-    return done.stdout.decode(errors="replace")
+    result = node.run(argv, deadline=_SECONDS)
+    if result.status != 0:
+        raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
+    return result.stdout.decode(errors="replace")

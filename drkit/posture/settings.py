@@ -1,4 +1,4 @@
-"""The settings that spend seconds when something fails, each with where it was found. Plain frozen values."""
+"""The settings that determine how long an outage lasts, and their ``--what-if`` overrides."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Setting:
-    """A number, in seconds unless its name says otherwise, and where it stands: an object's field, or whose default."""
+    """A value, in seconds unless it is a count, and its origin: a field of an object, or a default."""
 
     value: float
     where: str
@@ -16,14 +16,14 @@ class Setting:
 
 @dataclass(frozen=True)
 class NodeLoss:
-    """How the loss of a node is noticed.
+    """Settings for the detection of a lost node.
 
     Attributes:
-        heartbeat: how often a kubelet renews its lease: a quarter of the lease's duration of 40 s
-            (kubelet: pkg/kubelet/kubelet.go, ``nodeLeaseRenewIntervalFraction``). ``node-status-update-frequency``
-            changes nothing there: the renewed lease is what counts.
-        period: how often the node controller looks (``node-monitor-period``).
-        grace: after which silence it calls a node lost (``node-monitor-grace-period``).
+        heartbeat: the kubelet's lease renewal interval, a quarter of the lease duration of 40 s
+            (pkg/kubelet/kubelet.go, ``nodeLeaseRenewIntervalFraction``). ``node-status-update-frequency`` does not
+            affect it.
+        period: ``node-monitor-period``.
+        grace: ``node-monitor-grace-period``.
     """
 
     heartbeat: Setting
@@ -33,13 +33,12 @@ class NodeLoss:
 
 @dataclass(frozen=True)
 class Check:
-    """How a load balancer finds out that a target does not answer, for one port that it listens on.
+    """The health check of one load balancer port.
 
     Attributes:
-        balancer: its name.
-        targets: the nodes that it leads to.
-        retries: how many checks in a row have to fail (a count).
-        proxy: whether targets are told of the client in PROXY protocol.
+        targets: node names.
+        retries: the number of consecutive failures that mark a target as unhealthy.
+        proxy: whether PROXY protocol is enabled.
     """
 
     balancer: str
@@ -54,7 +53,7 @@ class Check:
 
 @dataclass(frozen=True)
 class ProbeTimes:
-    """How often the kubelet asks a container, and how many failures (a count) make it act."""
+    """The timing and failure threshold of a readiness or liveness probe."""
 
     period: Setting
     failures: Setting
@@ -64,15 +63,14 @@ class ProbeTimes:
 
 @dataclass(frozen=True)
 class Workload:
-    """A Deployment, StatefulSet or DaemonSet.
+    """Settings of a Deployment, StatefulSet or DaemonSet.
 
     Attributes:
-        replicas: how many pods it wants.
-        nodes: where its pods are, one for each.
-        eviction: how long its pods stay on a lost node before others replace them; infinite where nothing does.
-        termination: how long a pod gets to end.
-        ingress: whether traffic from outside comes to it first.
-        asks: ``namespace/name`` of the services of PostgreSQL that its configuration names.
+        nodes: the node of each pod.
+        eviction: how long pods stay on a lost node; infinite if they are never replaced.
+        termination: the termination grace period.
+        ingress: whether the workload is an ingress controller.
+        asks: ``namespace/name`` of the PostgreSQL services that its configuration refers to.
     """
 
     kind: str
@@ -93,15 +91,15 @@ class Workload:
 
 @dataclass(frozen=True)
 class Operator:
-    """What promotes a replica.
+    """Settings of the CloudNativePG operator.
 
     Attributes:
-        stand_in: whether it is the lab's.
-        replicas: how many pods it wants.
-        nodes: where they are.
-        leader: the node of the one that works; empty where that is not known.
-        lease: after which silence another one takes over; ``retry`` is how often it tries.
-        eviction: as a workload's.
+        stand_in: whether this is the lab's stand-in.
+        nodes: the node of each pod.
+        leader: the node of the leader; empty if unknown.
+        lease: the duration of the leader election lease.
+        retry: the interval between attempts to acquire the lease.
+        eviction: how long pods stay on a lost node.
     """
 
     name: str
@@ -131,17 +129,17 @@ class Standbys:
 
 @dataclass(frozen=True)
 class Database:
-    """A cluster of PostgreSQL.
+    """Settings of a PostgreSQL cluster.
 
     Attributes:
-        nodes: where its instances are, by instance.
-        primary: the primary's node; empty where that is not known.
-        failover_delay: how long a primary may fail before it is replaced.
-        switchover_delay: how long a primary gets to shut down in an orderly way.
-        status_timeout: how long the operator waits for an instance's word.
-        lease: how long the primary's own lease holds off a promotion, where there is one.
-        lease_retry: how often others try to take it.
-        synchronous: ``required`` or ``preferred`` where a commit waits for a replica; empty where it does not.
+        nodes: the node of each instance.
+        primary: the primary's node; empty if unknown.
+        failover_delay: how long a primary may be unhealthy before it is replaced.
+        switchover_delay: the time allowed for a graceful shutdown of the primary.
+        status_timeout: how long the operator waits for an instance's status.
+        lease: how long the primary's lease delays a promotion; None without a lease.
+        lease_retry: the interval between attempts to acquire the lease.
+        synchronous: ``required`` or ``preferred``; empty for asynchronous replication.
     """
 
     namespace: str
@@ -163,14 +161,13 @@ class Database:
 
 @dataclass(frozen=True)
 class Pooler:
-    """A PgBouncer before a cluster of PostgreSQL.
+    """Settings of a PgBouncer pooler.
 
     Attributes:
-        database: ``namespace/name`` of that cluster.
+        database: ``namespace/name`` of the PostgreSQL cluster.
         role: ``rw`` or ``ro``.
-        connect_timeout: how long it tries to connect to a server.
-        login_retry: how long it waits after that failed.
-        unresolved: how long it remembers that a name could not be looked up.
+        login_retry: the pause after a failed connection attempt.
+        unresolved: how long a failed DNS lookup is cached.
     """
 
     namespace: str
@@ -185,7 +182,7 @@ class Pooler:
 
 @dataclass(frozen=True)
 class Route:
-    """What answers for a host name and a path: ``namespace/name`` of the workload behind an Ingress."""
+    """A host and path of an Ingress, and ``namespace/name`` of the workload that serves them."""
 
     host: str
     path: str
@@ -194,15 +191,15 @@ class Route:
 
 @dataclass(frozen=True)
 class Settings:
-    """What decides how long things fail, of one cluster.
+    """All settings of a cluster that determine outage durations.
 
     Attributes:
-        version: of Kubernetes, as its servers say it.
-        servers: names of the nodes with a control plane; likewise ``agents``.
-        etcd: how many of the servers are members of an embedded etcd.
-        election: after which silence etcd elects another leader.
-        dns_ttl: how long names may be remembered that lead to the cluster.
-        addresses: addresses of nodes, each with the node's name.
+        version: the Kubernetes version of the servers.
+        servers: names of the control-plane nodes.
+        etcd: the number of embedded etcd members.
+        election: etcd's election timeout.
+        dns_ttl: the longest TTL of the records that point at the cluster.
+        addresses: pairs of address and node name.
     """
 
     version: str
@@ -221,14 +218,13 @@ class Settings:
     addresses: tuple[tuple[str, str], ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {key: _finite(value) for key, value in asdict(self).items()}
 
 
 def _finite(value: Any) -> Any:
-    """Infinity is no JSON: ``null`` stands for it."""
+    """Replace infinity, which JSON cannot represent, with None."""
     if isinstance(value, dict):
-        return {key: _finite(each) for key, each in value.items()}
+        return {key: _finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(each) for each in value]
+        return [_finite(item) for item in value]
     return None if value == float("inf") else value

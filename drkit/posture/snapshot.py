@@ -1,6 +1,6 @@
-"""A cluster at one moment, as it was listed: live, or out of a recovery point. Plain values and where to look in them.
+"""The snapshot of a cluster that an audit evaluates, taken live or from a recovery point.
 
-Nothing in it is secret: of Secrets, only certificates are kept, and which services of PostgreSQL they name.
+Of a Secret, a snapshot keeps only certificate dates and the PostgreSQL services that the Secret refers to.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -37,12 +37,12 @@ KINDS: Final = (
     "poolers.postgresql.cnpg.io",
     "certificates.cert-manager.io",
 )
-"""What a snapshot holds: plural and group, as ``kubectl`` takes them."""
+"""The resource kinds in a snapshot, as ``plural.group``."""
 _SERVER_ROLES: Final = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 _ETCD_ROLE: Final = "node-role.kubernetes.io/etcd"
 
 
-# What a snapshot may know beside objects. A rule that needs what is not known is not checked, and that is said.
+# Optional parts of a snapshot. A rule that needs an unavailable part is reported as not checked.
 PROVIDER, BALANCER, BACKUPS, ETCD, CERTIFICATES, REPLICATION, DRILLS, DATASTORE, SERVED, PATCHES = (
     "provider",
     "balancer",
@@ -57,17 +57,17 @@ PROVIDER, BALANCER, BACKUPS, ETCD, CERTIFICATES, REPLICATION, DRILLS, DATASTORE,
 )
 
 
-NO_DRILL: Final = "no drill that was predicted is known on this machine"
+NO_DRILL: Final = "no drill with a prediction is recorded on this machine"
 
 
 def kind_of(resource: Resource) -> str:
-    """A kind of the API, as ``KINDS`` names it."""
+    """Return a resource's name in the form that ``KINDS`` uses."""
     return f"{resource.plural}.{resource.group}" if resource.group else resource.plural
 
 
 @dataclass(frozen=True)
 class Etcd:
-    """The database of a member of etcd: bytes on its disk, bytes of these in use, and the most that it may have."""
+    """Database usage of an etcd member, in bytes."""
 
     node: str
     size: int
@@ -77,12 +77,11 @@ class Etcd:
 
 @dataclass(frozen=True)
 class Certificate:
-    """A certificate: whose it is, where it was seen, and when it ends.
+    """The location and validity period of a certificate.
 
     Attributes:
-        kind: ``k3s``, ``etcd`` or ``ingress``; ``k3s-authority`` and ``etcd-authority`` are those that the former two
-            are signed by.
-        begins: since when it is valid, where that matters.
+        kind: ``k3s``, ``etcd`` or ``ingress``; ``k3s-authority`` or ``etcd-authority`` for a CA.
+        begins: start of the validity period; None for a CA.
     """
 
     kind: str
@@ -104,7 +103,7 @@ class Lag:
 
 @dataclass(frozen=True)
 class Kept:
-    """A source of the backup: age of its newest whole copy in seconds, the most that may be, and its last proof."""
+    """Age and age limit of a source's newest complete backup in seconds, and the time of its last deep verification."""
 
     source: str
     age: float | None
@@ -114,16 +113,15 @@ class Kept:
 
 @dataclass(frozen=True)
 class Backups:
-    """What is known of the backups.
+    """The state of a cluster's backups.
 
     Attributes:
-        sources: one by one.
-        complete: whether the newest point is.
-        verified: when a point was last verified at all.
-        escrow: how many recipients can open an escrow bundle.
-        places: where the vaults are: a provider's name, or a host.
-        volumes: ``namespace/claim`` of those that no source covers.
-        connections: names of databases that are dumped by a connection string, and the host and port in it.
+        complete: whether the newest recovery point is complete.
+        verified: time of the last verification at any level.
+        escrow: number of escrow recipients.
+        places: the provider or host of each vault.
+        volumes: ``namespace/claim`` of each volume that is not backed up.
+        connections: name, host and port of each database that is configured by a connection string.
     """
 
     sources: tuple[Kept, ...]
@@ -137,7 +135,7 @@ class Backups:
 
 @dataclass(frozen=True)
 class Drilled:
-    """What a past drill measured of a probe, beside what was predicted for it. Seconds."""
+    """The predicted and the measured outage of a probe in a past drill, in seconds."""
 
     run: str
     probe: str
@@ -149,22 +147,18 @@ class Drilled:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What is known.
+    """Everything that an audit knows about a cluster.
 
     Attributes:
-        taken: when; in UTC.
-        listed: the objects of each kind of ``KINDS`` that could be listed; one that lacks could not be, or is not
-            served.
-        topology: the document of the source ``topology``; empty where nothing is known.
-        told: the words that k3s was started with, by node, where its annotation does not say.
-        datastore: what holds the cluster's state, as ``drkit.datastore.look.Kind`` names it; empty where not known.
-        etcd: of each member that was asked; likewise ``certificates``, ``replication``, ``drills``.
-        backups: None where nothing is known of them.
-        patches: what `drkit harden --plan` says of each declared patch.
-        named: of the Secrets, as ``namespace/name``, that pages' workloads are configured by: the services of
-            PostgreSQL that they name.
-        unknown: what could not be found out, by the names above, and why.
-        untold: what else nobody looked at, as sentences, where all that could be was judged.
+        taken: time of the snapshot, in UTC.
+        listed: objects by kind. Kinds that are not served or could not be listed are absent.
+        topology: the document of the ``topology`` source; empty if unknown.
+        k3s_args: k3s arguments by node, used for nodes without the ``k3s.io/node-args`` annotation.
+        datastore: the datastore type, such as ``sqlite``; empty if unknown.
+        patches: the result of ``drkit harden --plan`` for each declared patch.
+        secret_services: the PostgreSQL services that each Secret (``namespace/name``) refers to.
+        unknown: the optional parts that are unavailable, each with the reason.
+        limitations: messages about gaps that did not cause a rule to be skipped.
     """
 
     taken: datetime
@@ -183,41 +177,40 @@ class Snapshot:
     untold: tuple[str, ...] = ()
 
     def of(self, kind: str) -> tuple[Object, ...]:
-        """The objects of a kind."""
         return self.listed.get(kind, ())
 
     def hetzner(self, collection: str) -> list[dict[str, Any]]:
-        """The provider's things of a collection."""
-        found = look.items(self.topology.get("hetzner"), collection)
-        return [each for each in found if isinstance(each, dict)]
+        """Return the Hetzner resources of a collection, such as ``servers``."""
+        resources = fields.items(self.topology.get("hetzner"), collection)
+        return [resource for resource in resources if isinstance(resource, dict)]
 
     def without(self, names: Iterable[str], why: str) -> Snapshot:
-        """The same, where these could not be found out."""
+        """Return a copy in which the named parts are marked as unavailable."""
         return replace(self, unknown={**self.unknown, **dict.fromkeys(names, why)})
 
     def pods_of(self, namespace: str, selector: Mapping[str, Any]) -> list[Object]:
-        """The pods of a namespace that a LabelSelector means, and that have not ended; none for one that is empty."""
+        """Return the non-terminated pods that match a LabelSelector. An empty selector matches none."""
         if not selector:
             return []
         return [
             pod
             for pod in self.of("pods")
-            if look.namespace(pod) == namespace
-            and look.text(pod, "status", "phase") not in {"Succeeded", "Failed"}
-            and look.selects(selector, look.labels(pod))
+            if fields.namespace(pod) == namespace
+            and fields.text(pod, "status", "phase") not in {"Succeeded", "Failed"}
+            and fields.selects(selector, fields.labels(pod))
         ]
 
 
 def is_server(node: Object) -> bool:
-    """Whether a Node runs the control plane."""
-    return any(role in look.labels(node) for role in _SERVER_ROLES)
+    """Return whether a Node runs the control plane."""
+    return any(role in fields.labels(node) for role in _SERVER_ROLES)
 
 
 def is_etcd_member(node: Object) -> bool:
-    """Whether a Node is a member of the embedded etcd: k3s labels those."""
-    return _ETCD_ROLE in look.labels(node)
+    """Return whether a Node is a member of the embedded etcd."""
+    return _ETCD_ROLE in fields.labels(node)
 
 
 def nodes_of(pods: Iterable[Object]) -> tuple[str, ...]:
-    """Where pods are, one for each that is somewhere."""
-    return tuple(sorted(node for pod in pods if (node := look.text(pod, "spec", "nodeName"))))
+    """Return the node of each scheduled pod, sorted and with duplicates."""
+    return tuple(sorted(node for pod in pods if (node := fields.text(pod, "spec", "nodeName"))))

@@ -1,4 +1,4 @@
-"""A time that is known within bounds. Pure."""
+"""Durations of the individual steps of failure detection and recovery, with the source of each formula."""
 
 from __future__ import annotations
 
@@ -7,27 +7,26 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Span:
-    """Seconds, at least ``low`` and at most ``high``."""
+    """A duration between ``low`` and ``high`` seconds."""
 
     low: float
     high: float
 
     def __add__(self, other: Span) -> Span:
-        """One after the other."""
+        """Return the duration of both steps in sequence."""
         return Span(self.low + other.low, self.high + other.high)
 
     def __or__(self, other: Span) -> Span:
-        """One of the two, and nobody knows which."""
+        """Return the range that covers either alternative."""
         return Span(min(self.low, other.low), max(self.high, other.high))
 
     @property
     def middle(self) -> float:
-        """Half way between."""
         return (self.low + self.high) / 2
 
     @property
     def error(self) -> float:
-        """How far off the middle may be, to either side."""
+        """The margin on either side of the middle."""
         return (self.high - self.low) / 2
 
 
@@ -35,10 +34,10 @@ NOTHING = Span(0.0, 0.0)
 
 
 def longer(one: Span, other: Span) -> Span:
-    """What lasts until both are over."""
+    """Return the time until both of two concurrent steps have finished."""
     return Span(max(one.low, other.low), max(one.high, other.high))
 
 
 def shorter(one: Span, other: Span) -> Span:
-    """What lasts until the first of the two is over."""
+    """Return the time until either of two concurrent steps has finished."""
     return Span(min(one.low, other.low), min(one.high, other.high))

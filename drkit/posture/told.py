@@ -35,24 +35,25 @@ _HIDDEN: Final = "********"
 
 
 def words(files: Mapping[str, bytes], unit: str) -> tuple[str, ...]:
-    """The words of a service's configuration files, then of its command line, as far as the audit reads them.
+    """Return a k3s service's arguments from its configuration files, followed by those of its command line.
+
+    Only the options that the audit uses are returned, which leaves out tokens and URLs with passwords.
 
     Args:
-        files: texts by absolute path: units, environment files, configuration files.
-        unit: the service.
+        files: contents of the unit, environment and configuration files, by absolute path.
 
     Raises:
-        SourceFailed: one of them cannot be understood.
+        SourceFailed: a file cannot be parsed.
     """
-    found = [
-        word for path in (k3s.CONFIG, *k3s.parts(files, k3s.CONFIG)) for word in _written(path, files.get(path, b""))
+    args = [
+        arg for path in (k3s.CONFIG, *k3s.parts(files, k3s.CONFIG)) for arg in _written(path, files.get(path, b""))
     ]
     rest = iter(k3s.service(files, unit).words)
-    for word in rest:
-        key, equals, value = word.removeprefix("--").partition("=")
-        if word.startswith("--") and key in _READ:
-            found.append(_word(key, value if equals else next(rest, "")))
-    return tuple(found)
+    for arg in rest:
+        key, equals, value = arg.removeprefix("--").partition("=")
+        if arg.startswith("--") and key in _READ:
+            args.append(_word(key, value if equals else next(rest, "")))
+    return tuple(args)
 
 
 def _word(key: str, value: Any) -> str:
@@ -63,9 +64,9 @@ def _written(path: str, text: bytes) -> Iterator[str]:
     try:
         document = bounded_yaml.load(text, YAML(typ="safe", pure=True)) if text.strip() else {}
     except (YAMLError, ValueError) as error:
-        raise SourceFailed(f"{path} is not understood: {type(error).__name__}") from None
+        raise SourceFailed(f"cannot parse {path}: {type(error).__name__}") from None
     for key, value in document.items() if isinstance(document, dict) else ():
-        name = str(key).rstrip("+")  # "key+" adds to what earlier files said
-        for each in value if isinstance(value, list) else [value]:
+        name = str(key).rstrip("+")  # "key+" appends to the value from earlier files
+        for item in value if isinstance(value, list) else [value]:
             if name in _READ:
-                yield _word(name, each)
+                yield _word(name, item)

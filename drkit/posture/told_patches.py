@@ -18,19 +18,19 @@ _SAID: Final = {
     KEPT: "as declared",
     DRIFTED: "to be applied",
     APPLIED: "applied",
-    CONFLICT: "left: others have set it otherwise; take_over: true makes it drkit's",
+    CONFLICT: "skipped: another field manager owns the fields; set take_over: true to override",
     REFUSED: "refused",
-    FORBIDDEN: "this account may not try it",
+    FORBIDDEN: "permission denied",
 }
 
 
 def lines(found: Sequence[Found]) -> Iterator[str]:
-    """One for each patch, and under it what differs and why."""
+    """Yield a line for each patch, followed by its details."""
     if not found:
-        yield "no patches are declared: patches in drkit.yaml"
-    for each in found:
-        yield printable(f"{each.what}: {_SAID[each.state]}")
-        yield from (f"    {printable(said)}" for said in _more(each))
+        yield "no patches are declared in drkit.yaml"
+    for result in found:
+        yield printable(f"{result.what}: {_SAID[result.state]}")
+        yield from (f"    {printable(detail)}" for detail in _more(result))
 
 
 def _more(found: Found) -> Iterator[str]:
@@ -39,11 +39,11 @@ def _more(found: Found) -> Iterator[str]:
     if found.owners:
         yield f"set by {found.owners}"
     if found.change is not None and found.change.change == ADDED:
-        yield "it is not there" if found.state != APPLIED else "it was made"
-    yield from (_field(each) for each in (found.change.fields if found.change else ()))
+        yield "object not found" if found.state != APPLIED else "object created"
+    yield from (_field(change) for change in (found.change.fields if found.change else ()))
     if found.note:
         yield f"note: {found.note}"
 
 
 def _field(change: FieldChange) -> str:
-    return f"{change.path}: {change.before or 'nothing'} -> {change.after or 'nothing'}"
+    return f"{change.path}: {change.before or '(unset)'} -> {change.after or '(unset)'}"

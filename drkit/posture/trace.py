@@ -28,7 +28,7 @@ def trace(snapshot: Snapshot, settings: Settings, drill: Drill, probe: Probe) ->
         balanced = port and not target_of(settings, probe).server and "via" not in probe.options
         return RequestPath(ports=(str(port),) if balanced else (), services=(API_SERVICE,))
     target = target_of(settings, probe)
-    workloads = [found for found in settings.workloads if probe.kind == HTTP and str(found) == target.workload]
+    workloads = [workload for workload in settings.workloads if probe.kind == HTTP and str(workload) == target.workload]
     services = {service for workload in workloads for service in workload.asks}
     resolves = bool(services) or probe.kind == DNS
     services.update(filter(None, [probe.options.get("service")]))
@@ -69,5 +69,5 @@ def _services_of(snapshot: Snapshot, nodes: Mapping[str, Sequence[str]]) -> Iter
 def _loses_all_pods(name: str, nodes: Mapping[str, Sequence[str]], drill: Drill) -> bool:
     targets = {injection.target for injection in drill.injections}
     # The longest name decides: main-db-pooler-x is not a pod of main-db.
-    owners = [max((known for known in nodes if pod.startswith(f"{known}-")), key=len, default="") for pod in targets]
+    owners = [max((owner for owner in nodes if pod.startswith(f"{owner}-")), key=len, default="") for pod in targets]
     return owners.count(name) >= sum(node not in targets for node in nodes[name])

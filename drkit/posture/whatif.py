@@ -1,4 +1,4 @@
-"""Settings as they would be: ``lb.interval=3s,node.grace=16s``. Pure."""
+"""Overrides of timing settings from ``--what-if``, such as ``lb.interval=3s,node.grace=16s``."""
 
 from __future__ import annotations
 
@@ -18,96 +18,88 @@ KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "node.grace": ("NodeLoss", "grace"),
     "node.heartbeat": ("NodeLoss", "heartbeat"),
     "node.period": ("NodeLoss", "period"),
-    "lb.interval": ("Check", "interval"),
-    "lb.timeout": ("Check", "timeout"),
-    "lb.retries": ("Check", "retries"),
-    "toleration": ("Workload", "eviction"),
-    "operator.toleration": ("Operator", "eviction"),
-    "operator.lease": ("Operator", "lease"),
-    "operator.retry": ("Operator", "retry"),
-    "cnpg.failover-delay": ("Database", "failover_delay"),
-    "cnpg.switchover-delay": ("Database", "switchover_delay"),
-    "cnpg.lease": ("Database", "lease"),
-    "pooler.connect-timeout": ("Pooler", "connect_timeout"),
-    "pooler.login-retry": ("Pooler", "login_retry"),
-    "pooler.nxdomain-ttl": ("Pooler", "unresolved"),
-    "dns.ttl": ("Settings", "dns_ttl"),
+    "lb.interval": ("HealthCheckTiming", "interval"),
+    "lb.timeout": ("HealthCheckTiming", "timeout"),
+    "lb.retries": ("HealthCheckTiming", "retries"),
+    "toleration": ("WorkloadTiming", "eviction"),
+    "operator.toleration": ("OperatorTiming", "eviction"),
+    "operator.lease": ("OperatorTiming", "lease"),
+    "operator.retry": ("OperatorTiming", "retry"),
+    "cnpg.failover-delay": ("DatabaseTiming", "failover_delay"),
+    "cnpg.switchover-delay": ("DatabaseTiming", "switchover_delay"),
+    "cnpg.lease": ("DatabaseTiming", "lease"),
+    "pooler.connect-timeout": ("PoolerTiming", "connect_timeout"),
+    "pooler.login-retry": ("PoolerTiming", "login_retry"),
+    "pooler.nxdomain-ttl": ("PoolerTiming", "unresolved"),
+    "dns.ttl": ("TimingSettings", "dns_ttl"),
 }
-"""What can be asked for: the value that has it, and its field there. It changes wherever it stands."""
+"""The class name and field that each key overrides, in all instances of the class."""
 _SHORTEST_INTERVAL: Final = 3.0
 _SHORTEST_TIMEOUT: Final = 1.0
 
 
 def asked(wished: str) -> dict[str, Setting]:
-    """What is asked for, by the keys of ``KEYS``: whoever asks a cluster for its settings knows before that it can be.
-
-    Args:
-        wished: ``key=value`` pairs with commas between; values are durations, or counts.
+    """Parse comma-separated ``key=value`` pairs whose values are durations or counts.
 
     Raises:
-        UsageError: it is not of that form, or there is no such key.
+        UsageError: the syntax is invalid or a key is unknown.
     """
-    found = {}
-    for pair in filter(None, (each.strip() for each in wished.split(","))):
-        key, equals, written = (part.strip() for part in pair.partition("="))
-        value = length(written)
+    parsed = {}
+    for pair in filter(None, (item.strip() for item in wished.split(","))):
+        key, equals, text = (part.strip() for part in pair.partition("="))
+        value = length(text)
         if not equals or value is None:
-            raise UsageError(f"--what-if {pair!r} is not understood", "write it as in lb.interval=3s,node.grace=16s")
+            raise UsageError(f"--what-if: cannot parse {pair!r}", "example: lb.interval=3s,node.grace=16s")
         if key not in KEYS:
-            raise UsageError(f"--what-if: there is no setting {key!r}", f"there are: {', '.join(sorted(KEYS))}")
-        found[key] = Setting(value, f"--what-if {key}={written}")
-    return found
+            raise UsageError(f"--what-if: unknown setting {key!r}", f"valid settings: {', '.join(sorted(KEYS))}")
+        parsed[key] = Setting(value, f"--what-if {key}={text}")
+    return parsed
 
 
 def what_if(settings: Settings, wished: str) -> Settings:
-    """The settings, with some of them changed.
-
-    Args:
-        settings: as they are.
-        wished: as ``asked`` takes it.
+    """Return the settings with the ``--what-if`` overrides applied.
 
     Raises:
-        UsageError: it is not understood, the cluster has no such setting, or it cannot be.
+        UsageError: an override is malformed, out of range, or names a setting that the cluster does not have.
     """
     changed = settings
     for key, setting in asked(wished).items():
         before, changed = changed, _changed(changed, *KEYS[key], setting)
         if before == changed:
-            raise UsageError(f"--what-if: this cluster has no {key}", "leave it out")
-    # A check that lasts longer than it takes until the next one is none that Hetzner takes.
+            raise UsageError(f"--what-if: this cluster has no {key}", "remove this override")
     return replace(_seen(changed), checks=tuple(map(_possible, changed.checks)))
 
 
 def _changed(value: T, owner: str, field: str, setting: Setting) -> T:
-    """A value with a setting changed in it and in all that it holds, wherever that is there already."""
+    """Replace a field recursively, wherever it is already set."""
     if isinstance(value, tuple):
-        return tuple(_changed(each, owner, field, setting) for each in value)  # type: ignore[return-value]
+        return tuple(_changed(member, owner, field, setting) for member in value)  # type: ignore[return-value]
     if isinstance(value, Setting) or not is_dataclass(value) or isinstance(value, type):
         return value
-    found: dict[str, Any] = {}
-    for each in fields(value):
-        held = getattr(value, each.name)
-        mine = type(value).__name__ == owner and each.name == field and held is not None
-        found[each.name] = setting if mine else _changed(held, owner, field, setting)
-    return replace(value, **found)
+    changes: dict[str, Any] = {}
+    for member in fields(value):
+        current = getattr(value, member.name)
+        matches = type(value).__name__ == owner and member.name == field and current is not None
+        changes[member.name] = setting if matches else _changed(current, owner, field, setting)
+    return replace(value, **changes)
 
 
 def _possible(check: Check) -> Check:
-    """With a timeout that is not longer than the interval. Source: Hetzner Cloud API, load balancers, health check."""
+    """Enforce Hetzner's limits and cap the timeout at the interval (Hetzner Cloud API: health check)."""
     interval, timeout = check.interval, check.timeout
     if interval.value < _SHORTEST_INTERVAL or timeout.value < _SHORTEST_TIMEOUT or check.retries.value < 1:
         raise UsageError(
-            f"--what-if: a check every {interval.value:g} s, {timeout.value:g} s long, {check.retries.value:g} times",
-            "Hetzner takes intervals from 3 s, timeouts from 1 s, and one retry or more",
+            f"--what-if: invalid health check: interval {interval.value:g} s, timeout {timeout.value:g} s,"
+            f" {check.retries.value:g} retries",
+            "Hetzner requires at least an interval of 3 s, a timeout of 1 s and one retry",
         )
     if timeout.value > interval.value:
-        return replace(check, timeout=Setting(interval.value, f"no longer than the interval: {interval.where}"))
+        return replace(check, timeout=Setting(interval.value, f"capped at the interval: {interval.where}"))
     return check
 
 
 def _seen(settings: Settings) -> Settings:
-    """The same, where the node controller can work with them."""
     loss: NodeLoss = settings.loss
     if min(loss.grace.value, loss.heartbeat.value, loss.period.value) <= 0:
-        raise UsageError("--what-if: node.grace, node.heartbeat and node.period are longer than nothing")
+        raise UsageError("--what-if: node.grace, node.heartbeat and node.period must be greater than zero")
     return settings

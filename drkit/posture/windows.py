@@ -12,32 +12,36 @@ if TYPE_CHECKING:
     from drkit.posture.settings import Check, Database, NodeLoss, Operator, ProbeTimes, Settings, Workload
 
 REMOVAL: Final = Span(0, 2)
-"""From a pod that is not ready, or ends, until no node sends it anything: the EndpointSlice controller writes at once
-(``endpointslice-updates-batch-period`` 0 s), kube-proxy follows within its ``minSyncPeriod`` of 1 s and the time
-that it takes (Kubernetes: pkg/proxy/apis/config/v1alpha1/defaults.go)."""
+"""Time until no node sends traffic to an unready or terminating pod.
+
+The EndpointSlice controller writes immediately (``endpointslice-updates-batch-period`` is 0 s). kube-proxy follows
+within its ``minSyncPeriod`` of 1 s plus the sync time (Kubernetes: pkg/proxy/apis/config/v1alpha1/defaults.go).
+"""
 
 START: Final = Span(1, 15)
-"""From a pod's creation until its containers run, the image being on the node; an estimate, wide on purpose."""
+"""Time from pod creation until the containers run, with the image cached. A deliberately wide estimate."""
 
 REBOOT: Final = Span(5, 40)
-"""From a server's start until its API answers again; an estimate: k3s waits for its datastore and its certificates."""
+"""Time from a server's boot until its API responds. An estimate: k3s waits for its datastore and certificates."""
 
 PROMOTION: Final = Span(1, 7)
-"""From CloudNativePG's decision until the new primary writes and is the service's endpoint. It decides in steps that
-wait 1 s each (internal/controller/cluster_controller.go: ``RequeueAfter``): the mark "pending", the end of WAL
-receivers (``wal_receiver_timeout`` is 5 s), the target; then PostgreSQL leaves recovery, and a label changes."""
+"""Time from CloudNativePG's failover decision until the new primary accepts writes through the service.
+
+The operator waits 1 s after each step (internal/controller/cluster_controller.go: ``RequeueAfter``): it marks the
+failover as pending, waits for WAL receivers to stop (``wal_receiver_timeout`` is 5 s) and picks the target. Then
+PostgreSQL leaves recovery and the role label changes.
+"""
 
 DELETED: Final = Span(1, 14)
-"""From a primary's deletion until the new one writes: its shutdown comes before the above. CloudNativePG's own test of
-a fast failover asserts 20 s."""
+"""Shutdown of a deleted primary plus promotion. CloudNativePG's own fast failover test allows 20 s."""
 
 SWITCHOVER: Final = Span(1, 20)
-"""From a node's cordon until another primary writes, the old one shutting down in its time."""
+"""Time from cordoning the primary's node until a new primary accepts writes, with a graceful shutdown."""
 
 _MANAGER: Final = Span(13, 17.4)
 
 STATUS: Final = Span(0, 1)
-"""From what an operator watches until it looks after it."""
+"""Time from the change of a watched object until the operator reconciles."""
 
 STANDBY_REMOVED: Final = STATUS + Span(0, 2) + Span(0, 4)
 """From a standby that is not ready until commits no longer wait for it: the operator notices, tries for 2 s to reach
@@ -49,62 +53,62 @@ period of 50 s, writes resumed 59 to 64 s after the node was lost."""
 
 
 def node_lost(loss: NodeLoss) -> Span:
-    """From a node's end until the node controller calls it lost, marks its pods as not ready and taints it.
+    """Return the time from a node failure until the node controller taints the node and marks its pods unready.
 
-    The controller looks every ``period`` and counts ``grace`` from when it *saw* the last renewal of the lease. That is
-    up to ``period`` after it happened, which was up to ``heartbeat`` before the node ended; it finds out in the first
-    look after that. With 10, 5 and 50 s that is 40 to 55 s.
+    The controller checks every ``period`` and counts ``grace`` from when it observed the last lease renewal. That is up
+    to ``period`` after the renewal, which was up to ``heartbeat`` before the failure. A heartbeat of 10 s, a period of
+    5 s and a grace period of 50 s give 40 to 55 s.
 
     Source: Kubernetes 1.34, pkg/controller/nodelifecycle/node_lifecycle_controller.go, ``tryUpdateNodeHealth``.
     """
-    looks = math.ceil(loss.grace.value / loss.period.value) * loss.period.value
-    return Span(max(0.0, looks - loss.heartbeat.value), looks + loss.period.value)
+    rounded_grace = math.ceil(loss.grace.value / loss.period.value) * loss.period.value
+    return Span(max(0.0, rounded_grace - loss.heartbeat.value), rounded_grace + loss.period.value)
 
 
 def control_plane_lost(settings: Settings, node: str) -> bool:
-    """Whether no control plane is left without a node: it was the only server, or etcd's quorum goes with it."""
+    """Return whether losing a node stops the control plane: it is the only server, or etcd loses its quorum."""
     if node not in settings.servers:
         return False
     return len(settings.servers) == 1 or (settings.etcd > 1 and settings.etcd - 1 < settings.etcd // 2 + 1)
 
 
 def noticed(settings: Settings, node: str) -> Span | None:
-    """From a node's end until the node controller calls it lost; None where that ended with it.
+    """Return the time until a node's failure is detected, or None if the control plane fails with it.
 
-    Where one of several servers is lost, that may have been the controller's. Another one takes over by a lease of
-    15 s, tried every 2 s (kube-controller-manager's defaults), and counts the grace period from its own begin.
+    A lost server may have run the leading controller manager. Another one then takes over (by default a lease of 15 s,
+    tried every 2 s) and restarts the grace period.
     """
     if control_plane_lost(settings, node):
         return None
-    found = node_lost(settings.loss)
+    detection = node_lost(settings.loss)
     if node not in settings.servers:
-        return found
-    return found | (_MANAGER + node_lost(replace(settings.loss, heartbeat=replace(settings.loss.heartbeat, value=0))))
+        return detection
+    return detection | (_MANAGER + node_lost(replace(settings.loss, heartbeat=replace(settings.loss.heartbeat, value=0))))
 
 
 def black_holed(check: Check) -> Span:
-    """Until a load balancer gives up a target that answers nothing.
+    """Return the time until a load balancer stops using a target that does not respond.
 
-    ``retries`` checks in a row, one every ``interval``, of which the last takes its ``timeout``: with 15/10/3 at most
-    55 s, with 3/1/3 at most 10 s. Source: Hetzner Cloud API, load balancers, health check.
+    This takes ``retries`` checks, one every ``interval``, plus the ``timeout`` of the last: at most 55 s with 15/10/3,
+    and 10 s with 3/1/3. Source: Hetzner Cloud API, load balancers, health check.
     """
     interval, retries = check.interval.value, check.retries.value
     return Span(interval * (retries - 1), interval * retries) + Span(check.timeout.value, check.timeout.value)
 
 
 def refused(check: Check) -> Span:
-    """Likewise, a target that refuses connections: no check has to wait for its timeout."""
+    """Return the time until a load balancer stops using a target that refuses connections."""
     return Span(check.interval.value * (check.retries.value - 1), check.interval.value * check.retries.value)
 
 
 def failing(times: ProbeTimes) -> Span:
-    """Until the kubelet acts on a container that answers nothing: ``failures`` probes in a row, likewise."""
+    """Return the time until a kubelet probe of an unresponsive container reaches its failure threshold."""
     period, failures = times.period.value, times.failures.value
     return Span(period * (failures - 1), period * failures) + Span(times.timeout.value, times.timeout.value)
 
 
 def started(workload: Workload) -> Span:
-    """From a pod's creation until it is ready: after the delay, the first readiness probe that succeeds."""
+    """Return the time from pod creation until the first successful readiness probe."""
     if workload.readiness is None:
         return START
     delay = workload.readiness.delay.value
@@ -112,61 +116,61 @@ def started(workload: Workload) -> Span:
 
 
 def replaced(noticed: Span, eviction: float, start: Span) -> Span:
-    """From a node's end until a pod elsewhere does the work of one that was on it: seen, evicted, made again."""
+    """Return the time from a node failure until a replacement pod is ready."""
     return noticed + Span(eviction, eviction) + start
 
 
 def election(settings: Settings) -> Span:
-    """Until etcd has a leader again.
+    """Return the time until etcd has a leader again; zero if a follower was lost.
 
-    Nothing where a follower was lost; else a follower waits between one and two election timeouts before it stands
-    (raft: ``resetRandomizedElectionTimeout``), then API servers reconnect.
+    A follower starts an election after one to two election timeouts (raft: ``resetRandomizedElectionTimeout``). Then
+    the API servers reconnect.
     """
     return Span(0, 2 * settings.election.value + 2)
 
 
 def taken_over(operator: Operator) -> Span:
-    """Until another pod of an operator works.
+    """Return the time until another operator pod becomes the leader.
 
-    The lease was renewed up to ``retry`` before its holder ended; the other one tries every ``retry``, lengthened by up
-    to a fifth (client-go: tools/leaderelection, ``JitterFactor`` 1.2).
+    The lease was renewed up to ``retry`` before its holder failed. The other pod tries every ``retry``, plus jitter
+    (client-go: tools/leaderelection, ``JitterFactor`` 1.2).
     """
     lease, retry = operator.lease.value, operator.retry.value
     return Span(max(0.0, lease - retry), lease + 1.2 * retry)
 
 
 def primary_lost(settings: Settings, database: Database, node: str) -> Span | None:
-    """From the end of the primary's node until somebody decides to promote; None where nobody does.
+    """Return the time from the failure of the primary's node until a failover starts, or None if it never does.
 
-    CloudNativePG's operator looks when something that it watches changes: the pod that is marked as not ready with its
-    node. Where its own leader was on that node, another one begins by looking at everything, which may be earlier: this
-    is how 24 s came about with a grace period of 50 s. It then waits ``status_timeout`` for the instance. The lab's
-    stand-in does not depend on its operator: a replica takes Patroni's lease when that has expired.
+    The CloudNativePG operator reconciles when the pod is marked unready. If the operator's leader was on the same node,
+    the new leader reconciles everything at startup, which may be earlier: 24 s were measured with a grace period of 50
+    s. The operator then waits ``status_timeout`` for the instance. In the lab's stand-in, a replica acquires Patroni's
+    expired lease without the operator.
     """
-    operator, lost = settings.operator, noticed(settings, node)
-    if lost is None:
+    operator, detection = settings.operator, noticed(settings, node)
+    if detection is None:
         return None
     if operator is not None and operator.stand_in and database.lease is not None and database.lease_retry is not None:
         retry = database.lease_retry.value
         return Span(max(0.0, database.lease.value - retry), database.lease.value + retry)
-    asked = Span(0, database.status_timeout.value) + STATUS
-    seen = lost + asked
+    status_query = Span(0, database.status_timeout.value) + STATUS
+    decision = detection + status_query
     if operator is not None:
-        seen = _by_operator(operator, node, lost, asked)
+        decision = _by_operator(operator, node, detection, status_query)
     if database.lease is not None and database.lease_retry is not None:
         # Since 1.30 the chosen replica must see the Lease unchanged for its full duration, and only starts to look once
         # it is chosen (internal/cmd/manager/instance/run/lease/runnable.go, tryTakeOver).
-        seen += Span(database.lease.value, database.lease.value + database.lease_retry.value)
-    return seen + Span(database.failover_delay.value, database.failover_delay.value)
+        decision += Span(database.lease.value, database.lease.value + database.lease_retry.value)
+    return decision + Span(database.failover_delay.value, database.failover_delay.value)
 
 
 def _by_operator(operator: Operator, node: str, lost: Span, asked: Span) -> Span:
-    seen = lost + asked
+    reaction = lost + asked
     if node not in operator.nodes:
-        return seen
+        return reaction
     if operator.replicas == 1 or set(operator.nodes) == {node}:
         return replaced(lost, operator.eviction.value, START) + asked
-    at_once = shorter(seen, taken_over(operator) + asked)
+    after_takeover = shorter(reaction, taken_over(operator) + asked)
     if operator.leader == node:
-        return at_once
-    return seen if operator.leader else seen | at_once
+        return after_takeover
+    return reaction if operator.leader else reaction | after_takeover

@@ -1,4 +1,4 @@
-"""The declared patches as objects that server-side apply takes, and where they are in an API. Pure."""
+"""Checking and applying the patches declared in drkit.yaml, using server-side apply."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Wish:
-    """A patch of one object.
+    """A declared patch with the API path of its object.
 
     Attributes:
-        number: its place under ``patches``, from 0.
-        path: where the API has the object.
-        obj: the fields that are wished of it.
-        create: whether it is made where it is not there.
-        take_over: whether others' fields become drkit's.
-        own: whether k3s is to leave it alone.
+        number: zero-based index under ``patches``.
+        obj: the desired fields.
+        create: whether to create a missing object.
+        take_over: whether to take fields from other field managers.
+        own: whether to stop k3s from managing the object.
     """
 
     number: int
@@ -44,16 +43,12 @@ class Wish:
 
 
 def wishes(patches: Iterable[ObjectPatch | ChartPatch], served: Iterable[Resource]) -> tuple[Wish, ...]:
-    """What the patches wish of the objects of an API.
-
-    Args:
-        patches: as they are declared.
-        served: the kinds that the API serves.
+    """Resolve declared patches against the resources that the API serves.
 
     Raises:
-        ConfigurationError: one of them is of a kind that the cluster does not serve.
+        ConfigurationError: the cluster does not serve the kind of a patch.
     """
-    kinds = {(each.group, each.kind): each for each in served}
+    kinds = {(resource.group, resource.kind): resource for resource in served}
     return tuple(_wish(number, patch, kinds) for number, patch in enumerate(patches))
 
 
@@ -62,21 +57,21 @@ def _wish(number: int, patch: ObjectPatch | ChartPatch, kinds: dict[tuple[str, s
     kind = kinds.get((obj["apiVersion"].rpartition("/")[0], obj["kind"]))
     if kind is None:
         raise ConfigurationError(
-            f"patches[{number}]: the cluster serves no {obj['kind']} of {obj['apiVersion']}",
-            "see kubectl api-resources; what an operator defines is there when the operator is",
+            f"patches[{number}]: the cluster does not serve {obj['kind']} in {obj['apiVersion']}",
+            "check kubectl api-resources; for a custom resource, install its operator first",
         )
     try:
         path = kind.object_path(obj["metadata"].get("namespace") or "", obj["metadata"]["name"])
-    except ValueError:
+    except ValueError as error:
         expected = "expected metadata.namespace" if kind.namespaced else "expected no metadata.namespace"
-        raise ConfigurationError(f"patches[{number}]: {kind.kind} {obj['metadata']['name']}: {expected}") from None
+        raise ConfigurationError(f"patches[{number}]: {kind.kind} {obj['metadata']['name']}: {expected}") from error
     if isinstance(patch, ChartPatch):
         return Wish(number, kind, path, obj, create=True, take_over=patch.take_over, own=False)
     return Wish(number, kind, path, obj, create=patch.create, take_over=patch.take_over, own=patch.own)
 
 
 def _chart_config(patch: ChartPatch) -> Object:
-    """Rules are k3s's: docs.k3s.io/helm: values come as text, and lie in the namespace of the chart."""
+    """Build a HelmChartConfig, which holds values as text and shares the chart's namespace (docs.k3s.io/helm)."""
     return {
         "apiVersion": "helm.cattle.io/v1",
         "kind": "HelmChartConfig",

@@ -1,1 +1,1 @@
-"""Where servers come from, and what stands around them: Hetzner Cloud, hosts that exist, the lab."""
+"""Providers of servers, networks, load balancers and DNS: Hetzner Cloud and existing SSH hosts."""

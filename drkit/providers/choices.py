@@ -1,4 +1,4 @@
-"""Where a server can be made, and of which type: what was asked for, and what may be taken instead. Pure."""
+"""The server types, locations and images that Hetzner offers, and the order in which to try them."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class Choice:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """What the provider offers.
+    """The server types and locations that the provider offers.
 
     Attributes:
-        architectures: of each server type.
+        architectures: the CPU architecture of each server type.
         zones: the network zone of each location.
-        available: the server types that each location has now.
-        never: server types with locations that do not have them, however long they are waited for.
-        removals: when a server type becomes unavailable in a location, where that is announced.
+        available: the server types in stock at each location.
+        not_offered: pairs of server type and location that cannot be ordered at all.
+        removals: the announced removal dates of such pairs.
     """
 
     architectures: Mapping[str, str]
@@ -63,67 +63,61 @@ class Catalogue:
 def choices(
     server: WantedServer, alternatives: Sequence[Alternative], catalogue: Catalogue, zones: Iterable[str] | None = None
 ) -> tuple[Choice, ...]:
-    """What to try for a server, in this order. What was asked for comes first, where it can be had at all.
-
-    The successors of retired types come last.
+    """Return the choices to try: the requested one, its alternatives, then successors of retired types.
 
     Args:
-        server: what was asked for.
-        alternatives: what may be taken instead.
-        catalogue: what there is.
-        zones: the network zones of the network that it shall be in; None where it shall be in none.
+        zones: the network zones of the server's network, or None if it has no network.
 
     Raises:
-        ConfigurationError: one of them does not exist, is of another CPU architecture than the first (the images and
-            programs that come out of the backup would not run), or in a network zone where the network is not; or no
-            location has what was asked for.
+        ConfigurationError: no choice is offered, or one is unknown, lies outside ``zones`` or has another CPU
+            architecture, on which the restored images and programs would not run.
     """
     first = Choice(server.server_type, server.location)
-    found = [first]
-    for each in alternatives:
-        choice = Choice(each.server_type or first.server_type, each.location or first.location)
-        if choice not in found:
-            found.append(choice)
+    candidates = [first]
+    for alternative in alternatives:
+        choice = Choice(alternative.server_type or first.server_type, alternative.location or first.location)
+        if choice not in candidates:
+            candidates.append(choice)
     successors = {
         choice: Choice(_SUCCESSORS[choice.server_type], choice.location)
-        for choice in found
+        for choice in candidates
         if not catalogue.offers(choice) and _SUCCESSORS.get(choice.server_type) in catalogue.architectures
     }
-    wanted = None
-    for choice in (successors.get(requested, requested) for requested in found):
+    required = None
+    for choice in (successors.get(requested, requested) for requested in candidates):
         _see(choice, server.name, catalogue, None if zones is None else set(zones))
         architecture = catalogue.architectures[choice.server_type]
-        if architecture != (wanted := wanted or architecture):
+        if architecture != (required := required or architecture):
             raise ConfigurationError(
-                f"{server.name}: {choice.server_type} is {architecture}, and {first.server_type} is {wanted}:"
-                " an alternative does not change the CPU architecture",
-                f"name server types that are {wanted}: {_named(catalogue, wanted)}",
+                f"{server.name}: {choice.server_type} is {architecture}, and {first.server_type} is {required}:"
+                " an alternative must not change the CPU architecture",
+                f"use {required} server types: {_named(catalogue, required)}",
             )
-    there = tuple(filter(catalogue.offers, dict.fromkeys([*found, *successors.values()])))
-    if not there:
+    offered = tuple(filter(catalogue.offers, dict.fromkeys([*candidates, *successors.values()])))
+    if not offered:
         raise ConfigurationError(
-            f"{server.name}: this is not offered any more, or never was: {', '.join(map(str, found))}",
-            f"set server_type or location of the target; of {wanted} there are: {_named(catalogue, str(wanted))}",
+            f"{server.name}: not offered by the provider: {', '.join(map(str, candidates))}",
+            f"set server_type or location of the target; {required} types: {_named(catalogue, str(required))}",
         )
-    return there
+    return offered
 
 
 def _see(choice: Choice, name: str, catalogue: Catalogue, zones: set[str] | None) -> None:
     if choice.server_type not in catalogue.architectures:
         known = ", ".join(sorted(catalogue.architectures))
-        hint = f"set server_type of the target; there are: {known}"
-        raise ConfigurationError(f"{name}: there is no server type {choice.server_type}", hint)
+        hint = f"set server_type of the target; available: {known}"
+        raise ConfigurationError(f"{name}: unknown server type {choice.server_type}", hint)
     if choice.location not in catalogue.zones:
         known = ", ".join(sorted(catalogue.zones))
-        raise ConfigurationError(f"{name}: there is no location {choice.location}", f"there are: {known}")
+        raise ConfigurationError(f"{name}: unknown location {choice.location}", f"available: {known}")
     zone = catalogue.zones[choice.location]
     if zones is not None and zone not in zones:
-        there = ", ".join(sorted(zones)) or "none"
+        zone_names = ", ".join(sorted(zones)) or "none"
         raise ConfigurationError(
-            f"{name}: {choice.location} is in the network zone {zone}, and the network has subnets in {there}",
+            f"{name}: {choice.location} is in the network zone {zone}, and the network has subnets in {zone_names}",
             "choose a location of that zone, or add a subnet to the network",
         )
 
 
 def _named(catalogue: Catalogue, architecture: str) -> str:
-    return ", ".join(sorted(name for name, each in catalogue.architectures.items() if each == architecture))
+    return ", ".join(sorted(name for name, actual in catalogue.architectures.items() if actual == architecture))

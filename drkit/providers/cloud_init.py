@@ -48,7 +48,11 @@ systemctl restart ssh.service || systemctl restart sshd.service
 
 
 def settings(server: WantedServer, network: WantedNetwork | None) -> dict[str, Any]:
-    """Return the top-level keys of a server's cloud-config."""
+    """Return the top-level keys of a server's cloud-config, apart from its host key.
+
+    Hetzner does not return a server's ``user_data``. These are the settings from it that clusters created by
+    kube-hetzner and hetzner-k3s depend on. Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
+    """
     # On MicroOS the last partition is /var. On other images both paths name the root partition.
     config: dict[str, Any] = {"growpart": {"devices": ["/", "/var"]}}
     if server.swap:

@@ -1,6 +1,6 @@
-"""What Hetzner's API says of things that were there, as the values of what is wanted. Pure.
+"""Planning of a restore's resources from the backed-up topology and the target's settings. Pure.
 
-Source: docs.hetzner.cloud, whose documents a backup keeps as they came.
+The topology contains unmodified documents of the Hetzner Cloud API (https://docs.hetzner.cloud/).
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ if TYPE_CHECKING:
 
 
 _OF_A_SERVICE = "hcloud-ccm/service-uid"
-"""Hetzner's cloud controller puts this label on the load balancers that it leads."""
+"""Hetzner's cloud controller puts this label on the load balancers that it manages."""
 
 
 def location(raw: Raw) -> Raw:
-    """The location of a server; it stood in ``datacenter`` alone before ``location`` came beside it."""
+    """Return a server's location. Older API documents have it only under ``datacenter``."""
     return raw.get("location") or (raw.get("datacenter") or {}).get("location") or {}
 
 
 def network(raw: Raw) -> WantedNetwork:
-    """A network as the API describes it."""
+    """Convert an API document into a desired network."""
     return WantedNetwork(
         raw["name"],
         raw["ip_range"],
         tuple(
-            Subnet(each["ip_range"], each["network_zone"])
-            for each in raw.get("subnets", ())
-            # A vSwitch couples to servers elsewhere, by an order that the API does not take.
-            if each["type"] != "vswitch"
+            Subnet(subnet["ip_range"], subnet["network_zone"])
+            for subnet in raw.get("subnets", ())
+            # A vSwitch connects dedicated servers and cannot be ordered through this API.
+            if subnet["type"] != "vswitch"
         ),
-        tuple(Route(each["destination"], each["gateway"]) for each in raw.get("routes", ())),
+        tuple(Route(route["destination"], route["gateway"]) for route in raw.get("routes", ())),
         tuple(
             (subnet["ip_range"], subnet.get("vswitch_id"))
             for subnet in raw.get("subnets", ())
@@ -54,41 +54,35 @@ def network(raw: Raw) -> WantedNetwork:
 
 
 def firewall(raw: Raw) -> WantedFirewall:
-    """A firewall as the API describes it."""
+    """Convert an API document into a desired firewall."""
     return WantedFirewall(
         raw["name"],
         tuple(
             Rule(
-                each["direction"],
-                each["protocol"],
-                each.get("port"),
-                tuple(each.get("source_ips") or ()),
-                tuple(each.get("destination_ips") or ()),
-                each.get("description"),
+                rule["direction"],
+                rule["protocol"],
+                rule.get("port"),
+                tuple(rule.get("source_ips") or ()),
+                tuple(rule.get("destination_ips") or ()),
+                rule.get("description"),
             )
-            for each in raw.get("rules", ())
+            for rule in raw.get("rules", ())
         ),
     )
 
 
 def balancer(raw: Raw, wished: str | None, targets: tuple[str, ...]) -> WantedBalancer:
-    """A load balancer as the API describes it, with other targets.
-
-    Args:
-        raw: it.
-        wished: the location that it shall be in; none for its own.
-        targets: the servers behind it.
-    """
-    selectors = [each["label_selector"]["selector"] for each in raw.get("targets", ()) if "label_selector" in each]
+    """Convert an API document into a desired load balancer with new targets and an optional new location."""
+    selectors = [target["label_selector"]["selector"] for target in raw.get("targets", ()) if "label_selector" in target]
     return WantedBalancer(
         name=raw["name"],
         kind=(raw.get("load_balancer_type") or {}).get("name", ""),
         location=wished or (raw.get("location") or {}).get("name", ""),
         algorithm=(raw.get("algorithm") or {}).get("type", "round_robin"),
-        services=tuple(_service(each) for each in raw.get("services", ())),
+        services=tuple(_service(service) for service in raw.get("services", ())),
         targets=targets,
         selector=selectors[0] if selectors else "",
-        private=any(each.get("use_private_ip") for each in raw.get("targets", ())),
+        private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
         public=bool((raw.get("public_net") or {}).get("enabled", True)),
         by_cluster=_OF_A_SERVICE in (raw.get("labels") or {}),
         ipv6=any(ipv6_of(target) for target in raw.get("targets", ())),

@@ -1,4 +1,4 @@
-"""Which provider a target has."""
+"""Creation of providers and power controls from their configuration."""
 
 from __future__ import annotations
 
@@ -17,27 +17,26 @@ if TYPE_CHECKING:
 
 
 def provider(config: Config, name: str, reporter: Reporter) -> Provider:
-    """The provider of the target ``clusters.NAME``; nothing is asked of it yet.
+    """Return the provider of the target ``clusters.NAME``, without querying it.
 
     Raises:
-        ConfigurationError: its token is nowhere.
-        PreflightFailed: no Docker engine answers, which a lab needs.
+        ConfigurationError: the API token is missing.
+        PreflightFailed: the target is a lab and the Docker engine is unreachable.
     """
     target = config.clusters[name]
     match target.provider:
         case "hetzner":
-            # What only one of the providers needs takes long to load.
-            from drkit.providers.hetzner import HetznerProvider  # noqa: PLC0415 - see above
+            from drkit.providers.hetzner import HetznerProvider  # noqa: PLC0415 - slow to import
 
             return HetznerProvider(hetzner_token(config, name), hetzner.endpoint(), reporter)
         case "lab":
-            from drkit.lab import engine  # noqa: PLC0415 - see above
-            from drkit.providers.lab import LabProvider  # noqa: PLC0415 - see above
+            from drkit.lab import engine  # noqa: PLC0415 - slow to import
+            from drkit.providers.lab import LabProvider  # noqa: PLC0415 - slow to import
 
             return LabProvider(engine.connect(), config.cluster.name, reporter)
         case _:
             machines = [*target.servers, *target.agents]
-            return SshProvider({each.name: each.address for each in machines if isinstance(each, Server)})
+            return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
 
 
 def hetzner_token(config: Config, name: str) -> str:

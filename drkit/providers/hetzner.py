@@ -1,4 +1,4 @@
-"""The provider ``hetzner``: a Hetzner Cloud project, through its API."""
+"""The ``hetzner`` provider, and the read-only preflight checks that ``drkit check`` also runs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,12 @@ if TYPE_CHECKING:
 
 
 class HetznerProvider:
-    """See ``Provider`` for what each call does and raises.
+    """A ``Provider`` for a Hetzner Cloud project.
 
     Args:
-        token: an API token that may read and write.
-        endpoint: the API's address.
-        reporter: told of what takes long, or is sold out.
-        patience: seconds for which an action, a busy API or something sold out is waited for.
-        pause: seconds between two questions to the API, which takes one a second in the long run.
+        token: an API token with read and write permission.
+        timeout: seconds to wait for an action, a busy API or a sold-out server type.
+        pause: seconds between polls. The API allows one request per second on average.
     """
 
     name = "hetzner"
@@ -38,22 +36,21 @@ class HetznerProvider:
         self._api = Api(token, endpoint, reporter, patience=patience, pause=pause)
 
     def check(self, wanted: Wanted) -> tuple[str, ...]:
-        """See ``Provider.check``. Limits of the project are not among it: the API does not tell them beforehand."""
+        """Run the preflight checks. Project limits are not checked, because the API does not expose them."""
         with understood():
-            missing = list(self._missing(wanted))
-            if missing:
+            problems = list(self._missing(wanted))
+            if problems:
                 raise PreflightFailed(
-                    "\n".join(["Hetzner: this cannot be made:", *missing]), "see clusters in drkit.yaml"
+                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see clusters in drkit.yaml"
                 )
             return (*self.warnings(wanted), *self._notes(wanted))
 
     def warnings(self, wanted: Wanted) -> tuple[str, ...]:
-        """Return the part of ``check`` that does not depend on the old servers; see ``preflight.warnings``."""
+        """Return the part of ``check`` that does not depend on the old servers; see ``preflight_warnings``."""
         with understood():
             return preflight.warnings(self._api, wanted)
 
     def foundation(self, wanted: Wanted) -> tuple[Thing, ...]:
-        """See ``Provider.foundation``."""
         with understood():
             balancer.keep_out(self._api, wanted)
             balancer.release_addresses(self._api, wanted)
@@ -61,85 +58,72 @@ class HetznerProvider:
             return tuple(foundation.lay(self._api, wanted))
 
     def server(self, wanted: Wanted, name: str) -> Server:
-        """See ``Provider.server``."""
         with understood():
             return servers.ensure(self._api, wanted, name)
 
     def present(self, wanted: Wanted) -> frozenset[str]:
-        """See ``Provider.present``."""
         with understood():
             return servers.addresses_of_ours(self._api, wanted.restore_id)
 
     def running(self, restore_id: str) -> dict[str, frozenset[str]]:
-        """See ``Provider.running``."""
         with understood():
             return servers.powered_on(self._api, restore_id)
 
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:
-        """See ``Provider.pin``."""
         with understood():
             servers.pin(self._api, server.name, host_keys)
         return replace(server, host_keys=host_keys, first_key=len(host_keys) > 1)
 
     def old(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """See ``Provider.old``."""
         with understood():
-            found = list(servers.old_servers(self._api, wanted))
-            same_project = any(now for _, now in found) or servers.is_old_project(self._api, wanted)
-            return tuple(servers.known(old, now, same_project=same_project) for old, now in found)
+            pairs = list(servers.old_servers(self._api, wanted))
+            same_project = any(current for _, current in pairs) or servers.is_old_project(self._api, wanted)
+            return tuple(servers.known(old, current, same_project=same_project) for old, current in pairs)
 
     def fence(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """See ``Provider.fence``."""
         with understood():
             balancer.fence(self._api, wanted)
             volumes.free(self._api, wanted)
         return self.old(wanted)
 
     def balancer(self, wanted: Wanted) -> Balancer | None:
-        """See ``Provider.balancer``."""
         with understood():
             return balancer.ensure(self._api, wanted)
 
     def health(self, wanted: Wanted) -> tuple[TargetHealth, ...]:
-        """See ``Provider.health``."""
         with understood():
             return tuple(balancer.health(self._api, wanted))
 
     def record(self, name: str, kind: str) -> Record | None:
-        """See ``Provider.record``."""
         with understood():
             return dns.read(self._api, name, kind)
 
     def point(self, restore_id: str, record: Record) -> Change:
-        """See ``Provider.point``."""
         with understood():
             return dns.point(self._api, restore_id, record)
 
     def destroy(self, restore_id: str) -> tuple[Thing, ...]:
-        """See ``Provider.destroy``."""
         with understood():
             return tuple(destroy.destroy(self._api, restore_id))
 
     def outlived(self, now: datetime) -> tuple[str, ...]:
-        """See ``Provider.outlived``."""
         with understood():
             return destroy.outlived(self._api, now)
 
     def _missing(self, wanted: Wanted) -> Iterator[str]:
-        """What stands in the way."""
-        network, asked = wanted.network, wanted.balancer
+        network, balancer_spec = wanted.network, wanted.balancer
         if network is not None and not network.ip_range and self._api.named("networks", network.name) is None:
-            yield f"network {network.name}: it is not there, and the backup does not know what it was like"
-        if asked is not None and not asked.kind and self._api.named("load_balancers", asked.name) is None:
-            yield f"load balancer {asked.name}: it is not there, and the backup does not know what it was like"
-        there = {each["name"]: each for each in self._api.all("/servers", "servers")}
+            yield f"network {network.name}: not found, and the backup does not contain its settings"
+        if balancer_spec is not None and not balancer_spec.kind and self._api.named("load_balancers", balancer_spec.name) is None:
+            yield f"load balancer {balancer_spec.name}: not found, and the backup does not contain its settings"
+        by_name = {raw["name"]: raw for raw in self._api.all("/servers", "servers")}
         for server in wanted.servers:
-            taken = there.get(server.name)
-            if taken is not None and not servers.is_ours(taken, wanted.restore_id):
+            existing = by_name.get(server.name)
+            if existing is not None and not servers.is_ours(existing, wanted.restore_id):
                 if not wanted.replace:
-                    yield f"server {server.name}: there is one of that name that this restore did not make"
-                elif not servers.is_old(taken, wanted):
-                    yield f"server {server.name}: the one of that name is none of the old cluster's"
+                    yield f"server {server.name}: already exists and was not created by this restore"
+                elif not servers.is_old(existing, wanted):
+                    yield f"server {server.name}: already exists and is not part of the old cluster"
 
     def _notes(self, wanted: Wanted) -> Iterator[str]:
         for group in wanted.placement_groups:
@@ -148,15 +132,15 @@ class HetznerProvider:
         yield from self._of_others(wanted)
         for collection, name in _adoptable(self._api, wanted):
             if self._api.named(collection, name) is not None:
-                yield f"{foundation.KINDS[collection].replace('_', ' ')} {name}: is there, and is adopted"
+                yield f"{foundation.KINDS[collection].replace('_', ' ')} {name}: will be adopted"
 
     def _of_others(self, wanted: Wanted) -> Iterator[str]:
-        """Servers of another restore that is to live: maybe of one to this target that somebody began elsewhere."""
+        """Warn about servers of other real restores, which may have been started on another machine."""
         for raw in self._api.all("/servers", "servers", label_selector=naming.MADE_BY):
-            made_by = raw["labels"][naming.MADE_BY]
-            if made_by != wanted.restore_id and naming.EXPIRES not in raw["labels"] and not servers.is_old(raw, wanted):
+            creator = raw["labels"][naming.MADE_BY]
+            if creator != wanted.restore_id and naming.EXPIRES not in raw["labels"] and not servers.is_old(raw, wanted):
                 yield (
-                    f"server {raw['name']}: is there, of the restore {made_by}; if that was to bring back the same"
+                    f"server {raw['name']}: belongs to the restore {creator}; if that restored the same"
                     " cluster, check which of the two is in use before you delete one with --destroy"
                 )
 

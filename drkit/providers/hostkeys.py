@@ -1,17 +1,14 @@
-"""The host key of a server that is being made: known before the server is, so that its first answer can be believed.
+"""First boot of a new server: its cloud-config and a host key that is trusted from the first connection.
 
-The only way into a new server that nobody else can write to is the provider's API: what is in ``user_data`` is what the
-server starts with. So a key is made in memory, its private half goes into ``user_data`` and nowhere else (never to this
-machine's disk), and its public half into a label of the server, in the same call: wherever drkit is killed, either
-there is no server, or there is one with the key to believe it by.
+The provider's API is the only trusted channel to a new server. drkit generates a bootstrap key in memory and never
+writes it to disk. A single API call puts the private key into ``user_data`` and the public key into a label, so no
+server exists without a known key, even if drkit is killed.
 
-``user_data`` can be read later by whatever runs on the server, pods included, from the metadata service
-(http://169.254.169.254/hetzner/v1/userdata), and there is no call that changes it. A private key that stood there is
-therefore good for the first contact alone: ``settle`` then has the server make one of its own, which never leaves it,
-and ``Provider.pin`` keeps that one's public half.
+Anything on the server, including pods, can read ``user_data`` from the metadata service
+(http://169.254.169.254/hetzner/v1/userdata), and it cannot be changed. The bootstrap key is therefore used only for the
+first contact. ``replace_bootstrap_key`` then has the server generate a key that never leaves it.
 
-Source for the form: cloud-init, module ``ssh`` (``ssh_keys``: given keys are put in place, and no others made;
-``ssh_deletekeys``; https://docs.cloud-init.io/en/latest/reference/modules.html#ssh).
+For ``ssh_keys`` and ``ssh_deletekeys``, see https://docs.cloud-init.io/en/latest/reference/modules.html#ssh.
 """
 
 from __future__ import annotations
@@ -38,15 +35,15 @@ if TYPE_CHECKING:
 KIND = "ssh-ed25519"
 LABEL = "drkit-host-key"
 FIRST_LABEL = "drkit-first-key"
-"""The key that stood in ``user_data``, until the server's own one is known to be in force."""
+"""Holds the key from ``user_data`` until the server is known to use its own."""
 
 _KEY_BYTES = 32
 _EDGE = "k"
-"""A label's value begins and ends with a letter or digit; base64 need not."""
+"""Wraps the base64 text, because a label value must start and end with a letter or digit."""
 _LABEL_VALUE = re.compile(rf"{_EDGE}[A-Za-z0-9_-]{{43}}{_EDGE}")
 _SECONDS = 60.0
 
-# Which file sshd takes its Ed25519 key from, and the public half of what is in it; "$1" is the first key's.
+# Find sshd's Ed25519 key file and its current public key. In all scripts, "$1" is the public bootstrap key.
 _FIND = """set -eu
 file=$(/usr/sbin/sshd -T | awk '$1 == "hostkey" && $2 ~ /ed25519/ {print $2; exit}')
 now=$(ssh-keygen -y -f "$file" | cut -d ' ' -f 1,2)
@@ -79,14 +76,14 @@ systemctl reload ssh.service || systemctl reload sshd.service
 
 @dataclass(frozen=True)
 class HostKey:
-    """A pair of keys; the private half is in OpenSSH's format, and in no ``repr``."""
+    """An SSH host key pair in OpenSSH format."""
 
     public: str
     private: str = field(repr=False)
 
 
 def generate() -> HostKey:
-    """Make one, in memory. Whatever is printed from now on has its private half masked."""
+    """Generate a key pair in memory, and register the private key for redaction."""
     key = Ed25519PrivateKey.generate()
     public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     private = key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
@@ -96,61 +93,49 @@ def generate() -> HostKey:
 def user_data(key: HostKey, **settings: object) -> str:
     """Return a new server's cloud-config: its host key, no login by password, and further ``settings``.
 
-    Who may log in comes through the API's ``ssh_keys``: without one Hetzner would send a root password by mail.
+    Login keys are passed through the API's ``ssh_keys``. Without one, Hetzner would email a root password.
     """
-    told = {
+    config = {
         **settings,
         "ssh_deletekeys": True,
         "ssh_keys": {"ed25519_private": key.private, "ed25519_public": key.public},
         "ssh_pwauth": False,
     }
-    # Each value as JSON, which YAML takes as it is.
-    return "#cloud-config\n" + "".join(f"{name}: {json.dumps(value)}\n" for name, value in told.items())
+    # JSON values are valid YAML.
+    return "#cloud-config\n" + "".join(f"{name}: {json.dumps(value)}\n" for name, value in config.items())
 
 
 def to_label(public: str) -> str:
-    """A public key as the value of a label, of at most 63 characters: it fits whole.
-
-    Raises:
-        ValueError: it is no Ed25519 key.
-    """
+    """Encode a public key as a label value. Raises ``ValueError`` unless it is an Ed25519 key."""
     kind, _, rest = public.partition(" ")
     blob = base64.b64decode(rest.split()[0], validate=True)
     if kind != KIND or len(blob) != _prefix_length() + _KEY_BYTES:
-        raise ValueError(f"{public!r} is no {KIND} key")
+        raise ValueError(f"{public!r} is not an {KIND} key")
     raw = blob[-_KEY_BYTES:]
     return _EDGE + base64.urlsafe_b64encode(raw).decode().rstrip("=") + _EDGE
 
 
 def from_label(value: str) -> str:
-    """The inverse: ``ssh-ed25519 AAAA…``.
-
-    Raises:
-        ValueError: it is no such value.
-    """
+    """Decode a label value into ``ssh-ed25519 AAAA…``. Raises ``ValueError`` if it is malformed."""
     if not _LABEL_VALUE.fullmatch(value):
-        raise ValueError(f"{value!r} is no host key")
+        raise ValueError(f"{value!r} is not a host key")
     raw = base64.urlsafe_b64decode(value[1:-1] + "=")
     return f"{KIND} {base64.b64encode(_prefix() + raw).decode()}"
 
 
 def pinned(labels: Mapping[str, str]) -> tuple[str, ...]:
-    """The host keys to believe a server by, from its labels; the one that it was handed is the last."""
-    found = [labels[name] for name in (LABEL, FIRST_LABEL) if name in labels]
-    return tuple(dict.fromkeys(from_label(value) for value in found if _LABEL_VALUE.fullmatch(value)))
+    """Return the trusted host keys in a server's labels, with the bootstrap key last."""
+    values = [labels[name] for name in (LABEL, FIRST_LABEL) if name in labels]
+    return tuple(dict.fromkeys(from_label(value) for value in values if _LABEL_VALUE.fullmatch(value)))
 
 
 def labels(keys: Sequence[str]) -> dict[str, str]:
-    """The labels that ``pinned`` reads.
-
-    Args:
-        keys: the server's own; and after it the one that it was handed, while that may still be in use.
-    """
+    """Return the labels for a server's own key, optionally followed by its bootstrap key."""
     return {name: to_label(key) for name, key in zip((LABEL, FIRST_LABEL), keys, strict=False)}
 
 
 def _prefix() -> bytes:
-    """What stands before the key itself (RFC 8709): two strings, each after its length."""
+    """Return the bytes that precede the raw key in the SSH wire format (RFC 8709)."""
     return len(KIND).to_bytes(4, "big") + KIND.encode() + _KEY_BYTES.to_bytes(4, "big")
 
 
@@ -159,37 +144,35 @@ def _prefix_length() -> int:
 
 
 def settle(provider: Provider, server: Server, node: Node, believe: Callable[[Server], None]) -> Server:
-    """Have a new server use a host key of its own in place of the one that it was handed.
+    """Make a new server generate and use its own host key, unless it already does.
 
-    It can be cut off anywhere and called again: at every moment the server's labels have the key that it uses.
+    This can be interrupted and repeated: the server's labels always include the key in use.
 
     Args:
-        provider: it made the server.
-        server: as the provider gave it; one that uses its own key already is returned as it is.
-        node: the way to it.
-        believe: makes the way believe the host keys of a server, by its ``known_hosts``.
+        node: the SSH connection to the server.
+        trust: makes that connection accept the given server's host keys.
 
     Raises:
-        NodeUnreachable: the server does not answer.
-        ProviderFailed: it has no OpenSSH that can do that.
+        NodeUnreachable: the server is unreachable.
+        ProviderFailed: the key could not be replaced.
     """
     if not server.first_key:
         return server
-    first = server.host_keys[-1]
-    own = _run(node, _MAKE, first).strip()
-    both = provider.pin(server, (own, first))
-    believe(both)
-    _run(node, _SWITCH, first)
-    settled = provider.pin(both, (own,))
-    believe(settled)
-    return settled
+    bootstrap_key = server.host_keys[-1]
+    own_key = _run(node, _MAKE, bootstrap_key).strip()
+    with_both_keys = provider.pin(server, (own_key, bootstrap_key))
+    believe(with_both_keys)
+    _run(node, _SWITCH, bootstrap_key)
+    updated = provider.pin(with_both_keys, (own_key,))
+    believe(updated)
+    return updated
 
 
 def _run(node: Node, script: str, first: str) -> str:
-    done = node.run(["sh", "-c", script, "sh", first], deadline=_SECONDS)
-    if done.status != 0:
+    result = node.run(["sh", "-c", script, "sh", first], deadline=_SECONDS)
+    if result.status != 0:
         raise ProviderFailed(
-            f"{node.name}: it could not be given a host key of its own\n{tail(done.stderr)}",
-            "its image needs OpenSSH with an Ed25519 host key, as Debian's and Ubuntu's have it",
+            f"{node.name}: cannot replace the bootstrap host key\n{tail(result.stderr)}",
+            "use an image that has OpenSSH with an Ed25519 host key, such as Debian or Ubuntu",
         )
-    return done.stdout.decode(errors="replace")
+    return result.stdout.decode(errors="replace")

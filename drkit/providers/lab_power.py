@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 
 def health_of(balancer: Container, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
-    """How a lab's load balancer finds those of these that are its targets."""
-    words = {True: HEALTHY, False: UNHEALTHY, None: UNKNOWN}
-    setting, found = traffic.checked(balancer)
+    """Return the health of the named targets of a lab's load balancer."""
+    statuses = {True: HEALTHY, False: UNHEALTHY, None: UNKNOWN}
+    setting, checks = traffic.checked(balancer)
     return tuple(
-        TargetHealth(name, service.listen, words[found.get((name, service.listen))])
+        TargetHealth(name, service.listen, statuses[checks.get((name, service.listen))])
         for name in setting.targets
         if name in wanted
         for service in setting.services
@@ -38,12 +38,7 @@ def health_of(balancer: Container, wanted: Collection[str]) -> tuple[TargetHealt
 
 
 class LabPower:
-    """See ``Power``. Only this machine can do it: nothing else has its Docker engine.
-
-    Args:
-        engine: where the lab is.
-        lab: its name.
-    """
+    """``PowerControl`` for lab containers. It works only on the machine that runs the Docker engine."""
 
     name = "the lab"
 
@@ -51,67 +46,55 @@ class LabPower:
         self._engine, self._lab = engine, lab
 
     def has(self, server: str) -> bool:
-        """See ``Power``."""
         with self._topology() as lab:
             return machines.find(self._engine, lab, server) is not None
 
     def addresses(self, server: str) -> frozenset[str]:
-        """See ``Power``."""
         with self._topology() as lab:
             return frozenset({machines.address_of(self._machine(lab, server), lab)})
 
     def is_off(self, server: str) -> bool:
-        """See ``Power``."""
         with self._topology() as lab:
             return bool(self._machine(lab, server).status != RUNNING)
 
     def power_off(self, server: str) -> None:
-        """See ``Power``."""
         with self._topology() as lab:
             machines.cut_power(self._machine(lab, server))
 
     def power_on(self, server: str) -> bool:
-        """See ``Power``."""
         with self._topology() as lab:
-            found = self._machine(lab, server)
-            was_off = bool(found.status != RUNNING)
+            container = self._machine(lab, server)
+            was_off = bool(container.status != RUNNING)
             if was_off:
-                machines.power_on(found)
+                machines.power_on(container)
             return was_off
 
     def reset(self, server: str) -> None:
-        """See ``Power``."""
         with self._topology() as lab:
-            found = self._machine(lab, server)
-            machines.cut_power(found)
-            machines.power_on(found)
+            container = self._machine(lab, server)
+            machines.cut_power(container)
+            machines.power_on(container)
 
     def leads(self, server: str) -> tuple[Lead, ...]:
-        """See ``Power``."""
         with self._topology() as lab:
             address = traffic.setting(self._balancer(lab)).targets.get(server)
-            named = lab.the(Role.BALANCER).member
-            return () if address is None else (Lead(named, {"name": server, "address": address}),)
+            balancer = lab.the(Role.BALANCER).member
+            return () if address is None else (Lead(balancer, {"name": server, "address": address}),)
 
     def detach(self, lead: Lead) -> None:
-        """See ``Power``."""
-        self._lead(lambda targets: {name: each for name, each in targets.items() if name != lead.target["name"]})
+        self._lead(lambda targets: {name: address for name, address in targets.items() if name != lead.target["name"]})
 
     def attach(self, lead: Lead) -> None:
-        """See ``Power``."""
         self._lead(lambda targets: {**targets, str(lead.target["name"]): str(lead.target["address"])})
 
     def health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
-        """See ``Power``."""
         with self._topology() as lab:
             return health_of(self._balancer(lab), wanted)
 
-    def remotely(self, recall: Recall) -> Remotely | None:  # noqa: ARG002 - see the class
-        """See ``Power``."""
+    def remotely(self, recall: Recall) -> Remotely | None:  # noqa: ARG002 - the engine is local
         return None
 
     def way(self) -> Way:
-        """See ``Power``."""
         return Way("lab", {"lab": self._lab})
 
     @contextmanager
@@ -119,13 +102,13 @@ class LabPower:
         try:
             yield machines.lab_of(self._engine, self._lab)
         except DockerException as error:
-            raise ProviderFailed(f"the Docker engine refused: {error}", "its own log says more") from error
+            raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
 
     def _machine(self, lab: Topology, server: str) -> Container:
-        found = machines.find(self._engine, lab, server)
-        if found is None:
+        container = machines.find(self._engine, lab, server)
+        if container is None:
             raise ProviderFailed(f"the lab {self._lab} has no machine {server}")
-        return found
+        return container
 
     def _balancer(self, lab: Topology) -> Container:
         return self._engine.containers.get(lab.the(Role.BALANCER).name)
@@ -133,7 +116,7 @@ class LabPower:
     def _lead(self, changed: Callable[[Mapping[str, str]], dict[str, Any]]) -> None:
         with self._topology() as lab, traffic.alone(self._lab):
             container = self._balancer(lab)
-            now = traffic.setting(container)
-            wanted = replace(now, targets=changed(now.targets))
-            if wanted != now:
-                traffic.change(container, wanted)
+            current = traffic.setting(container)
+            desired = replace(current, targets=changed(current.targets))
+            if desired != current:
+                traffic.change(container, desired)

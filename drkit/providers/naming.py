@@ -1,4 +1,4 @@
-"""Names and labels of what a restore makes. Pure."""
+"""Names and labels of the resources that a restore creates or changes. Pure."""
 
 from __future__ import annotations
 
@@ -16,133 +16,111 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 MADE_BY = "drkit-restore"
-"""On everything that a restore made: its id. What carries it, and nothing else, is removed with the restore."""
+"""The id of the restore that created a resource. Only resources with this label are ever deleted."""
 CHANGED_BY = "drkit-changed"
-"""On what was there, and was changed: the restore's id. ``BEFORE`` beside it says what it was like."""
+"""The id of the restore that changed an existing resource. ``ORIGINAL_STATE`` labels hold the previous state."""
 BEFORE = "drkit-before"
 EXPIRES = "drkit-expires"
-"""On what a rehearsal made: when that is over, as seconds since 1970 in UTC; a label's value takes no colons."""
+"""When a rehearsal's resource expires, in Unix time, because label values cannot contain colons."""
 STANDS_FOR = "drkit-node"
-"""On a server: the name of the node that it stands for."""
+"""The name of the node that a server replaces."""
 
 _OURS = "drkit-"
 
 LONGEST_NAME = 63
-"""Of a host (RFC 1123), and of a label's value."""
+"""The limit for host names (RFC 1123) and label values."""
 _DIGITS = 6
 _SUFFIX = re.compile(rf"(.+)-r[0-9a-f]{{{_DIGITS}}}")
 _CHUNK = LONGEST_NAME - 2
 _EDGE = "v"
-"""Before and after each chunk: a label's value begins and ends with a letter or digit, which base64 need not."""
+"""Wraps each base64 chunk, because a label value must start and end with a letter or digit."""
 
 
 def short(restore_id: str) -> str:
-    """A restore's id in a few digits, for names."""
+    """Return a short hash of a restore's id for use in names."""
     return hashlib.sha256(restore_id.encode()).hexdigest()[:_DIGITS]
 
 
 def new_names(old: Collection[str], restore_id: str, *, replace: bool) -> dict[str, str]:
-    """What the servers are called that stand for nodes of these names; no two are alike.
+    """Map node names to unique names for the new servers. With ``replace``, the names stay the same.
 
-    Names are unique in a project, and the dead cluster's servers still have theirs: ``k3s-w1`` becomes
-    ``k3s-w1-r<six digits>``, and after a second restore not ``k3s-w1-r…-r…``.
-
-    Args:
-        old: the nodes' names, which are hosts' names (RFC 1123).
-        restore_id: of the restore.
-        replace: whether they take over the old names.
+    Names are unique within a project and the old servers may still exist, so ``k3s-w1`` becomes ``k3s-w1-r<six
+    digits>``. A second restore replaces the suffix.
     """
     if replace:
         return {name: name for name in old}
     stems = {name: _stem(name) for name in old}
-    shared = list(stems.values())
+    all_stems = list(stems.values())
     return {
-        # The stem only where it can be no other's: neither is it one's name, nor do two have it.
-        name: _fitting(stem if stem not in old and shared.count(stem) == 1 else name, f"-r{short(restore_id)}")
+        # Use the stem only if it collides with no other name or stem.
+        name: _fitting(stem if stem not in old and all_stems.count(stem) == 1 else name, f"-r{short(restore_id)}")
         for name, stem in stems.items()
     }
 
 
 def _stem(name: str) -> str:
-    """A name without what an earlier restore added."""
-    found = _SUFFIX.fullmatch(name)
-    return found[1] if found else name
+    """Strip the suffix added by an earlier restore."""
+    match = _SUFFIX.fullmatch(name)
+    return match[1] if match else name
 
 
 def _fitting(base: str, suffix: str) -> str:
     room = LONGEST_NAME - len(suffix)
     if len(base) <= room:
         return base + suffix
-    # Cut off: a digest of the whole tells which one it was.
+    # A digest keeps truncated names unique.
     digest = hashlib.sha256(base.encode()).hexdigest()[:_DIGITS]
     return f"{base[: room - _DIGITS - 1].rstrip('-.')}-{digest}{suffix}"
 
 
 def put_aside(name: str, restore_id: str) -> str:
-    """What a server of the old cluster is called whose name a new one took over."""
+    """Return the name for an old server whose name is taken over by a new one."""
     suffix = f"-old-{short(restore_id)}"
     return name[: LONGEST_NAME - len(suffix)].rstrip("-.") + suffix
 
 
 def made(restore_id: str, labels: Mapping[str, str] | None = None, expires: str = "") -> dict[str, str]:
-    """The labels of something that a restore makes, beside those that it shall have anyway.
-
-    Args:
-        restore_id: of the restore.
-        labels: those.
-        expires: when it is over, where the restore is a rehearsal (RFC 3339, UTC).
-    """
-    until = {EXPIRES: f"{from_text(expires).timestamp():.0f}"} if expires else {}
-    return {**without_marks(labels or {}), MADE_BY: restore_id, **until}
+    """Return ``labels`` marked as created by a restore. A rehearsal also gives ``expires`` (RFC 3339, UTC)."""
+    expiry = {EXPIRES: f"{from_text(expires).timestamp():.0f}"} if expires else {}
+    return {**without_marks(labels or {}), MADE_BY: restore_id, **expiry}
 
 
 def unmade(labels: Mapping[str, str]) -> dict[str, str]:
-    """The labels of something whose maker is gone, and which others have come to use: it is nobody's to remove."""
+    """Return ``labels`` without the marks that would let drkit delete the resource."""
     return {key: value for key, value in labels.items() if key not in {MADE_BY, EXPIRES}}
 
 
 def outlived(found: Iterable[Mapping[str, str]], now: datetime) -> tuple[str, ...]:
-    """The ids of rehearsals of which all that is there is over.
-
-    Args:
-        found: the labels of each thing; what has none of ``made``'s is passed over.
-        now: the time.
-    """
+    """Return the ids of the rehearsals whose resources have all expired, given each resource's labels."""
     ends: dict[str, float] = {}
     for labels in found:
-        restore, until = labels.get(MADE_BY), labels.get(EXPIRES, "")
+        restore, expiry = labels.get(MADE_BY), labels.get(EXPIRES, "")
         if restore:
-            end = int(until) if until.isascii() and until.isdigit() else math.inf
+            end = int(expiry) if expiry.isascii() and expiry.isdigit() else math.inf
             ends[restore] = max(end, ends.get(restore, 0.0))
     return tuple(sorted(restore for restore, end in ends.items() if end <= now.timestamp()))
 
 
 def changed(restore_id: str, labels: Mapping[str, str], before: Any) -> dict[str, str]:
-    """The labels of something that is there and is about to be changed.
-
-    Args:
-        restore_id: who changes it.
-        labels: what it carries now.
-        before: what it is like now, as JSON; it comes back from ``remembered``.
-    """
+    """Return ``labels`` marked as changed by a restore, with the JSON value ``before`` encoded in them."""
     text = base64.urlsafe_b64encode(json.dumps(before, separators=(",", ":")).encode()).decode().rstrip("=")
-    chunks = [text[begin : begin + _CHUNK] for begin in range(0, len(text), _CHUNK)]
+    chunks = [text[start : start + _CHUNK] for start in range(0, len(text), _CHUNK)]
     numbered = {f"{BEFORE}-{number:02}": f"{_EDGE}{chunk}{_EDGE}" for number, chunk in enumerate(chunks)}
     return {**unchanged(labels), CHANGED_BY: restore_id, **numbered}
 
 
 def unchanged(labels: Mapping[str, str]) -> dict[str, str]:
-    """The labels of something that was put back: without what ``changed`` added."""
+    """Return ``labels`` without the marks added by ``mark_changed``."""
     return {key: value for key, value in labels.items() if key != CHANGED_BY and not key.startswith(f"{BEFORE}-")}
 
 
 def remembered(labels: Mapping[str, str]) -> Any:
-    """What ``changed`` was told was there before."""
+    """Decode the state that ``mark_changed`` stored in the labels."""
     chunks = [labels[key][1:-1] for key in sorted(labels) if key.startswith(f"{BEFORE}-")]
     text = "".join(chunks)
     return json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
 
 
 def without_marks(labels: Mapping[str, str]) -> dict[str, str]:
-    """Labels without any of drkit's own: what a new thing takes over from an old one."""
+    """Return the labels that a new resource inherits from an old one: all but drkit's own."""
     return {key: value for key, value in labels.items() if not key.startswith(_OURS)}

@@ -1,4 +1,4 @@
-"""The port: who makes servers and what stands around them, or finds them there."""
+"""The interface through which a restore creates or adopts servers and related resources."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ SSH_PORT = 22
 
 @dataclass(frozen=True)
 class Thing:
-    """Something of the provider's, and what became of it: one of the words above.
+    """A provider resource and what was done with it.
 
-    ``left`` is what others have come to use.
+    ``outcome`` is ``CREATED``, ``ADOPTED``, ``REMOVED``, ``REVERTED``, or ``RETAINED`` if others use the resource.
     """
 
     kind: str
@@ -29,16 +29,15 @@ class Thing:
 
 @dataclass(frozen=True)
 class Server:
-    """A server that is there.
+    """A server that has been created or adopted.
 
     Attributes:
-        name: the provider's name for it.
-        address: where it is logged in to.
-        public: its public addresses.
-        private: its private addresses.
-        host_keys: what it must prove to be, as ``ssh-ed25519 AAAA…``; empty where the user's own known_hosts says it.
-        first_key: whether the last of ``host_keys`` is the one that it was handed when it was made.
-        provider_id: what its cloud controller calls it, as in a node's ``spec.providerID``; empty where there is none.
+        name: the provider's name for the server.
+        node_name: the name of the node that it replaces.
+        address: the address for SSH.
+        host_keys: trusted keys as ``ssh-ed25519 AAAA…``. Empty if the user's known_hosts applies.
+        has_bootstrap_key: whether the last of ``host_keys`` is the key passed in at creation.
+        provider_id: the value for the node's ``spec.providerID``, if there is one.
     """
 
     name: str
@@ -53,14 +52,14 @@ class Server:
     provider_id: str = ""
 
     def known_hosts(self, port: int = SSH_PORT) -> str:
-        """Its lines for a known_hosts file."""
+        """Return the server's lines for a known_hosts file."""
         host = self.address if port == SSH_PORT else f"[{self.address}]:{port}"
         return "".join(f"{host} {key}\n" for key in self.host_keys)
 
 
 @dataclass(frozen=True)
 class Balancer:
-    """A load balancer that is there, and its public addresses (private ones where it has no others)."""
+    """A load balancer with its public addresses, or its private ones if it has no others."""
 
     name: str
     addresses: tuple[str, ...]
@@ -70,7 +69,7 @@ class Balancer:
 
 @dataclass(frozen=True)
 class TargetHealth:
-    """What a load balancer finds of one target's port: ``healthy``, ``unhealthy`` or ``unknown`` (not asked yet)."""
+    """The health of one target port: ``healthy``, ``unhealthy`` or ``unknown`` (not checked yet)."""
 
     target: str
     port: int
@@ -79,12 +78,11 @@ class TargetHealth:
 
 @dataclass(frozen=True)
 class Fenced:
-    """What is known of a server of the old cluster.
+    """The provider's view of a server of the old cluster.
 
     Attributes:
-        off: whether it is off, or gone for certain.
-        there: whether the provider has it. One that it never knew may be gone, or be somebody else's to switch off.
-        addresses: those by which the provider knows it.
+        off: whether the server is certainly powered off or deleted.
+        exists: whether the provider has it. An unknown server may still be running elsewhere.
     """
 
     name: str
@@ -95,7 +93,7 @@ class Fenced:
 
 @dataclass(frozen=True)
 class Record:
-    """A set of DNS records of one name and type; ``ttl`` in seconds, None for the zone's own."""
+    """The DNS records of one name and type. ``ttl`` is in seconds, or None for the zone's default."""
 
     name: str
     kind: str
@@ -105,50 +103,50 @@ class Record:
 
 @dataclass(frozen=True)
 class Change:
-    """A record that was changed; ``before`` is None where there was none."""
+    """A change of a record set. ``before`` is None if the set was created."""
 
     before: Record | None
     after: Record
 
 
 class Provider(Protocol):
-    """Makes what a restore wants, or adopts what is there.
+    """A source of servers and related resources for a restore.
 
-    Each call can be cut off at any point and made again, and ends the same: what it made carries the restore's id, and
-    is adopted by the next call. What it changes of others carries what was there before, for ``destroy``. Calls for
-    different servers may run side by side.
+    Every call can be interrupted and repeated. Created resources carry the restore's id, so the next call adopts them.
+    Changed resources carry their original state, so ``destroy`` can revert them. Calls for different servers may run
+    concurrently.
 
     All calls raise:
-        ProviderFailed: the provider refuses, or does not answer within the bound; the text names which and what helps.
-        ConfigurationError: what is wanted cannot be there, such as an alternative of another architecture.
+        ProviderFailed: the provider rejects a request or times out.
+        ConfigurationError: the request is impossible, such as an alternative with another architecture.
     """
 
     @property
     def name(self) -> str:
-        """As the configuration calls it."""
+        """The provider's name in the configuration."""
         ...
 
     def check(self, wanted: Wanted) -> tuple[str, ...]:
-        """See whether all of it can be had, and return what a user should know. Changes nothing.
+        """Check that all resources can be provided, and return warnings. Changes nothing.
 
         Raises:
-            PreflightFailed: it cannot; all that is missing is named.
+            PreflightFailed: some resources cannot be provided. The message lists them.
         """
         ...
 
     def foundation(self, wanted: Wanted) -> tuple[Thing, ...]:
-        """Make or adopt what servers stand on: network, firewalls, SSH keys, placement groups.
+        """Create or adopt the network, firewalls, SSH keys and placement groups.
 
-        Volumes that the cluster goes on to use are taken from old servers that are off; likewise by ``fence``.
+        Like ``fence``, this also detaches the cluster's volumes from old servers that are off.
         """
         ...
 
     def server(self, wanted: Wanted, name: str) -> Server:
-        """Make or adopt one server, and wait until the provider says that it runs. ``foundation`` comes before."""
+        """Create or adopt a server and wait until it runs. Call ``ensure_shared_resources`` first."""
         ...
 
     def present(self, wanted: Wanted) -> frozenset[str]:
-        """The addresses of the restore's own servers that are there so far, also half made. Changes nothing."""
+        """Return the addresses of the restore's servers, including unfinished ones. Changes nothing."""
         ...
 
     def running(self, restore_id: str) -> dict[str, frozenset[str]]:
@@ -156,53 +154,52 @@ class Provider(Protocol):
         ...
 
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:
-        """Keep what a server must prove to be, in place of what was kept before; see ``hostkeys.settle``."""
+        """Replace the recorded host keys of a server; see ``replace_bootstrap_key``."""
         ...
 
     def old(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """What is known of each of the old cluster's servers now. Changes nothing."""
+        """Return the status of each server of the old cluster. Changes nothing."""
         ...
 
     def fence(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """Take the old cluster's servers away from the load balancer, and power them off.
+        """Remove the old servers from the load balancer, power them off and return their status.
 
-        Returns:
-            For each of them what holds now. A provider that can do neither says so.
+        A provider that cannot do this reports them as not off.
         """
         ...
 
     def balancer(self, wanted: Wanted) -> Balancer | None:
-        """Make or adopt the load balancer with the new servers as its targets; give floating addresses to them."""
+        """Create or adopt the load balancer, and route it and the Floating IPs to the new servers."""
         ...
 
     def health(self, wanted: Wanted) -> tuple[TargetHealth, ...]:
-        """How the load balancer finds the new servers."""
+        """Return the load balancer's health status of the new servers."""
         ...
 
     def record(self, name: str, kind: str) -> Record | None:
-        """A DNS record as it is.
+        """Return a record set, or None if it does not exist.
 
         Args:
-            name: in full, without a dot at its end.
-            kind: ``A``, ``AAAA`` and so on.
+            name: fully qualified, without a trailing dot.
+            kind: the record type, such as ``A``.
 
         Raises:
-            PreflightFailed: this provider has no zone for it.
+            PreflightFailed: the provider has no zone for the name.
         """
         ...
 
     def point(self, restore_id: str, record: Record) -> Change:
-        """Change a DNS record, or make it; said again it returns the same. Raises what ``record`` does.
+        """Create or update a record set. Repeated calls return the state from before the first call.
 
-        Returns:
-            With what was there before the first time.
+        Raises:
+            PreflightFailed: the provider has no zone for the name.
         """
         ...
 
     def destroy(self, restore_id: str) -> tuple[Thing, ...]:
-        """Remove exactly what carries the id, and put back what was changed of other things."""
+        """Delete exactly the resources that the restore created, and revert those that it changed."""
         ...
 
     def outlived(self, now: datetime) -> tuple[str, ...]:
-        """The ids of the rehearsals whose time is over by ``now``, of whichever machine; ``destroy`` removes each."""
+        """Return the ids of all expired rehearsals, regardless of which machine started them."""
         ...

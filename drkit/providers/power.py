@@ -1,4 +1,4 @@
-"""The port: who has the machines' power, and what leads to them: drills take both away, and give them back."""
+"""The interface through which drills control server power and load balancer targets."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from drkit.providers.port import TargetHealth
 
 PATIENCE_SECONDS = 60.0
-"""How long a request about a machine is tried: a drill's fault that comes later than that is none."""
+"""How long a request is retried. A fault that arrives later than this is useless for a drill."""
 
 
 @dataclass(frozen=True)
 class Lead:
-    """A load balancer that has a machine as its target, and how: what ``attach`` needs."""
+    """A server's entry as a target of a load balancer."""
 
     balancer: str
     target: Mapping[str, Any]
@@ -27,38 +27,33 @@ class Lead:
 
 @dataclass(frozen=True)
 class Recall:
-    """What has to be put right about a machine: its power, and what led to it. Holds no secret."""
+    """A pending revert: reattach ``leads``, or power the server on if there are none. Holds no secret."""
 
     server: str
     leads: tuple[Lead, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """For a file; ``recall_from_json`` is the inverse."""
         return asdict(self)
 
 
 def recall_from_json(data: Mapping[str, Any]) -> Recall:
-    """The inverse of ``Recall.as_json``.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse the output of ``ProviderRevert.as_json``. Raises ``ValueError`` if it is malformed."""
     try:
-        leads = tuple(Lead(str(each["balancer"]), dict(each["target"])) for each in data["leads"])
-        return Recall(str(data["server"]), leads)
+        attachments = tuple(Lead(str(item["balancer"]), dict(item["target"])) for item in data["leads"])
+        return Recall(str(data["server"]), attachments)
     except (KeyError, TypeError) as error:
-        raise ValueError(f"no recall: {error}") from None
+        raise ValueError(f"invalid revert description: {error}") from error
 
 
 @dataclass(frozen=True)
 class Remotely:
-    """A recall as a shell script that another machine can run.
+    """A revert as a shell script that another machine can run.
 
     Attributes:
-        script: the body of a shell function that fails where it could not. It reads the file ``header``, which is
-            beside it, and says nothing of it.
-        header: that file's content; a secret.
-        address: the URL below which it asks: the machine has to reach that.
+        script: the body of a shell function that fails if the revert fails. It reads the file ``header`` in its
+            directory and never prints it.
+        header: the secret content of that file.
+        address: the base URL that the machine must be able to reach.
     """
 
     script: str
@@ -68,109 +63,106 @@ class Remotely:
 
 @dataclass(frozen=True)
 class Way:
-    """What another process needs to do the same: a provider's name and its arguments, the token among them."""
+    """The provider name and arguments, including the token, from which a ``PowerControl`` is created."""
 
     provider: str
     arguments: Mapping[str, str] = field(repr=False)
 
 
 class Power(Protocol):
-    """The machines' power, and the load balancer's targets. Each call may be made again, and ends the same.
+    """Control of server power and load balancer targets. All calls are idempotent.
 
-    Machines are called by the provider's own names, which are those of the cluster's nodes.
-
-    All calls raise:
-        ProviderFailed: the provider refuses, or does not answer within the bound.
+    Servers are identified by the provider's names, which equal the node names. Every call raises ``ProviderFailed`` if
+    the provider rejects it or times out.
     """
 
     @property
     def name(self) -> str:
-        """As people call it."""
+        """The provider's name in messages."""
         ...
 
     def has(self, server: str) -> bool:
-        """Whether there is such a machine."""
+        """Return whether the server exists."""
         ...
 
     def addresses(self, server: str) -> frozenset[str]:
-        """Its addresses, and ranges that are its own; of another cluster's machine of the same name they are others."""
+        """Return the server's addresses and ranges, which distinguish it from others with the same name."""
         ...
 
     def is_off(self, server: str) -> bool:
-        """Whether it has no power."""
+        """Return whether the server is powered off."""
         ...
 
     def power_off(self, server: str) -> None:
-        """Take its power away, as if the cord were pulled; one that is off stays off."""
+        """Cut the server's power without a shutdown."""
         ...
 
     def power_on(self, server: str) -> bool:
-        """Give it power, and return whether it had none; what is still being done to its power is waited for first."""
+        """Wait for pending power actions, power the server on, and return whether it was off."""
         ...
 
     def reset(self, server: str) -> None:
-        """Start it anew without asking it."""
+        """Restart the server without a shutdown."""
         ...
 
     def leads(self, server: str) -> tuple[Lead, ...]:
-        """What leads to it: it alone, not those that mean others too, such as label selectors."""
+        """Return the load balancer targets that name the server directly, not by label selector."""
         ...
 
     def detach(self, lead: Lead) -> None:
-        """Take a machine away from a load balancer; one that is not there is fine."""
+        """Remove a target from its load balancer."""
         ...
 
     def attach(self, lead: Lead) -> None:
-        """Put it back; one that is there is fine."""
+        """Add a target to its load balancer."""
         ...
 
     def health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
-        """How load balancers find each of these; nothing of one that is the target of none."""
+        """Return the health of the named servers. Servers that are not targets are omitted."""
         ...
 
     def remotely(self, recall: Recall) -> Remotely | None:
-        """The same from another machine; None where no other can do it."""
+        """Return a script that performs the revert from another machine, or None if that is impossible."""
         ...
 
     def way(self) -> Way:
-        """The same from another process of this machine."""
+        """Return what another local process needs to create this control."""
         ...
 
 
 def recall(power: Power, wanted: Recall) -> str:
-    """Put a machine right, and return what was done about it; empty where it was right.
+    """Apply a revert and describe what changed. Return an empty string if nothing had to change.
 
     Raises:
-        ProviderFailed: it could not be done.
+        ProviderFailed: the revert failed.
     """
     if wanted.leads:
-        there = power.leads(wanted.server)
-        back = [each for each in wanted.leads if each not in there]
-        for each in back:
-            power.attach(each)
-        named = ", ".join(each.balancer for each in back)
-        return f"{wanted.server} is a target of {named} again" if back else ""
-    # A power-off may still be on its way, with the server running: who asks for its status alone leaves it off.
-    return f"{wanted.server} has its power again" if power.power_on(wanted.server) else ""
+        current = power.leads(wanted.server)
+        missing = [attachment for attachment in wanted.leads if attachment not in current]
+        for attachment in missing:
+            power.attach(attachment)
+        names = ", ".join(attachment.balancer for attachment in missing)
+        return f"{wanted.server} is a target of {names} again" if missing else ""
+    # Do not check the status first: a pending power-off would then leave the server off.
+    return f"{wanted.server} is powered on again" if power.power_on(wanted.server) else ""
 
 
 def power_of(way: Way, reporter: Reporter) -> Power:
-    """What ``Power.way`` described.
+    """Create the control described by ``PowerControl.spec``.
 
     Raises:
-        ProviderFailed: there is no such provider.
-        PreflightFailed: no Docker engine answers, which a lab needs.
+        ProviderFailed: the provider is unknown.
+        PreflightFailed: the provider is a lab and the Docker engine is unreachable.
     """
-    # What only one of the providers needs takes long to load.
     match way.provider:
         case "hetzner":
-            from drkit.providers.hcloud.power import HetznerPower  # noqa: PLC0415 - see above
+            from drkit.providers.hcloud.power import HetznerPower  # noqa: PLC0415 - slow to import
 
             return HetznerPower(way.arguments["token"], way.arguments["endpoint"], reporter)
         case "lab":
-            from drkit.lab import engine  # noqa: PLC0415 - see above
-            from drkit.providers.lab_power import LabPower  # noqa: PLC0415 - see above
+            from drkit.lab import engine  # noqa: PLC0415 - slow to import
+            from drkit.providers.lab_power import LabPower  # noqa: PLC0415 - slow to import
 
             return LabPower(engine.connect(), way.arguments["lab"])
         case _:
-            raise ProviderFailed(f"there is no provider {way.provider}")
+            raise ProviderFailed(f"unknown provider {way.provider}")

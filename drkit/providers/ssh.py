@@ -1,4 +1,4 @@
-"""The provider ``ssh``: servers that exist, given by address. What stands around them is their owner's."""
+"""The ``ssh`` provider: existing servers, given by address. The user manages everything else."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from drkit.providers.port import Balancer, Change, Record, TargetHealth, Thing
     from drkit.providers.values import Wanted
 
-_BY_HAND = "the provider ssh has servers alone: change it by hand, or where the name's DNS is"
+_BY_HAND = "the provider ssh does not manage DNS: change the record by hand at your DNS provider"
 
 
 class SshProvider:
-    """See ``Provider`` for what each call does and raises. It makes nothing, and so removes nothing.
+    """A ``Provider`` that creates and deletes nothing.
 
-    A server's host key is the one in the user's known_hosts: there is no other channel by which it could be learned.
+    Host keys come from the user's known_hosts, because there is no other trusted channel.
 
     Args:
-        addresses: of each server, by its name in the target.
+        addresses: the address of each server, by its name in the target.
     """
 
     name = "ssh"
@@ -32,75 +32,63 @@ class SshProvider:
         self._addresses = addresses
 
     def check(self, wanted: Wanted) -> tuple[str, ...]:
-        """See ``Provider.check``."""
-        missing = [each.was for each in wanted.servers if not self._addresses.get(each.was)]
+        missing = [server.was for server in wanted.servers if not self._addresses.get(server.was)]
         if missing:
             raise PreflightFailed(
-                f"no address is known of {', '.join(missing)}",
-                "give each server of the target one: servers: [{name: s1, address: 198.51.100.7}]",
+                f"no address configured for {', '.join(missing)}",
+                "set an address for each server of the target: servers: [{name: s1, address: 198.51.100.7}]",
             )
-        addresses = [self._addresses[each.was] for each in wanted.servers]
+        addresses = [self._addresses[server.was] for server in wanted.servers]
         if len(set(addresses)) != len(addresses):
-            raise PreflightFailed("two servers of the target have the same address", "give each its own")
+            raise PreflightFailed("two servers of the target have the same address", "give each server its own address")
         if wanted.balancer is not None:
             raise PreflightFailed(
                 f"the provider ssh has no load balancer {wanted.balancer.name}",
-                "leave load_balancer out of the target, and lead traffic there by hand",
+                "remove load_balancer from the target, and route traffic to the servers by hand",
             )
         return ()
 
-    def foundation(self, wanted: Wanted) -> tuple[Thing, ...]:  # noqa: ARG002 - nothing is made
-        """See ``Provider.foundation``."""
+    def foundation(self, wanted: Wanted) -> tuple[Thing, ...]:  # noqa: ARG002 - nothing is created
         return ()
 
     def server(self, wanted: Wanted, name: str) -> Server:
-        """See ``Provider.server``."""
-        asked = wanted.server(name)
-        address = self._addresses.get(asked.was)
+        spec = wanted.server(name)
+        address = self._addresses.get(spec.was)
         if not address:
-            raise PreflightFailed(f"no address is known of {asked.was}")
-        return Server(name=name, was=asked.was, address=address, public=(address,))
+            raise PreflightFailed(f"no address configured for {spec.was}")
+        return Server(name=name, was=spec.was, address=address, public=(address,))
 
     def present(self, wanted: Wanted) -> frozenset[str]:
-        """See ``Provider.present``: all are there."""
-        return frozenset(filter(None, (self._addresses.get(each.was) for each in wanted.servers)))
+        return frozenset(filter(None, (self._addresses.get(server.was) for server in wanted.servers)))
 
     def running(self, restore_id: str) -> dict[str, frozenset[str]]:  # noqa: ARG002 - it creates no server
-        """See ``Provider.running``."""
         return {}
 
     def pin(self, server: Server, host_keys: tuple[str, ...]) -> Server:  # noqa: ARG002 - known_hosts is the user's
-        """See ``Provider.pin``."""
         return server
 
     def old(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """Nothing is known of the old servers."""
-        return tuple(Fenced(each.name, off=False) for each in wanted.old)
+        """Report every old server as possibly running, because its state is unknown."""
+        return tuple(Fenced(server.name, off=False) for server in wanted.old)
 
     def fence(self, wanted: Wanted) -> tuple[Fenced, ...]:
-        """Nothing can be done to the old servers either."""
+        """Report the status only. This provider cannot power servers off."""
         return self.old(wanted)
 
-    def balancer(self, wanted: Wanted) -> Balancer | None:  # noqa: ARG002 - there is none
-        """See ``Provider.balancer``."""
+    def balancer(self, wanted: Wanted) -> Balancer | None:  # noqa: ARG002 - there is no load balancer
         return None
 
     def health(self, wanted: Wanted) -> tuple[TargetHealth, ...]:  # noqa: ARG002 - there is no load balancer
-        """See ``Provider.health``."""
         return ()
 
     def record(self, name: str, kind: str) -> Record | None:
-        """There is no zone."""
         raise PreflightFailed(f"{name} {kind} cannot be read from here", _BY_HAND)
 
-    def point(self, restore_id: str, record: Record) -> Change:  # noqa: ARG002 - as above
-        """There is no zone."""
+    def point(self, restore_id: str, record: Record) -> Change:  # noqa: ARG002 - DNS is not managed
         raise PreflightFailed(f"{record.name} {record.kind} cannot be changed from here", _BY_HAND)
 
-    def destroy(self, restore_id: str) -> tuple[Thing, ...]:  # noqa: ARG002 - nothing was made
-        """See ``Provider.destroy``."""
+    def destroy(self, restore_id: str) -> tuple[Thing, ...]:  # noqa: ARG002 - nothing was created
         return ()
 
-    def outlived(self, now: datetime) -> tuple[str, ...]:  # noqa: ARG002 - nothing was made
-        """See ``Provider.outlived``."""
+    def outlived(self, now: datetime) -> tuple[str, ...]:  # noqa: ARG002 - nothing was created
         return ()

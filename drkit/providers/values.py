@@ -1,6 +1,6 @@
-"""What a restore wants to be there: servers and what stands around them. Plain frozen values.
+"""The servers and related resources that a restore needs, as immutable values.
 
-The terms are those of Hetzner Cloud's API (https://docs.hetzner.cloud/), which other providers translate or refuse.
+The terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/). Other providers translate or reject them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SERVER, AGENT = "server", "agent"
 
 @dataclass(frozen=True)
 class Subnet:
-    """A part of a network, in one network zone."""
+    """An address range of a network, in one network zone."""
 
     ip_range: str
     zone: str
@@ -26,7 +26,7 @@ class Subnet:
 
 @dataclass(frozen=True)
 class Route:
-    """Where a network sends what is for ``destination``."""
+    """A static route of a private network."""
 
     destination: str
     gateway: str
@@ -34,11 +34,11 @@ class Route:
 
 @dataclass(frozen=True)
 class WantedNetwork:
-    """A private network. One that is there under this name is adopted as it is."""
+    """A private network. An existing network with this name is adopted unchanged."""
 
     name: str
     ip_range: str = ""
-    """Empty where it must be there already: what it would be is not known."""
+    """Empty if unknown. The network must then exist already."""
     subnets: tuple[Subnet, ...] = ()
     routes: tuple[Route, ...] = ()
     vswitches: tuple[tuple[str, int | None], ...] = ()
@@ -52,7 +52,7 @@ class WantedNetwork:
 
 @dataclass(frozen=True)
 class Rule:
-    """What a firewall lets through."""
+    """Traffic that a firewall allows."""
 
     direction: str
     protocol: str
@@ -64,7 +64,7 @@ class Rule:
 
 @dataclass(frozen=True)
 class WantedFirewall:
-    """A firewall in front of the servers' public addresses. One that is there under this name is adopted as it is."""
+    """A firewall for public addresses. An existing firewall with this name is adopted unchanged."""
 
     name: str
     rules: tuple[Rule, ...]
@@ -72,7 +72,7 @@ class WantedFirewall:
 
 @dataclass(frozen=True)
 class SshKey:
-    """The public half of a key that may log in; one that is there with the same key is adopted."""
+    """A public key that may log in. An existing entry with the same key is adopted."""
 
     name: str
     public_key: str
@@ -80,16 +80,14 @@ class SshKey:
 
 @dataclass(frozen=True)
 class WantedServer:
-    """A server.
+    """A server to create.
 
     Attributes:
-        name: the new one's.
-        was: what the cluster called the node that it stands for.
-        role: ``server`` or ``agent``, as k3s has it.
-        firewalls: names of those in front of it.
-        primary_addresses: names of primary addresses that outlived its predecessor's server, and which it takes over.
+        node_name: the name of the node that the server replaces.
+        role: the k3s role, ``server`` or ``agent``.
+        primary_addresses: names of the old server's Primary IPs to take over.
         swap: bytes of swap space.
-        ssh_port: where sshd shall listen; None for the default.
+        ssh_port: the port of sshd, or None for the default.
     """
 
     name: str
@@ -110,7 +108,7 @@ class WantedServer:
 
 @dataclass(frozen=True)
 class Alternative:
-    """What may be taken where a server type is sold out: another type, another location, or both."""
+    """A fallback for a sold-out server type: another type, another location, or both."""
 
     server_type: str | None = None
     location: str | None = None
@@ -118,10 +116,10 @@ class Alternative:
 
 @dataclass(frozen=True)
 class OldServer:
-    """A server of the cluster that was lost, as the backup knew it.
+    """A server of the old cluster, as recorded in the backup.
 
     Attributes:
-        id: the provider's; None where nobody asked it. A server is the same by its name then, and one of ``addresses``.
+        id: the provider's id. If it was not recorded, the server is identified by its name and one of ``addresses``.
     """
 
     name: str
@@ -131,7 +129,7 @@ class OldServer:
 
 @dataclass(frozen=True)
 class HealthCheck:
-    """How a load balancer finds out which targets are well; times in seconds."""
+    """A load balancer's health check. Times are in seconds."""
 
     protocol: str
     port: int
@@ -143,7 +141,7 @@ class HealthCheck:
 
 @dataclass(frozen=True)
 class Service:
-    """A port of a load balancer. ``http`` is what the API says of HTTP services, certificates included."""
+    """A port of a load balancer. ``http`` holds the API's HTTP settings, including certificates."""
 
     protocol: str
     listen_port: int
@@ -155,20 +153,20 @@ class Service:
 
 @dataclass(frozen=True)
 class WantedBalancer:
-    """A load balancer. One that is there under this name is adopted: it keeps its address, services and type.
+    """A load balancer. An existing one with this name is adopted with its address, services and type.
 
     Attributes:
-        targets: names of the new servers that it sends traffic to.
-        selector: the label selector that chose the targets before; empty where they were named one by one.
-        private: whether it reaches them by their private addresses.
-        by_cluster: whether the cluster's own cloud controller leads it: then the new one's does, as soon as it runs.
-        ipv6: whether it reaches its targets by their public IPv6 addresses.
-        primary_addresses: names of its Primary IPs, which it gets again if they outlive it.
+        targets: names of the new servers that receive traffic.
+        selector: the label selector of the old targets. Empty if they were listed individually.
+        private: whether targets are reached by their private addresses.
+        managed_by_cluster: whether the cluster's cloud controller manages the load balancer.
+        ipv6: whether targets are reached by their public IPv6 addresses.
+        primary_addresses: names of its Primary IPs, which are reused if they still exist.
     """
 
     name: str
     kind: str = ""
-    """The load balancer's type; empty where it must be there already."""
+    """The load balancer type. If empty, the load balancer must exist already."""
     location: str = ""
     algorithm: str = "round_robin"
     services: tuple[Service, ...] = ()
@@ -183,7 +181,7 @@ class WantedBalancer:
 
 @dataclass(frozen=True)
 class WantedFloating:
-    """A floating address that is there, and the new server that shall have it."""
+    """An existing Floating IP and the new server to assign it to."""
 
     name: str
     server: str
@@ -191,18 +189,18 @@ class WantedFloating:
 
 @dataclass(frozen=True)
 class Wanted:
-    """All that one restore wants.
+    """All resources that one restore needs.
 
     Attributes:
-        restore_id: what everything made carries as a label.
-        old: the servers of the lost cluster.
-        replace: whether new servers take over the names of ``old``, which are powered off and renamed, never deleted.
-        expires: when what is made is over, where that is a rehearsal (RFC 3339, UTC); empty where it is to live.
-        volumes: the provider's numbers of volumes that the cluster goes on to use.
+        restore_id: stored as a label on every created resource.
+        replace: whether new servers take over the names of ``old_servers``, which are powered off and renamed but never
+            deleted.
+        expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
+        volumes: the provider's ids of the volumes that the cluster keeps using.
         old_resources: collection, id and name of resources that identify the old cluster's project.
 
     Raises:
-        ValueError: the restore's id is none that a label can hold.
+        ValueError: the restore's id is not a valid label value.
     """
 
     restore_id: str
@@ -222,8 +220,8 @@ class Wanted:
 
     def __post_init__(self) -> None:
         if not _RESTORE_ID.fullmatch(self.restore_id):
-            raise ValueError(f"{self.restore_id!r} is no id of a restore: lower-case letters, digits and hyphens")
+            raise ValueError(f"{self.restore_id!r} is not a valid restore id: use lower-case letters, digits and hyphens")
 
     def server(self, name: str) -> WantedServer:
-        """The server of that (new) name."""
+        """Return the server with this new name."""
         return next(server for server in self.servers if server.name == name)

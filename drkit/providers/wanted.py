@@ -25,14 +25,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.config.model import Target
-
-    Raw = Mapping[str, Any]
+    from drkit.providers.described import Raw
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 LAB_BALANCER = "balancer"
-"""A lab has one, under this name."""
+"""The name of a lab's only load balancer."""
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
-"""Type, image and location of a server where the provider knows only one."""
+"""Server type, image and location for providers that offer no choice."""
 
 
 def wanted(
@@ -45,43 +44,35 @@ def wanted(
     replace: bool = False,
     stands_for: Raw | None = None,
 ) -> Wanted:
-    """What a restore wants to be there.
-
-    What the user says in the target goes before what the backup knows; what only the backup knows stays as it was.
+    """Return the resources that a restore needs. The target's settings override those in the backup.
 
     Args:
-        topology: the document of the source ``topology``; an empty one where the point has none.
-        target: where the cluster shall be.
-        restore_id: of the restore.
-        keys: the public keys that may log in. Others that the project had are not let in: who was let in since, and
-            who no more, stands in the servers' own files.
-        section: the target's name in the configuration, for messages: ``clusters.new-cluster``.
-        replace: whether the new servers take over the old ones' names.
-        stands_for: of machines that are called otherwise, the old nodes whose places they take.
+        topology: the document of the source ``topology``. Empty if the recovery point has none.
+        keys: the public keys that may log in. The project's other keys are not added, because access may have been
+            revoked on the servers since.
+        section: the target's configuration key for messages, such as ``clusters.new-cluster``.
+        replace: whether the new servers take over the old servers' names.
+        replaced_nodes: maps machines with new names to the old nodes that they replace.
 
     Raises:
-        ConfigurationError: the two together do not say what to make.
+        ConfigurationError: a required setting is ambiguous, or missing from both the target and the backup.
     """
     return _Making(topology, target, restore_id, section, stands_for or {}, replace=replace).all(keys)
 
 
 def rehearsed(wanted: Wanted, expires: str) -> Wanted:
-    """The same as a rehearsal, which takes no traffic from the cluster that lives.
+    """Adapt the resources for a rehearsal, which must take no traffic from the live cluster.
 
-    Load balancer, floating addresses and volumes stay where they are. So do the old servers' labels: a selector of a
-    load balancer that means the old servers would mean the new ones too.
-
-    Args:
-        wanted: what a restore would make.
-        expires: when it is over (RFC 3339, UTC).
+    The load balancer, Floating IPs and volumes are left alone. The old servers' labels are not copied, because a load
+    balancer's selector would match them. ``expires`` is in RFC 3339, UTC.
     """
-    servers = tuple(replace(each, labels={naming.STANDS_FOR: each.was}) for each in wanted.servers)
+    servers = tuple(replace(server, labels={naming.STANDS_FOR: server.was}) for server in wanted.servers)
     return replace(wanted, servers=servers, balancer=None, floating=(), volumes=(), expires=expires)
 
 
 @dataclass(frozen=True)
 class _Node:
-    """A node of the lost cluster that shall be there again, and its server where the backup knows it."""
+    """A node to restore, with the API document of its old server if the backup has one."""
 
     name: str
     role: str
@@ -95,19 +86,19 @@ class _Making:
         self._stands_for = stands_for
         self._target, self._restore_id, self._section, self._replace = target, restore_id, section, replace
         self._provider = target.provider or "hetzner"
-        # Elsewhere there is none of Hetzner's networks, types and load balancers.
+        # Hetzner's networks, server types and load balancers do not apply to other providers.
         self._known: Mapping[str, Sequence[Raw]] = topology.get("hetzner") or {} if self._provider == "hetzner" else {}
         self._kube_nodes: Sequence[Raw] = topology.get("nodes") or ()
         self._hosts: Mapping[str, Raw] = topology.get("hosts") or {}
         self._nodes = [*self._of(target.servers, SERVER), *self._of(target.agents, AGENT)] or self._all_there_were()
         if not self._nodes:
-            raise self._unsaid("servers", "the names of the nodes that shall be there: servers: [k3s-mgr]")
+            raise self._unsaid("servers", "the names of the nodes to restore: servers: [k3s-mgr]")
         names = [node.name for node in self._nodes]
-        if twice := sorted({name for name in names if names.count(name) > 1}):
-            raise self._unsaid("servers", f"each name once; {', '.join(twice)} stands there twice")
-        # Servers that exist have their names.
-        keeps = replace or self._provider == "ssh"
-        self._names = naming.new_names(names, restore_id, replace=keeps)
+        if duplicates := sorted({name for name in names if names.count(name) > 1}):
+            raise self._unsaid("servers", f"each name once; {', '.join(duplicates)} is listed twice")
+        # Existing SSH hosts keep their names.
+        keep_names = replace or self._provider == "ssh"
+        self._names = naming.new_names(names, restore_id, replace=keep_names)
 
     def all(self, keys: Sequence[str]) -> Wanted:
         return Wanted(
@@ -115,14 +106,14 @@ class _Making:
             servers=tuple(self._server(node) for node in self._nodes),
             keys=tuple(self._key(number, key) for number, key in enumerate(keys)),
             network=self._network(),
-            firewalls=tuple(described.firewall(each) for each in self._known.get("firewalls", ())),
-            placement_groups=tuple(str(each["name"]) for each in self._known.get("placement_groups", ())),
+            firewalls=tuple(described.firewall(raw) for raw in self._known.get("firewalls", ())),
+            placement_groups=tuple(str(group["name"]) for group in self._known.get("placement_groups", ())),
             balancer=self._balancer(),
             floating=tuple(self._floating()),
-            alternatives=tuple(Alternative(each.server_type, each.location) for each in self._target.alternatives),
+            alternatives=tuple(Alternative(fallback.server_type, fallback.location) for fallback in self._target.alternatives),
             old=self._old(),
             replace=self._replace,
-            volumes=tuple(each["id"] for each in self._known.get("volumes", ())),
+            volumes=tuple(volume["id"] for volume in self._known.get("volumes", ())),
             old_resources=tuple(
                 (collection, resource["id"], str(resource["name"]))
                 for collection in ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
@@ -132,39 +123,40 @@ class _Making:
         )
 
     def _old(self) -> tuple[OldServer, ...]:
-        """One for each node; a server is switched off only where it is called as its node.
+        """Return an old server for each node, matched by name.
 
-        Addresses are the node's own word: who has broken into one could name any other server of the project by them.
+        Nodes report their own addresses. Matching by address would let a compromised node have any server in the
+        project powered off.
         """
-        ids = {str(each["name"]): each["id"] for each in self._known.get("servers", ())}
-        if not self._kube_nodes:  # then they were found by the names that the configuration has
-            return tuple(OldServer(name, number) for name, number in ids.items())
-        nodes_of = ((str(each["name"]), frozenset(self._addresses_of(each))) for each in self._kube_nodes)
-        return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in nodes_of)
+        ids = {str(server["name"]): server["id"] for server in self._known.get("servers", ())}
+        if not self._kube_nodes:  # the backup selected the servers by their configured names
+            return tuple(OldServer(name, server_id) for name, server_id in ids.items())
+        node_addresses = ((str(node["name"]), frozenset(self._addresses_of(node))) for node in self._kube_nodes)
+        return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in node_addresses)
 
     def _addresses_of(self, node: Raw) -> set[str]:
-        """Those that the cluster knows, and those of the machine itself: through a VPN they are others."""
+        """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""
         own = nodes.own_addresses(self._hosts.get(str(node["name"])) or {})
-        return {str(each["address"]) for each in node["addresses"]} | own
+        return {str(address["address"]) for address in node["addresses"]} | own
 
     def _unsaid(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
 
     def _of(self, named: Iterable[Any], role: str) -> list[_Node]:
-        names = [each if isinstance(each, str) else str(each.name) for each in named]
+        names = [entry if isinstance(entry, str) else str(entry.name) for entry in named]
         return [_Node(name, role, self._server_of(name)) for name in names]
 
     def _all_there_were(self) -> list[_Node]:
-        found = [
+        recorded = [
             _Node(
                 str(node["name"]), SERVER if CONTROL_PLANE in node["labels"] else AGENT, self._server_of(node["name"])
             )
             for node in self._kube_nodes
         ]
-        return sorted(found, key=lambda node: node.role != SERVER)
+        return sorted(recorded, key=lambda node: node.role != SERVER)
 
     def _server_of(self, name: str) -> Raw:
-        """The server that was the node of that name: named like it, or with one of its addresses."""
+        """Return the old server of a node, matched by address or else by name."""
         name = self._stands_for.get(name) or name
         servers = self._known.get("servers", ())
         node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
@@ -198,15 +190,15 @@ class _Making:
     def _said(self, key: str, node: _Node, wished: str | None, known: Raw, default: str | None) -> str:
         value = wished or known.get("name") or default
         if value is None:
-            raise self._unsaid(key, f"a value: the backup does not know which {node.name} had")
+            raise self._unsaid(key, f"a value: the backup has none for {node.name}")
         return str(value)
 
     def _image(self, node: _Node) -> str:
-        known = node.raw.get("image") or {}
-        # A snapshot has no name, and is called by its number.
-        value = self._target.image or known.get("name") or known.get("id")
+        recorded = node.raw.get("image") or {}
+        # A snapshot has no name, only an id.
+        value = self._target.image or recorded.get("name") or recorded.get("id")
         if value is None:
-            raise self._unsaid("image", f"an image such as debian-13: the backup does not know which {node.name} had")
+            raise self._unsaid("image", f"an image such as debian-13: the backup has none for {node.name}")
         return str(value)
 
     def _firewalls(self, node: _Node) -> tuple[str, ...]:
@@ -218,62 +210,62 @@ class _Making:
         return next(filter(None, candidates), ())
 
     def _in_front_of(self, raw: Raw) -> Iterable[str]:
-        for each in self._known.get("firewalls", ()) if raw else ():
-            if any(_means(resource, raw) for resource in each.get("applied_to", ())):
-                yield str(each["name"])
+        for firewall in self._known.get("firewalls", ()) if raw else ():
+            if any(_means(resource, raw) for resource in firewall.get("applied_to", ())):
+                yield str(firewall["name"])
 
     def _group(self, raw: Raw) -> str | None:
         groups = self._known.get("placement_groups", ()) if raw else ()
-        return next((str(each["name"]) for each in groups if raw["id"] in each.get("servers", ())), None)
+        return next((str(group["name"]) for group in groups if raw["id"] in group.get("servers", ())), None)
 
     def _primary(self, raw: Raw, kind: str) -> Iterable[str]:
-        for each in self._known.get("primary_ips", ()) if raw else ():
-            if select.assignee(each, kind) == raw["id"] and not each.get("auto_delete"):
-                yield str(each["name"])
+        for address in self._known.get("primary_ips", ()) if raw else ():
+            if select.assignee(address, kind) == raw["id"] and not address.get("auto_delete"):
+                yield str(address["name"])
 
     def _key(self, number: int, key: str) -> SshKey:
-        more = f"-{number + 1}" if number else ""
-        return SshKey(f"drkit-{naming.short(self._restore_id)}{more}", " ".join(key.split()[:2]))
+        suffix = f"-{number + 1}" if number else ""
+        return SshKey(f"drkit-{naming.short(self._restore_id)}{suffix}", " ".join(key.split()[:2]))
 
     def _network(self) -> WantedNetwork | None:
-        known = self._known.get("networks", ())
+        recorded = self._known.get("networks", ())
         if self._provider != "hetzner":
             return None
         if (name := self._target.network) is not None:
-            known = [each for each in known if each["name"] == name]
-            return described.network(known[0]) if known else WantedNetwork(name)
-        if len(known) > 1:
-            raise self._unsaid("network", f"one of {', '.join(sorted(each['name'] for each in known))}")
-        return described.network(known[0]) if known else None
+            recorded = [raw for raw in recorded if raw["name"] == name]
+            return described.network(recorded[0]) if recorded else WantedNetwork(name)
+        if len(recorded) > 1:
+            raise self._unsaid("network", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
+        return described.network(recorded[0]) if recorded else None
 
     def _balancer(self) -> WantedBalancer | None:
-        known = self._known.get("load_balancers", ())
+        recorded = self._known.get("load_balancers", ())
         name = self._target.load_balancer or (LAB_BALANCER if self._provider == "lab" else None)
         if name is not None:
-            known = [each for each in known if each["name"] == name]
-        elif len(known) > 1:
-            raise self._unsaid("load_balancer", f"one of {', '.join(sorted(each['name'] for each in known))}")
-        if not known:
+            recorded = [raw for raw in recorded if raw["name"] == name]
+        elif len(recorded) > 1:
+            raise self._unsaid("load_balancer", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
+        if not recorded:
             return None if name is None else WantedBalancer(name, targets=self._behind({}))
-        balancer = described.balancer(known[0], self._target.location, self._behind(known[0]))
-        return replace(balancer, primary_addresses=tuple(self._primary(known[0], "load_balancer")))
+        balancer = described.balancer(recorded[0], self._target.location, self._behind(recorded[0]))
+        return replace(balancer, primary_addresses=tuple(self._primary(recorded[0], "load_balancer")))
 
     def _behind(self, raw: Raw) -> tuple[str, ...]:
-        """The new servers that stand for its targets; all agents where none is known (servers where there are none)."""
+        """Return the replacements of the old targets. Fall back to all agents, then to all servers."""
         targets = raw.get("targets", ())
-        behind = [node for node in self._nodes if node.raw and any(_means(each, node.raw) for each in targets)]
-        usual = [node for node in self._nodes if node.role == AGENT] or self._nodes
-        return tuple(self._names[node.name] for node in behind or usual)
+        matched = [node for node in self._nodes if node.raw and any(_means(target, node.raw) for target in targets)]
+        default = [node for node in self._nodes if node.role == AGENT] or self._nodes
+        return tuple(self._names[node.name] for node in matched or default)
 
     def _floating(self) -> Iterable[WantedFloating]:
         by_id = {node.raw["id"]: node for node in self._nodes if node.raw}
-        for each in self._known.get("floating_ips", ()):
-            if each.get("server") in by_id:
-                yield WantedFloating(str(each["name"]), self._names[by_id[each["server"]].name])
+        for address in self._known.get("floating_ips", ()):
+            if address.get("server") in by_id:
+                yield WantedFloating(str(address["name"]), self._names[by_id[address["server"]].name])
 
 
 def _means(resource: Raw, server: Raw) -> bool:
-    """Whether a load balancer's target, or what a firewall is applied to, is this server."""
+    """Return whether a load balancer's or firewall's target matches the server."""
     match resource.get("type"):
         case "server":
             return bool(resource["server"]["id"] == server["id"])

@@ -1,1 +1,1 @@
-"""``drkit restore``: plan, execution with a journal, verification against the proofs."""
+"""``drkit restore``: plan the steps, execute them with a journal, and verify the result."""

@@ -1,4 +1,8 @@
-"""Whether the cluster that was lost is dead: where its machines and its API would answer, and whether they do."""
+"""Deciding whether the old cluster is dead, so that two clusters never write at the same time.
+
+The evidence is the provider's power state, TCP probes of the nodes and the API, and the health URLs. A timeout counts
+only if this machine has a route to the address.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +32,11 @@ _SECONDS = 5.0
 
 @dataclass(frozen=True)
 class Door:
-    """Where something of the old cluster would answer.
+    """A TCP port on which the old cluster would accept connections.
 
     Attributes:
-        node: whose door it is; empty for the API's.
-        addresses: where ``host`` leads, itself included.
+        node: the node's name; empty for the API endpoint.
+        addresses: ``host`` and the addresses that it resolves to.
     """
 
     node: str
@@ -46,15 +50,15 @@ class Door:
 
 @dataclass(frozen=True)
 class Seen:
-    """What can be known of the old cluster now.
+    """The current evidence about the old cluster.
 
     Attributes:
-        doors: where it would answer, but for machines that have become new ones.
-        living: those of them where somebody does.
-        known: its servers, as their provider has them.
-        renewed: whether a door of its now belongs to a new machine.
-        inconclusive: the doors whose silence proves nothing; see ``routes.silence_is_evidence``.
-        serving: the health endpoints at which a cluster other than the new one answers.
+        endpoints: the probed endpoints, excluding addresses that now belong to new machines.
+        responding: the endpoints that responded.
+        servers: the old servers as their provider reports them.
+        address_reused: whether a new machine has taken over an old address.
+        inconclusive: the endpoints whose silence proves nothing; see ``silence_is_evidence``.
+        serving: the health endpoints at which a cluster other than the new one responds.
     """
 
     doors: tuple[Door, ...]
@@ -68,41 +72,39 @@ class Seen:
 def doors(
     cluster: Cluster, api: str, topology: Mapping[str, Any], leads: Callable[[str], frozenset[str]]
 ) -> tuple[Door, ...]:
-    """Where to knock. Pure, but for what ``leads`` does.
+    """Return the endpoints to probe.
 
-    Behind a host on the way there is no telling who is silent, the host or what is behind it: then there is none. A
-    load balancer takes connections whoever is behind it: it is no door. Nor is this machine for the API: who answers
-    there may be a tunnel, or the new cluster.
+    With a jump host there are none, because a timeout could come from either hop. The API endpoint is skipped if it is
+    a load balancer, which accepts connections regardless of its targets, or a loopback address, which may be a tunnel
+    or the new cluster.
 
     Args:
-        cluster: the old one, as the configuration has it.
-        api: the URL of its API; empty where it is not known.
-        topology: the document of the source ``topology``.
-        leads: the addresses of a host, itself included; see ``addresses``.
+        api: the URL of the old API server; empty if unknown.
+        resolve: see ``resolve_host``.
     """
     if cluster.ssh.jump:
         return ()
-    listed = [_as_node(each) for each in topology.get("nodes") or ()]
-    found = []
-    for member in members(cluster.servers, listed):
+    nodes = [_as_node(node) for node in topology.get("nodes") or ()]
+    result = []
+    for member in members(cluster.servers, nodes):
         if member.address:
-            led = leads(member.address)
+            resolved = leads(member.address)
             ports = [cluster.ssh.port or SSH_PORT, *([API_PORT] if member.is_server else [])]
-            found += [Door(member.name, member.address, port, led) for port in ports]
+            result += [Door(member.name, member.address, port, resolved) for port in ports]
     parts = urlsplit(api)
     if parts.hostname:
         balancers = fields.items(topology, "hetzner", "load_balancers")
-        known = {address for each in balancers for address in addresses_of(each)}.union(
-            *(door.addresses for door in found)
+        covered = {address for balancer in balancers for address in addresses_of(balancer)}.union(
+            *(endpoint.addresses for endpoint in result)
         )
-        door = Door("", parts.hostname, parts.port or 443, leads(parts.hostname))
-        if not door.addresses & known and not any(map(_is_here, door.addresses)):
-            found.append(door)
-    return tuple(found)
+        endpoint = Door("", parts.hostname, parts.port or 443, leads(parts.hostname))
+        if not endpoint.addresses & covered and not any(map(_is_here, endpoint.addresses)):
+            result.append(endpoint)
+    return tuple(result)
 
 
 def _as_node(known: Mapping[str, Any]) -> dict[str, Any]:
-    """A node of the topology as the API would list it."""
+    """Convert a topology entry to a Node object."""
     return {
         "metadata": {"name": known["name"], "labels": known.get("labels", {})},
         "status": {"addresses": known.get("addresses", [])},
@@ -116,19 +118,19 @@ def _is_here(address: str) -> bool:
 
 
 def addresses(host: str) -> frozenset[str]:
-    """Where a host's name leads, and the name itself: machines and load balancers are known by either."""
+    """Return a host's addresses and its name, because servers and load balancers are identified by either."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
         return frozenset({host})
-    return frozenset({host, *(str(each[4][0]) for each in found)})
+    return frozenset({host, *(str(record[4][0]) for record in records)})
 
 
 def answering(asked: Sequence[Door]) -> tuple[Door, ...]:
-    """Those where somebody is; one that refuses the connection is somebody."""
-    with ThreadPoolExecutor(max(1, len(asked)), "knock") as pool:
-        found = list(pool.map(_answers, asked))
-    return tuple(door for door, answers in zip(asked, found, strict=True) if answers)
+    """Return the endpoints that respond. A refused connection counts, because the host is up."""
+    with ThreadPoolExecutor(max(1, len(asked)), "probe") as pool:
+        results = list(pool.map(_answers, asked))
+    return tuple(endpoint for endpoint, responds in zip(asked, results, strict=True) if responds)
 
 
 def _answers(door: Door) -> bool:
@@ -141,11 +143,11 @@ def _answers(door: Door) -> bool:
         return False
 
 
-GONE = "if they are lost for good, say so: --old-is-dead (nothing looks then, and two clusters may write)"
-HINT = f"switch its machines off; {GONE}"
+GONE = "if the servers are lost for good, add --old-is-dead (this skips all checks, so two clusters could write)"
+HINT = f"power off the old servers; {GONE}"
 CHOICE = (
-    "to try a restore beside it: --rehearsal 4h. To give it up: --switch-off, and its servers are switched off when all"
-    " data is back; what was written since the backup is on their disks alone"
+    "to test a restore next to the old cluster, add --rehearsal 4h. To replace it, add --switch-off: its servers are"
+    " powered off once all data is restored, and writes since the backup remain only on their disks"
 )
 
 
@@ -157,24 +159,23 @@ _UNKNOWN_HINT = "check at their provider that the old servers are powered off or
 
 
 def objection(seen: Seen, *, may_switch_off: bool, at_once: bool) -> tuple[str, str] | None:
-    """Why a restore may not take the old cluster's place, and what helps; None where it may. Pure.
+    """Return a message and a hint if the restore must not replace the old cluster, otherwise None.
 
     Args:
-        seen: what is known of it.
-        may_switch_off: whether the user gives up what is left of it.
-        at_once: whether it has to be off before the new one begins.
+        may_switch_off: the user allows drkit to power off the old servers.
+        must_be_off: the old cluster has to be off before the new one starts.
     """
-    running = [each.name for each in seen.known if each.there and not each.off]
-    free = unheld(seen.living, seen.known)
-    if free or (at_once and (seen.living or running)):
-        return _refusal(free or seen.living, () if free else running), HINT
+    running = [server.name for server in seen.known if server.there and not server.off]
+    unmanaged = unheld(seen.living, seen.known)
+    if unmanaged or (at_once and (seen.living or running)):
+        return _refusal(unmanaged or seen.living, () if unmanaged else running), HINT
     if (seen.living or running) and not may_switch_off:
         answers: tuple[Door | Endpoint, ...] = (*seen.living, *seen.serving)
-        return _refusal(answers, running), CHOICE if answers else f"{CHOICE}. Nobody answers there: {GONE}"
+        return _refusal(answers, running), CHOICE if answers else f"{CHOICE}. The old servers do not respond; {GONE}"
     if seen.serving and not running:
         return _refusal(seen.serving, ()), _SERVING_HINT
     if reason := _missing_evidence(seen):
-        return f"whether the old cluster is dead cannot be told: {reason}", _UNKNOWN_HINT
+        return f"cannot determine whether the old cluster is dead: {reason}", _UNKNOWN_HINT
     return None
 
 
@@ -182,7 +183,7 @@ def _missing_evidence(seen: Seen) -> str:
     settled = {server.name for server in seen.known if server.there or server.off}
     if settled and len(settled) == len(seen.known):
         return ""
-    unknown = [door for door in unheld(seen.inconclusive, seen.known) if door.node and door.node not in settled]
+    unknown = [endpoint for endpoint in unheld(seen.inconclusive, seen.known) if endpoint.node and endpoint.node not in settled]
     if unknown:
         return f"no answer from {', '.join(map(str, unknown))}, but a missing route or a firewall may be the cause"
     if seen.renewed or set(seen.doors) - set(seen.inconclusive):
@@ -191,29 +192,28 @@ def _missing_evidence(seen: Seen) -> str:
 
 
 def objection_to_cutover(seen: Seen, fenced: Collection[str]) -> tuple[str, str] | None:
-    """Return message and hint if the old cluster shows signs of life after fencing.
+    """Return a message and a hint if the old cluster shows signs of life after fencing.
 
     Args:
-        seen: the old cluster's current state.
         fenced: the names of the servers that fencing left powered off.
     """
     off = {server.name for server in seen.known if server.off}
     running = [server.name for server in seen.known if server.name in fenced and server.there and not server.off]
-    living = [door for door in unheld(seen.living, seen.known) if door.node not in off]
-    if living or running:
-        return _refusal(living, running), HINT
+    responding = [endpoint for endpoint in unheld(seen.living, seen.known) if endpoint.node not in off]
+    if responding or running:
+        return _refusal(responding, running), HINT
     return (_refusal(seen.serving, ()), _SERVING_HINT) if seen.serving else None
 
 
 def unheld(alive: Iterable[Door], known: Iterable[Fenced]) -> tuple[Door, ...]:
-    """Of those that answer the ones that no provider can switch off, or has switched off. Pure."""
-    there = [each for each in known if each.there]
-    names, held = {each.name for each in there}, {address for each in there for address in each.addresses}
-    return tuple(door for door in alive if door.node not in names and not door.addresses & held)
+    """Return the endpoints that belong to no server that the provider can power off."""
+    existing = [server for server in known if server.there]
+    names, managed = {server.name for server in existing}, {address for server in existing for address in server.addresses}
+    return tuple(endpoint for endpoint in alive if endpoint.node not in names and not endpoint.addresses & managed)
 
 
 def _refusal(living: Iterable[Door | Endpoint], running: Iterable[str]) -> str:
-    answers, run = ", ".join(map(str, living)), ", ".join(running)
-    said = [f"{answers} answers"] if answers else []
-    said += [f"{run}: on, by the word of the provider"] if run else []
-    return f"the old cluster is not dead: {'; '.join(said)}"
+    answers, powered_on = ", ".join(map(str, living)), ", ".join(running)
+    evidence = [f"{answers} answers"] if answers else []
+    evidence += [f"{powered_on}: running according to the provider"] if powered_on else []
+    return f"the old cluster is not dead: {'; '.join(evidence)}"

@@ -1,4 +1,4 @@
-"""The steps that concern a cluster's objects: applied, CloudNativePG's clusters made anew, patched, compared."""
+"""The plan actions for Kubernetes objects: apply, recreate CloudNativePG clusters, patch and verify."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
     from drkit.restore.sealed_objects import SealedObjects
 
 _COMPLETE_SECONDS = 60.0
-"""How long what operators and k3s make again may take to be there."""
+"""How long operators and k3s may take to recreate the objects that they manage."""
 _OPERATORS_SECONDS = 120.0
-"""How long operators may take until they run. They had the time of the databases' restore before that."""
+"""How long operators may take to become ready after the databases are restored."""
 _OWNERS_SECONDS = 20.0
 """How long a running operator may take to generate an object that owns a restored one."""
 _LOOK_SECONDS = 2.0
@@ -53,21 +53,14 @@ _SHOWN = 20
 
 
 class Applying:
-    """Made once for an attempt.
-
-    Args:
-        means: what the functions are made of.
-        machines: those of the cluster.
-        sealed: its objects.
-        new: its API.
-    """
+    """The actions that apply and verify the backed-up objects."""
 
     def __init__(self, means: Means, machines: Machines, sealed: SealedObjects, new: NewCluster) -> None:
         self._means, self._machines, self._sealed, self._new = means, machines, sealed, new
         self._fresh = means.plan.mode == MANIFESTS
 
     def actions(self) -> dict[str, Action]:
-        """The functions, by the names of the plan's actions."""
+        """Return the actions by name."""
         return {
             rebuild_plan.APPLY: Action(self._apply),
             rebuild_plan.POSTGRES: Action(self._postgres),
@@ -83,47 +76,47 @@ class Applying:
         transform: Transform = admit
         if self._fresh:
             _record(api, call.restore)
-            held = self._sealed.held(hosts_of_databases(self._means), volume_claims(details))
-            transform = Held(held, admit)
+            suspended = self._sealed.held(hosts_of_databases(self._means), volume_claims(details))
+            transform = Held(suspended, admit)
         elif expires is not None:
             labels = quarantine.labels(call.restore, expires)
             rehearsal.make_namespaces(api, self._sealed.namespaces.values(), labels)
             transform = Labelled(labels, admit)
-        for sentence in self._sealed.mentions()[:_SHOWN]:
-            call.warn(sentence)
-        done = apply(api, self._sealed.gathered(), transform)
+        for message in self._sealed.mentions()[:_SHOWN]:
+            call.warn(message)
+        result = apply(api, self._sealed.gathered(), transform)
         # Early, before operators find their Secrets unowned. Later steps report the owners that are still missing.
         owners.restore(api, self._dependents(of_postgres=False), seconds=0)
-        for note in done.taken_over:
-            call.note(f"{note.name}: fields are drkit's now: {note.why}")
-        for note in done.replaced:
-            call.note(f"{note.name}: made anew, for {note.why}")
-        return {"applied": done.applied, "equal": done.equal, "left_out": done.left_out, "left": len(done.left)}
+        for note in result.taken_over:
+            call.note(f"{note.name}: took over field ownership: {note.why}")
+        for note in result.replaced:
+            call.note(f"{note.name}: recreated: {note.why}")
+        return {"applied": result.applied, "equal": result.equal, "left_out": result.left_out, "left": len(result.left)}
 
     def _admitted(self, call: Call) -> Transform:
-        """What of an object is to be there: all of it, but in a rehearsal."""
+        """Return the rehearsal filter, or the identity function for a real restore."""
         expires = call.step.details.get("expires")
         return self._sealed.quarantine(naming.made(call.restore, expires=expires)) if expires else lambda obj: obj
 
     def _postgres(self, call: Call) -> dict[str, Any]:
-        api, named = self._new.api(call), postgres_cluster(call.step.details["cluster"])
+        api, postgres = self._new.api(call), postgres_cluster(call.step.details["cluster"])
         if not self._fresh:
-            return {"primary": clusters.make(api, named, call.restore).pod}
-        secrets = [each for each in self._sealed.of(scrub.SECRETS) if each["metadata"]["namespace"] == named.namespace]
-        sealed = self._admitted(call)(self._sealed.postgres(named)) or {}
-        remade = remake(sealed, secrets, databases_of(self._means, named), call.restore)
-        for warning in remade.warnings:
-            call.warn(f"{named}: {warning}")
-        primary = clusters.make(api, named, call.restore, remade)
+            return {"primary": clusters.make(api, postgres, call.restore).pod}
+        secrets = [secret for secret in self._sealed.of(scrub.SECRETS) if secret["metadata"]["namespace"] == postgres.namespace]
+        original = self._admitted(call)(self._sealed.postgres(postgres)) or {}
+        replacement = remake(original, secrets, databases_of(self._means, postgres), call.restore)
+        for warning in replacement.warnings:
+            call.warn(f"{postgres}: {warning}")
+        primary = clusters.make(api, postgres, call.restore, replacement)
         for pooler in self._sealed.of(scrub.POOLERS):
             spec, metadata = pooler.get("spec") or {}, pooler["metadata"]
-            if ((spec.get("cluster") or {}).get("name"), metadata["namespace"]) == (named.name, named.namespace):
+            if ((spec.get("cluster") or {}).get("name"), metadata["namespace"]) == (postgres.name, postgres.namespace):
                 path = scrub.POOLERS.object_path(metadata["namespace"], metadata["name"])
                 api.apply(path, holds.hold(pooler), dry_run=False)
         return {"primary": primary.pod}
 
     def _dependents(self, *, of_postgres: bool) -> list[owners.Dependent]:
-        return [found for found in self._sealed.dependents() if found.has_owner(scrub.CLUSTERS) == of_postgres]
+        return [dependent for dependent in self._sealed.dependents() if dependent.has_owner(scrub.CLUSTERS) == of_postgres]
 
     def _owners(self, call: Call) -> None:
         """Give CloudNativePG's Clusters their Secrets back, now that the databases are loaded.
@@ -144,67 +137,66 @@ class Applying:
         return {"patched": apply_patches(self._new.api(call), self._means.config.patches)}
 
     def _compare(self, call: Call) -> dict[str, Any]:
-        """All nodes are ready, no object is missing, and operators run; what differs or does not run is named.
+        """Check that all nodes are ready and no object is missing, and warn about differences.
 
-        An operator that does not run ends no restore: the data is there, and pages are asked for themselves.
+        An operator that is not ready only causes a warning: the data is restored, and health URLs are checked later.
 
         Raises:
-            VerificationFailed: something is missing.
+            VerificationFailed: an object is missing.
         """
         api = self._new.api(call)
         names = [self._machines.machine(name, call).name for name in self._machines.steps]
         cluster.wait_ready(api, names, READY_SECONDS)
-        found = self._settled(api, call)
-        missing = [f"{each.kind} {name}" for each in found.kinds for name in each.missing]
+        comparison = self._settled(api, call)
+        missing = [f"{result.kind} {name}" for result in comparison.kinds for name in result.missing]
         if missing:
             raise VerificationFailed(
-                f"objects that were sealed are not there: {few(missing, _SHOWN)}",
-                "apply them by hand (drkit restore --only manifests --into DIR), then go on with --resume",
+                f"backed-up objects are missing: {few(missing, _SHOWN)}",
+                "apply them manually (drkit restore --only manifests --into DIR), then continue with --resume",
             )
         different = [
-            f"{each.kind} {change.namespace}/{change.name}" for each in found.kinds for change in each.different
+            f"{result.kind} {change.namespace}/{change.name}" for result in comparison.kinds for change in result.different
         ]
         if different:
-            call.warn(f"not as they were sealed: {few(different, _SHOWN)}")
-        counts = {each.kind: each.found for each in found.kinds if each.sealed}
+            call.warn(f"objects differ from the backup: {few(different, _SHOWN)}")
+        counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
         operators = self._operators(api, call)
         if self._fresh:
             _restore_owners(api, self._dependents(of_postgres=False), call)
-        return {"equal": found.equal, "nodes": names, "objects": counts, "operators": operators}
+        return {"equal": comparison.equal, "nodes": names, "objects": counts, "operators": operators}
 
     def _operators(self, api: Api, call: Call) -> list[str]:
-        """Wait for those that were sealed; the names of those that run."""
+        """Wait for the backed-up operators and return the names of those that are ready."""
         entries = [entry for entry in self._sealed.gathered().entries if entry.phase is Phase.OPERATORS]
-        lacking = awaited.operators(api, entries, _OPERATORS_SECONDS)
-        for entry, why in lacking.items():
-            call.warn(f"{entry}: {why}, after {_OPERATORS_SECONDS:.0f} s of waiting")
-        return sorted(str(entry) for entry in entries if entry not in lacking)
+        unready = awaited.operators(api, entries, _OPERATORS_SECONDS)
+        for entry, reason in unready.items():
+            call.warn(f"{entry}: {reason}, after {_OPERATORS_SECONDS:.0f} s of waiting")
+        return sorted(str(entry) for entry in entries if entry not in unready)
 
     def _settled(self, api: Api, call: Call) -> Proof:
-        gathered, began = self._sealed.gathered(), time.monotonic()
-        whole = not self._sealed.namespaces and quarantine.expiry(call.step.details) is None
-        details, admit = self._sealed.source.details if whole else None, self._admitted(call)
+        objects, started = self._sealed.gathered(), time.monotonic()
+        unmodified = not self._sealed.namespaces and quarantine.expiry(call.step.details) is None
+        details, admit = self._sealed.source.details if unmodified else None, self._admitted(call)
         while True:
-            found = prove(api, gathered, details, lambda obj: self._comparable(obj, admit))
-            if found.complete or time.monotonic() - began > _COMPLETE_SECONDS:
-                return found
+            comparison = prove(api, objects, details, lambda obj: self._comparable(obj, admit))
+            if comparison.complete or time.monotonic() - started > _COMPLETE_SECONDS:
+                return comparison
             process.pause(_LOOK_SECONDS)
 
     def _comparable(self, obj: Object, admit: Transform) -> Object | None:
-        """Clusters of CloudNativePG are others on purpose; a pod that nobody owns died with its machine."""
+        """Skip CloudNativePG Clusters, which differ by design, and bare pods that were lost with their node."""
         if obj.get("kind") == scrub.CLUSTERS.kind and is_of_postgres(obj):
             return None
         return None if obj.get("kind") == "Pod" and not self._fresh else admit(obj)
 
 
 class Held:
-    """What is applied of an object while the data is not there."""
+    """A transform that suspends the given workloads and defers CloudNativePG's Clusters and Poolers."""
 
     def __init__(self, held: frozenset[holds.Identity], admit: Transform) -> None:
         self._held, self._admit = held, admit
 
     def __call__(self, obj: Object) -> Object | None:
-        """The object as it is applied; nothing where it is left out, or made when its time comes."""
         admitted = None if is_of_postgres(obj) else self._admit(obj)
         if admitted is None:
             return None
@@ -212,13 +204,12 @@ class Held:
 
 
 class Labelled:
-    """What is applied of an object into a namespace that a rehearsal has made."""
+    """A transform that adds a rehearsal's labels to Namespace objects."""
 
     def __init__(self, labels: Mapping[str, str], admit: Transform) -> None:
         self._labels, self._admit = labels, admit
 
     def __call__(self, obj: Object) -> Object | None:
-        """The object as it is applied; nothing where it is left out."""
         admitted = self._admit(obj)
         if admitted is None or admitted.get("kind") != "Namespace":
             return admitted
@@ -235,12 +226,8 @@ def _restore_owners(api: Api, dependents: Sequence[owners.Dependent], call: Call
 
 
 def _record(api: Api, restore: str) -> None:
-    """Let the cluster say of which restore it is.
-
-    Raises:
-        TargetNotEmpty: it is of another one.
-    """
-    found = cluster.restore_of(api)
-    if found not in {"", restore}:
-        raise TargetNotEmpty(f"the cluster is of the restore {found}, not of {restore}", "give empty machines")
+    """Record the restore id in the cluster, or raise ``TargetNotEmpty`` if another restore owns it."""
+    owner = cluster.restore_of(api)
+    if owner not in {"", restore}:
+        raise TargetNotEmpty(f"the cluster belongs to restore {owner}, not to {restore}", "use clean machines")
     api.apply(scrub.RECORD, scrub.record(restore), dry_run=False)

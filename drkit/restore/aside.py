@@ -1,8 +1,13 @@
-"""A database that is restored aside, under a working name, and gets its own name only when it has been proven.
+"""Staging databases: a dump is loaded under a temporary name and renamed once it is verified.
 
-So nobody ever connects to a database that is half there, and what a restore leaves that was cut short, at any instant,
-is nothing but a database with a working name, which the next restore replaces. That needs a database that drkit makes
-itself: one that is there already, and empty, is loaded in one transaction instead.
+Clients therefore never see a partially loaded database, and an interrupted restore leaves only a staging database,
+which the next restore replaces. A target database that already exists and is empty is loaded in a single transaction
+instead.
+
+Sessions can outlive the attempt that opened them: a command in a pod runs until the API server notices that its client
+is gone, and PostgreSQL waits two hours by default (``tcp_keepalives_idle``). Each session therefore carries the restore
+id in its ``application_name``. Only one attempt of a restore runs at a time, so it can safely terminate sessions with
+its own id. Other sessions are only reported.
 """
 
 from __future__ import annotations
@@ -21,98 +26,97 @@ if TYPE_CHECKING:
     from drkit.postgres.destination import Server
     from drkit.postgres.session import Session
 
-_PROVEN = "drkit: proven"
-"""The comment of a working database after its proof. What a server writes it hands on in order: one that takes the
-place of another, and has this, has all that was proven."""
+_PROVEN = "drkit: verified"
+"""WAL is replayed in order, so a promoted replica that has this comment also has all verified data."""
 _LOOKS = 5
-"""At what was told to end. Each takes five seconds, for which the server waits for others (CountOtherDBBackends)."""
+"""In each attempt PostgreSQL waits five seconds for other sessions to exit (``CountOtherDBBackends``)."""
 
 
 def working_name(database: str) -> str:
-    """The name under which ``database`` is restored: always the same, and within PostgreSQL's 63 bytes."""
-    return f"drkit_unproven_{hashlib.sha256(database.encode()).hexdigest()[:16]}"
+    """Return the name of the staging database. It is deterministic and fits PostgreSQL's 63-byte limit."""
+    return f"drkit_unverified_{hashlib.sha256(database.encode()).hexdigest()[:16]}"
 
 
 def of(server: Server) -> Server:
-    """How the database is reached while it is restored aside."""
+    """Return the same server with the staging database selected."""
     return server.of(working_name(server.database))
 
 
 def exists(session: Session, database: str) -> bool:
-    """Whether the server has a database of this name."""
-    asked = f"select 1 from pg_catalog.pg_database where datname = {literal(database)}"  # noqa: S608 - quoted
-    return session.execute(asked).fetchone() is not None
+    """Return whether the server has a database with this name."""
+    query = f"select 1 from pg_catalog.pg_database where datname = {literal(database)}"  # noqa: S608 - quoted
+    return session.execute(query).fetchone() is not None
 
 
 def remove(session: Session, server: Server) -> None:
-    """Remove what an earlier restore left aside.
+    """Drop the staging database if it exists.
 
     Raises:
-        TargetNotEmpty: another restore is at work on it.
+        TargetNotEmpty: another restore is using it.
     """
-    dropping = f"drop database if exists {identifier(working_name(server.database))}"
-    _alone(session, server, lambda: session.execute(dropping))
+    statement = f"drop database if exists {identifier(working_name(server.database))}"
+    _alone(session, server, lambda: session.execute(statement))
 
 
 def _alone(session: Session, server: Server, act: Callable[[], object]) -> None:
-    """Do what takes that nobody is connected to the working database: what this restore left there is ended.
+    """Terminate this restore's stale sessions, then run an operation that needs the staging database unused.
 
     Raises:
-        TargetNotEmpty: another one is connected to it.
+        TargetNotEmpty: another client is connected.
     """
-    working = of(server)
-    for look in range(_LOOKS, 0, -1):
-        left = remains.end(session, working)
+    staging = of(server)
+    for attempts_left in range(_LOOKS, 0, -1):
+        terminated = remains.end(session, staging)
         try:
             act()
         except StatementFailed as error:
             if error.sqlstate != OBJECT_IN_USE:
                 raise
-            if not left or look == 1:
+            if not terminated or attempts_left == 1:
                 raise TargetNotEmpty(
-                    f"{server.shown} is being restored by another drkit: {error}", remains.hint(session, working)
-                ) from None
+                    f"{server.shown} is being restored by another drkit: {error}", remains.hint(session, staging)
+                ) from error
         else:
             return
 
 
 def mark_proven(session: Session, server: Server) -> None:
-    """Note, in the server, that what is aside was proven; nothing where it has its own name already."""
-    working = working_name(server.database)
-    if exists(session, working):
-        session.execute(f"comment on database {identifier(working)} is {literal(_PROVEN)}")
+    """Mark the staging database as verified, unless it has already been renamed."""
+    staging = working_name(server.database)
+    if exists(session, staging):
+        session.execute(f"comment on database {identifier(staging)} is {literal(_PROVEN)}")
 
 
 def publish(session: Session, server: Server) -> None:
-    """Give the database its own name, if it is not there under it already.
+    """Give the staging database its final name, unless it has already been renamed.
 
     Raises:
-        TargetNotEmpty: somebody has made a database of that name meanwhile, or is connected to the working one.
-        VerificationFailed: it is not the one that was proven.
+        TargetNotEmpty: the final name is taken, or a client is connected to the staging database.
+        VerificationFailed: the staging database is not marked as verified.
     """
-    working = working_name(server.database)
-    if not exists(session, working):
+    staging = working_name(server.database)
+    if not exists(session, staging):
         return
-    _see_proven(session, server, working)
+    _see_proven(session, server, staging)
     try:
-        _alone(session, server, lambda: _rename(session, server, working))
+        _alone(session, server, lambda: _rename(session, server, staging))
     except StatementFailed as error:
         if error.sqlstate != DUPLICATE_DATABASE:
             raise
         raise TargetNotEmpty(
-            f"{server.shown} was made by somebody else while it was being restored; the restored one is {working}",
-            "drop or rename the one that is in the way, then: drkit restore … --resume",
-        ) from None
+            f"{server.shown} was created by another client during the restore; the restored data is in {staging}",
+            "drop or rename the conflicting database, then: drkit restore … --resume",
+        ) from error
 
 
 def _see_proven(session: Session, server: Server, database: str) -> None:
-    asked = "select pg_catalog.shobj_description(oid, 'pg_database') from pg_catalog.pg_database where datname = "
-    found = session.execute(asked + literal(database)).fetchone()
-    if found is None or found[0] != _PROVEN:
+    query = "select pg_catalog.shobj_description(oid, 'pg_database') from pg_catalog.pg_database where datname = "
+    row = session.execute(query + literal(database)).fetchone()
+    if row is None or row[0] != _PROVEN:
         raise VerificationFailed(
-            f"{server.shown}: what was restored aside, as {working_name(server.database)}, is not what was proven: "
-            "another server, or another restore, has taken the place of that one",
-            "start anew, without --resume",
+            f"{server.shown}: staging database {working_name(server.database)} is not the one that was verified: "
+            "a failover or another restore has replaced it",
+            "start again without --resume",
         )
 
 
@@ -120,7 +124,7 @@ def _rename(session: Session, server: Server, working: str) -> None:
     session.execute("begin")
     try:
         session.execute(f"alter database {identifier(working)} rename to {identifier(server.database)}")
-        # Once more: until it is renamed, a restore that another machine begins may put an empty one in its place.
+        # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
         _see_proven(session, server, server.database)
         session.execute(f"comment on database {identifier(server.database)} is null")
     except (StatementFailed, VerificationFailed):

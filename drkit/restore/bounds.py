@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SIDE_BY_SIDE = 2
-"""Databases that are loaded at a time: each needs a core here and one on the server."""
+"""Each load needs one core on this machine and one on the server."""
 _DATABASES = Group("databases", SIDE_BY_SIDE)
 _STATISTICS = Group("statistics", SIDE_BY_SIDE)
-"""Of their own: statistics are collected while the rows are counted."""
+"""A separate group, so that ANALYZE can run while rows are counted."""
 _OF_DATABASES = {
     plan.CREATE: _DATABASES,
     plan.LOAD: _DATABASES,
@@ -31,4 +31,4 @@ GROUPS: Mapping[str, Group] = {
     **_OF_DATABASES,
     **{f"{IN_POD}{name}": group for name, group in _OF_DATABASES.items()},
 }
-"""By the names of the plan's actions."""
+"""The concurrency limit of each action that has one."""

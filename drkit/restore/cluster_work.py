@@ -37,36 +37,34 @@ if TYPE_CHECKING:
 
 @contextmanager
 def working(means: Means, machines: Machines, *, resumed: bool) -> Iterator[Mapping[str, Action]]:
-    """The functions of these steps, by the names of the plan's actions, for the time of the body; preflight first.
+    """Run the preflight checks and yield the actions for nodes, objects, databases and volumes.
 
     Args:
-        means: what the functions are made of.
-        machines: the ways to them.
-        resumed: an earlier attempt has looked for images already.
+        resumed: skip the image check, which an earlier attempt has done.
 
     Raises:
-        WrongKey: the sealed token does not open the sealed datastore; nothing was touched, likewise below.
-        VerificationFailed: what is in the vault is not what was sealed.
-        PreflightFailed: what was sealed cannot be brought back.
+        WrongKey: the backed-up token does not decrypt the backed-up datastore.
+        VerificationFailed: an archive does not match its checksum.
+        PreflightFailed: the backup cannot be restored to this target.
     """
-    applied = next((step for step in means.plan.steps if step.action in _OF_OBJECTS), None)
+    objects_step = next((step for step in means.plan.steps if step.action in _OF_OBJECTS), None)
     with ExitStack() as stack:
         setups = NodeSetups(means.plan, means.vaults, means.sources, machines)
-        sealed = SealedObjects(means.vaults, means.sources, applied.details if applied else {}, stack)
-        new = NewCluster(_way(means, machines, setups, stack), stack, lives=means.plan.mode == PARTS)
+        backup = SealedObjects(means.vaults, means.sources, objects_step.details if objects_step else {}, stack)
+        admin_api = NewCluster(_way(means, machines, setups, stack), stack, lives=means.plan.mode == PARTS)
         if means.plan.mode != PARTS:
-            _read(means, setups, sealed)
-            _preflight(means, setups, sealed)
+            _read(means, setups, backup)
+            _preflight(means, setups, backup)
             if not resumed and MANIFESTS in means.sources:
                 files = setups.olds()[machines.first].files
                 accepted = means.accept_incomplete
-                needed_images.see(sealed.gathered(), setups.topology, files, means.reporter, accepted=accepted)
+                needed_images.see(backup.gathered(), setups.topology, files, means.reporter, accepted=accepted)
         yield {
-            rebuild_plan.REACH: Action(lambda call: _see(new, call)),
-            **Waking(means, machines, setups, new).actions(),
-            **Applying(means, machines, sealed, new).actions(),
-            **PodDatabases(means, new).actions(),
-            **Filling(means, machines, new).actions(),
+            rebuild_plan.REACH: Action(lambda call: _see(admin_api, call)),
+            **Waking(means, machines, setups, admin_api).actions(),
+            **Applying(means, machines, backup, admin_api).actions(),
+            **PodDatabases(means, admin_api).actions(),
+            **Filling(means, machines, admin_api).actions(),
         }
 
 
@@ -78,7 +76,7 @@ def _see(new: NewCluster, call: Call) -> None:
 
 
 def _way(means: Means, machines: Machines, setups: NodeSetups, stack: ExitStack) -> Callable[[Call], Way]:
-    """The way to the first server: one that the restore made, or, where parts are brought back, the target's own."""
+    """Return a function that locates the first server: a new one, or an existing one for a partial restore."""
     if means.plan.mode != PARTS:
         first = machines.first if machines.steps else ""
         # The SSH host key identifies the machine at an address only without jump host and port forwarding.
@@ -94,25 +92,25 @@ def _way(means: Means, machines: Machines, setups: NodeSetups, stack: ExitStack)
 
 
 def to_standing(config: Config, target: str, ssh: Ssh, stack: ExitStack) -> Way:
-    """The way to a server of a target that is there already.
+    """Return the first server of an existing target that has a configured address.
 
     Raises:
-        PreflightFailed: the configuration has no address of one.
+        PreflightFailed: no server of the target has an address.
     """
-    for each in config.clusters[target].servers:
-        if isinstance(each, Server) and each.address:
-            node = reach(each.name, each.address, ssh)
+    for server in config.clusters[target].servers:
+        if isinstance(server, Server) and server.address:
+            node = reach(server.name, server.address, ssh)
             if isinstance(node, SshNode):
                 stack.callback(node.close)
-            return Way(node, each.address, KUBECONFIG, direct=not ssh.jump)
+            return Way(node, server.address, KUBECONFIG, direct=not ssh.jump)
     raise PreflightFailed(
-        f"no address is known of a server of {target}",
+        f"no server address configured for target {target}",
         f"add it: clusters: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
     )
 
 
 def _read(means: Means, setups: NodeSetups, sealed: SealedObjects) -> None:
-    """Read all that is needed of the vaults but what is large, side by side."""
+    """Read the manifests and the server files from the vaults concurrently."""
     with ThreadPoolExecutor(1, "preflight") as pool:
         objects = pool.submit(sealed.gathered) if MANIFESTS in means.sources else None
         setups.olds()
@@ -128,14 +126,14 @@ def _preflight(means: Means, setups: NodeSetups, sealed: SealedObjects) -> None:
     if means.plan.mode == ETCD:
         setups.token()
         if means.sources[DATASTORE].details["datastore"] == Kind.EXTERNAL_ETCD:
-            means.reporter.warn(f"this will be for you to do, in its time:\n{by_hand(setups)}")
+            means.reporter.warn(f"the restore will stop and ask you to run these commands:\n{by_hand(setups)}")
     problems = []
     for step in means.plan.steps if MANIFESTS in means.sources else ():
         if step.action == rebuild_plan.POSTGRES:
-            named = postgres_cluster(step.details["cluster"])
-            found = remade.problems(sealed.postgres(named), databases_of(means, named))
-            problems += [f"{named}: {problem}" for problem in found]
+            cluster = postgres_cluster(step.details["cluster"])
+            conflicts = remade.problems(sealed.postgres(cluster), databases_of(means, cluster))
+            problems += [f"{cluster}: {problem}" for problem in conflicts]
     if problems:
         raise PreflightFailed(
-            "\n".join(problems), "change the Cluster before the next backup, or leave its databases out: --only"
+            "\n".join(problems), "change the Cluster before the next backup, or exclude its databases with --only"
         )

@@ -1,8 +1,8 @@
-"""Which workloads use a database of CloudNativePG: by its secrets, or by the names of its services. Pure.
+"""Finding the workloads that depend on a database or volume that is being restored.
 
-A service's name alone means one in the workload's own namespace; with its namespace behind it, it means that one from
-everywhere (Kubernetes, "DNS for Services and Pods"). Names are looked for in a pod's environment, arguments, and the
-config maps and secrets that it refers to.
+A workload uses a database if it reads one of the database's Secrets or mentions its host name in an environment
+variable, an argument, or a referenced ConfigMap or Secret. A bare Service name counts only within the same namespace
+(Kubernetes, "DNS for Services and Pods").
 """
 
 from __future__ import annotations
@@ -21,20 +21,13 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 Name = tuple[str, str]
-"""A namespace and a name in it."""
 _SERVICES = ("-rw", "-ro", "-r")
 _SECRETS = ("-app", "-superuser", "-replication", "-ca", "-server")
 
 
 @dataclass(frozen=True)
 class Databases:
-    """What shows that somebody uses a database.
-
-    Args:
-        services: those that lead to one.
-        secrets: those that hold its passwords and certificates.
-        hosts: other names and addresses that lead to one.
-    """
+    """The Services, Secrets and external host names through which workloads reach databases."""
 
     services: frozenset[Name]
     secrets: frozenset[Name]
@@ -44,30 +37,28 @@ class Databases:
 def databases(
     clusters: Iterable[Object], poolers: Iterable[Object], secrets: Iterable[Object], hosts: Iterable[str] = ()
 ) -> Databases:
-    """What shows the use of these clusters (``postgresql.cnpg.io/v1``: Cluster, Pooler).
+    """Collect the Services and Secrets of CloudNativePG Clusters and Poolers.
 
     Args:
-        clusters: the Cluster objects.
-        poolers: the Pooler objects.
-        secrets: all secrets: those that a cluster owns are its own, whatever their names.
-        hosts: names and addresses of databases that are no clusters of CloudNativePG.
+        secrets: all Secrets. Those that a Cluster owns count regardless of their names.
+        hosts: the names and addresses of external databases.
     """
-    services, held = set[Name](), set[Name]()
+    services, credentials = set[Name](), set[Name]()
     owners = set[Name]()
     for cluster in clusters:
         namespace, name = _name(cluster)
         owners.add((namespace, name))
         services |= {(namespace, name + suffix) for suffix in _SERVICES}
-        services |= {(namespace, each) for each in _managed_services(cluster)}
-        held |= {(namespace, name + suffix) for suffix in _SECRETS}
-        held |= {(namespace, each) for each in _named_secrets(cluster.get("spec") or {})}
+        services |= {(namespace, service) for service in _managed_services(cluster)}
+        credentials |= {(namespace, name + suffix) for suffix in _SECRETS}
+        credentials |= {(namespace, secret_name) for secret_name in _named_secrets(cluster.get("spec") or {})}
     for secret in secrets:
         namespace, name = _name(secret)
         references = secret["metadata"].get("ownerReferences") or []
-        if any(each.get("kind") == "Cluster" and (namespace, each.get("name")) in owners for each in references):
-            held.add((namespace, name))
+        if any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in owners for owner in references):
+            credentials.add((namespace, name))
     services |= {_name(pooler) for pooler in poolers}
-    return Databases(frozenset(services), frozenset(held), frozenset(hosts))
+    return Databases(frozenset(services), frozenset(credentials), frozenset(hosts))
 
 
 def _name(obj: Object) -> Name:
@@ -76,36 +67,29 @@ def _name(obj: Object) -> Name:
 
 def _managed_services(cluster: Object) -> Iterator[str]:
     services = ((cluster.get("spec") or {}).get("managed") or {}).get("services") or {}
-    for each in services.get("additional") or []:
-        name = ((each.get("serviceTemplate") or {}).get("metadata") or {}).get("name")
+    for service in services.get("additional") or []:
+        name = ((service.get("serviceTemplate") or {}).get("metadata") or {}).get("name")
         if name:
             yield name
 
 
 def _named_secrets(spec: Mapping[str, Any]) -> Iterator[str]:
-    """The secrets that a Cluster's spec names for its users."""
+    """Yield the names of the login Secrets in a Cluster's spec."""
     bootstrap = spec.get("bootstrap") or {}
-    places = [spec.get("superuserSecret"), *((bootstrap.get(each) or {}).get("secret") for each in bootstrap)]
-    places += [each.get("passwordSecret") for each in (spec.get("managed") or {}).get("roles") or []]
-    for place in places:
-        if isinstance(place, dict) and place.get("name"):
-            yield place["name"]
+    references = [spec.get("superuserSecret"), *((bootstrap.get(method) or {}).get("secret") for method in bootstrap)]
+    references += [role.get("passwordSecret") for role in (spec.get("managed") or {}).get("roles") or []]
+    for reference in references:
+        if isinstance(reference, dict) and reference.get("name"):
+            yield reference["name"]
 
 
 def users(
     workloads: Iterable[Object], found: Databases, config_maps: Iterable[Object], secrets: Iterable[Object]
 ) -> set[Identity]:
-    """Which of these workloads use one of the databases.
-
-    Args:
-        workloads: objects with a pod template, or CronJobs.
-        found: what shows it.
-        config_maps: all of them.
-        secrets: all of them.
-    """
-    texts = {("configMap", *_name(each)): "\n".join(_config_map_texts(each)) for each in config_maps}
-    texts |= {("secret", *_name(each)): "\n".join(_secret_texts(each)) for each in secrets}
-    return {identity(each) for each in workloads if _uses(each, found, texts)}
+    """Return the workloads that use one of the databases."""
+    texts = {("configMap", *_name(config_map)): "\n".join(_config_map_texts(config_map)) for config_map in config_maps}
+    texts |= {("secret", *_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
+    return {identity(workload) for workload in workloads if _uses(workload, found, texts)}
 
 
 def _config_map_texts(config_map: Object) -> Iterator[str]:
@@ -124,16 +108,16 @@ def _secret_texts(secret: Object) -> Iterator[str]:
 def _uses(workload: Object, found: Databases, texts: Mapping[tuple[str, str, str], str]) -> bool:
     namespace = workload["metadata"].get("namespace", "")
     pod = pod_spec(workload)
-    referred = set(_references(pod))
-    if any(kind == "secret" and (namespace, name) in found.secrets for kind, name in referred):
+    inputs = set(_references(pod))
+    if any(kind == "secret" and (namespace, name) in found.secrets for kind, name in inputs):
         return True
-    named = _pattern(found, namespace)
-    said = [*_words(pod), *(texts.get((kind, namespace, name), "") for kind, name in referred)]
-    return named is not None and any(named.search(each) for each in said)
+    pattern = _pattern(found, namespace)
+    candidates = [*_words(pod), *(texts.get((kind, namespace, name), "") for kind, name in inputs)]
+    return pattern is not None and any(pattern.search(text) for text in candidates)
 
 
 def pod_spec(workload: Object) -> Mapping[str, Any]:
-    """The spec of the pods that a workload makes; empty where it says nothing of them."""
+    """Return the spec of a workload's pod template, or an empty mapping."""
     spec = workload.get("spec") or {}
     if workload.get("kind") == "CronJob":
         spec = (spec.get("jobTemplate") or {}).get("spec") or {}
@@ -147,16 +131,16 @@ def _containers(pod: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
 
 
 def _words(pod: Mapping[str, Any]) -> Iterator[str]:
-    """What stands in the template itself: environment, programs and arguments."""
+    """Yield the commands, arguments and literal environment values of a pod's containers."""
     for container in _containers(pod):
         yield from map(str, (*(container.get("command") or []), *(container.get("args") or [])))
-        yield from (str(each["value"]) for each in container.get("env") or [] if each.get("value"))
+        yield from (str(variable["value"]) for variable in container.get("env") or [] if variable.get("value"))
 
 
 def _references(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The config maps and secrets that a pod reads, as kind and name."""
+    """Yield the kind and name of each ConfigMap and Secret that a pod reads."""
     for container in _containers(pod):
-        sources = [each.get("valueFrom") or {} for each in container.get("env") or []]
+        sources = [variable.get("valueFrom") or {} for variable in container.get("env") or []]
         for source in (*sources, *(container.get("envFrom") or [])):
             for kind in ("configMap", "secret"):
                 reference = source.get(f"{kind}KeyRef") or source.get(f"{kind}Ref") or {}
@@ -172,12 +156,12 @@ def _references(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _pattern(found: Databases, namespace: str) -> re.Pattern[str] | None:
-    """The names that lead to a database from a namespace, as whole names."""
+    """Return a pattern for the complete host names that resolve to a database from the namespace."""
     names = [
-        rf"{re.escape(name)}\.{re.escape(where)}"
-        if where != namespace
-        else rf"{re.escape(name)}(?:\.{re.escape(where)})?"
-        for where, name in sorted(found.services)
+        rf"{re.escape(name)}\.{re.escape(service_namespace)}"
+        if service_namespace != namespace
+        else rf"{re.escape(name)}(?:\.{re.escape(service_namespace)})?"
+        for service_namespace, name in sorted(found.services)
     ]
     names += [re.escape(host) for host in sorted(found.hosts)]
     if not names:

@@ -1,7 +1,6 @@
-"""The steps of a restore that concern databases: roles, creation, loading, statistics, proof, the name.
+"""Restoring one database: create roles, create, load, analyze, verify, rename, and restore properties.
 
-Each can be taken again, whatever became of an earlier attempt. Where the server leaves in the middle of one, it is
-taken again on the one that took its place, a bounded number of times.
+Every step is idempotent. After a failover it is retried on the new primary a limited number of times.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ _ROLE_ATTEMPTS = 3
 
 
 def missing_roles(at: Destination, needed: Iterable[str]) -> set[str]:
-    """The roles that the server lacks."""
+    """Return the needed roles that do not exist on the server."""
 
     def step(server: Server, _: int) -> set[str]:
         with maintenance(server) as session:
@@ -56,16 +55,16 @@ def missing_roles(at: Destination, needed: Iterable[str]) -> set[str]:
 
 
 def make_roles(at: Destination, text: str, only: Iterable[str] | None) -> list[str]:
-    """Make the roles of a globals script that the server lacks; returns their names."""
+    """Create the missing roles of a globals script and return their names."""
     names = None if only is None else set(only)
 
     def step(server: Server, _: int) -> list[str]:
-        for _again in range(_ROLE_ATTEMPTS - 1):
+        for _attempt in range(_ROLE_ATTEMPTS - 1):
             with maintenance(server) as session:
                 try:
                     return _make_roles(session, text, names)
                 except StatementFailed as error:
-                    # An operator makes roles of its own at the same time.
+                    # The operator may be creating the same roles concurrently.
                     if error.sqlstate != DUPLICATE_OBJECT:
                         raise
         with maintenance(server) as session:
@@ -75,13 +74,13 @@ def make_roles(at: Destination, text: str, only: Iterable[str] | None) -> list[s
 
 
 def _make_roles(session: Session, text: str, only: set[str] | None) -> list[str]:
-    wanted = roles.for_missing(text, _roles(session), only)
+    statements = roles.for_missing(text, _roles(session), only)
     session.execute("begin")
-    for statement in wanted:
+    for statement in statements:
         session.execute(statement)
     session.execute("commit")
     replicated(session)
-    return roles.created_by(wanted)
+    return roles.created_by(statements)
 
 
 def _roles(session: Session) -> set[str]:
@@ -89,10 +88,10 @@ def _roles(session: Session) -> set[str]:
 
 
 def create(place: Place) -> list[str]:
-    """Make the database as the original was, aside, if it is not there.
+    """Create a staging database with the original's encoding and locale, unless the target database exists.
 
     Returns:
-        What could not be made as it was, for the report.
+        Warnings about differences from the original.
     """
 
     def step(server: Server, _: int) -> list[str]:
@@ -111,16 +110,16 @@ def _create_aside(session: Session, server: Server, place: Place) -> list[str]:
         if error.sqlstate not in (WRONG_OBJECT_TYPE, INVALID_PARAMETER_VALUE):
             raise
         session.execute(f"create database {identifier(name)} template template0 encoding {literal(encoding)}")
-        return [f"{server.database} has the server's own locale, not the original's: {error}"]
+        return [f"{server.database} uses the server's default locale instead of the original one: {error}"]
     return []
 
 
 def publish(place: Place) -> None:
-    """Give a database that was restored aside its own name.
+    """Give the staging database its final name.
 
     Raises:
-        TargetNotEmpty: that name has been taken meanwhile.
-        VerificationFailed: what is there is not what was proven.
+        TargetNotEmpty: the name has been taken in the meantime.
+        VerificationFailed: the staging database is not the one that was verified.
     """
 
     def step(server: Server, _: int) -> None:
@@ -132,47 +131,45 @@ def publish(place: Place) -> None:
 
 
 def _where(server: Server) -> Server:
-    """Where the database is just now: aside, or under its own name."""
     with maintenance(server) as session:
         return aside.of(server) if aside.exists(session, aside.working_name(server.database)) else server
 
 
 def put_back_properties(place: Place, *, resumed: bool = False) -> list[str]:
-    """Owner, privileges, settings and comment of the database itself, where it has none of its own already.
+    """Restore the database's owner, privileges, settings and comment, unless it already has its own.
 
     Args:
-        place: the database and its source.
-        resumed: an earlier attempt began this step.
+        resumed: an earlier attempt started this step.
 
     Returns:
-        What is not as it was, for the report: rights that the target's user does not have cost no restore.
+        Warnings about differences from the original. Missing privileges do not fail the restore.
     """
     return steadily(place.at, lambda server, attempt: _put_back(server, place, resumed=resumed or attempt > 1))
 
 
 def _put_back(server: Server, place: Place, *, resumed: bool) -> list[str]:
-    wanted, name = place.source.details["properties"], server.database
+    original, name = place.source.details["properties"], server.database
     with connected(server) as session, maintenance(server) as outside:
-        now = properties.read(session)
-        todo = properties.statements(name, wanted, now, resumed=resumed)
-        if now["owner"] == one(session, "select current_user")[0]:
-            todo.append(f"alter database {identifier(name)} owner to {identifier(wanted['owner'])}")
+        current = properties.read(session)
+        statements = properties.statements(name, original, current, resumed=resumed)
+        if current["owner"] == one(session, "select current_user")[0]:
+            statements.append(f"alter database {identifier(name)} owner to {identifier(original['owner'])}")
         refused = []
-        for statement in todo:
+        for statement in statements:
             try:
                 _tell(statement, session, outside)
             except StatementFailed as error:
                 refused.append(str(error))
-        left = properties.differences(wanted, properties.read(session))
+        remaining = properties.differences(original, properties.read(session))
         replicated(session)
-    said = f" ({'; '.join(refused)})" if refused else ""
-    return [f"of the database {name} itself, {text}{said}" for text in left]
+    reasons = f" ({'; '.join(refused)})" if refused else ""
+    return [f"properties of database {name}: {text}{reasons}" for text in remaining]
 
 
 def _tell(statement: str, session: Session, outside: Session) -> None:
-    """Run a statement about a database in it, as somebody there would: what it says is kept in its encoding.
+    """Run a statement inside the database, so that its text is stored in that database's encoding.
 
-    A name need not be in the encoding of its own database: such a statement is run outside of it.
+    If the encoding cannot represent the statement, for example the database's own name, use the ``outside`` session.
     """
     try:
         session.execute(statement)
@@ -184,9 +181,9 @@ def _tell(statement: str, session: Session, outside: Session) -> None:
 
 @contextmanager
 def _restoring(server: Server) -> Iterator[OwnSession]:
-    """Hold the database for this restore. Raises ``TargetNotEmpty`` where another restore holds it."""
+    """Hold the database's advisory lock, or raise ``TargetNotEmpty`` if another restore holds it."""
     with connected(server) as session:
-        for _ in range(_LOCK_LOOKS):  # as long as it takes until a drkit that was killed is missed
+        for _ in range(_LOCK_LOOKS):  # give the server time to notice a killed drkit process
             remains.end(session, server)
             if one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK})")[0]:
                 break
@@ -198,29 +195,27 @@ def _restoring(server: Server) -> Iterator[OwnSession]:
 
 @dataclass(frozen=True)
 class Origin:
-    """Where a dump comes from on its way into a database."""
+    """The inputs for reading a dump from its vault."""
 
     vault: Vault
     opened: AbstractContextManager[Reader] | None
-    """The archive, where it was opened ahead."""
+    """The archive, if it is already open."""
     staging: Path
-    """Where a directory dump may be unpacked."""
+    """The directory in which a directory-format dump may be unpacked."""
     task: Task
 
 
 def loading(place: Place, origin: Origin, *, sessions: int, resumed: bool) -> None:
-    """Load the dump, aside or, where the database is there, in one transaction.
+    """Load the dump into the staging database or, if the target database exists, in a single transaction.
 
     Args:
-        place: the database and its source.
-        origin: where the dump comes from.
-        sessions: how many the rows are dealt to.
-        resumed: an earlier attempt began this step, and may have ended it before it could say so.
+        sessions: the number of parallel sessions that load rows.
+        resumed: an earlier attempt started this step, and may have finished it without recording that.
     """
 
     def step(server: Server, attempt: int) -> None:
-        again = attempt > 1
-        _load(server, place, replace(origin, opened=None) if again else origin, sessions, resumed=resumed or again)
+        is_retry = attempt > 1
+        _load(server, place, replace(origin, opened=None) if is_retry else origin, sessions, resumed=resumed or is_retry)
         with maintenance(server) as session:
             replicated(session)
 
@@ -229,21 +224,21 @@ def loading(place: Place, origin: Origin, *, sessions: int, resumed: bool) -> No
 
 def _load(server: Server, place: Place, origin: Origin, sessions: int, *, resumed: bool) -> None:
     with maintenance(server) as session:
-        is_aside = aside.exists(session, aside.working_name(server.database))
-        in_place = not is_aside and aside.exists(session, server.database)
+        has_staging = aside.exists(session, aside.working_name(server.database))
+        in_place = not has_staging and aside.exists(session, server.database)
         if not in_place:
-            if resumed or not is_aside:
+            if resumed or not has_staging:
                 aside.remove(session, server)
                 _create_aside(session, server, place)
             try:
                 _load_aside(aside.of(server), place, origin, sessions)
-            except TargetNotEmpty:  # what is there is another restore's, which may be done with loading by now
+            except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
                 raise
             except BaseException:
-                with suppress(Exception):  # what cannot be removed now, the next restore removes
+                with suppress(Exception):  # otherwise the next restore drops it
                     aside.remove(session, server)
                 raise
-    if in_place:  # with nobody of ours in it
+    if in_place:  # after closing the maintenance session, which may use the same database
         _load_in_place(server, place, origin, resumed=resumed)
 
 
@@ -258,7 +253,7 @@ def _load_aside(server: Server, place: Place, origin: Origin, sessions: int) -> 
 
 
 def _load_in_place(server: Server, place: Place, origin: Origin, *, resumed: bool) -> None:
-    """All or nothing: cut short at any instant, it leaves the database as empty as it was."""
+    """Load the dump in a single transaction, so that an interruption leaves the database empty."""
     with _restoring(server) as session:
         if resumed and catalog.user_objects(session) and not _differences(session, place):
             return
@@ -293,23 +288,24 @@ def analyze(place: Place) -> None:
 
 
 def prove(place: Place) -> None:
-    """Count again and compare with the descriptor.
+    """Compare the database's fingerprint with the one recorded at backup time.
 
     Raises:
-        VerificationFailed: something is not as it was.
+        VerificationFailed: the fingerprints differ.
     """
 
     def step(server: Server, _: int) -> None:
-        where = _where(server)
-        with connected(where) as session:
-            wrong = _differences(session, place)
-            if not wrong:
+        restored = _where(server)
+        with connected(restored) as session:
+            mismatches = _differences(session, place)
+            if not mismatches:
                 aside.mark_proven(session, server)
                 replicated(session)
-        if wrong:
+        if mismatches:
             raise VerificationFailed(
-                f"{where.shown} is not what {place.source.name} was: {'; '.join(wrong[:SHOWN_OBJECTS])}",
-                "do not use it; look at the recovery point: drkit verify --deep",
+                f"{restored.shown} differs from the backup of {place.source.name}: "
+                f"{'; '.join(mismatches[:SHOWN_OBJECTS])}",
+                "do not use this database; check the recovery point: drkit verify --deep",
             )
 
     steadily(place.at, step)

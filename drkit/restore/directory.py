@@ -30,10 +30,10 @@ def unpacked(
     task: Task | None,
     opened: AbstractContextManager[Reader] | None = None,
 ) -> Iterator[Path]:
-    """The dump's directory, for the time of the body.
+    """Unpack a directory-format dump into a temporary directory under ``parent`` and yield its path.
 
     Raises:
-        VerificationFailed: the archive is not what was sealed, or its tar wants to leave the directory.
+        VerificationFailed: the archive does not match its checksum, or cannot be unpacked safely.
     """
     with workspace(parent) as directory:
         archive = directory / "dump.tar"
@@ -41,7 +41,7 @@ def unpacked(
             feed(vault, source, file.write, task, opened)
         dump = directory / "dump"
         dump.mkdir(mode=0o700)
-        # GNU tar follows no ".." and no absolute name out of the directory; what it unpacks was compared just now.
+        # The checksum is verified by now, and GNU tar does not let ".." or absolute names escape the directory.
         argv = [
             "tar",
             "--extract",
@@ -50,8 +50,8 @@ def unpacked(
             "--no-same-owner",
             "--no-same-permissions",
         ]
-        done = process.run(argv, deadline=_UNPACK_SECONDS, env=process.clean_environment())
-        if done.status != 0:
-            raise VerificationFailed(f"{source.name}: its tar cannot be unpacked: {process.tail(done.stderr)}")
+        result = process.run(argv, deadline=_UNPACK_SECONDS, env=process.clean_environment())
+        if result.status != 0:
+            raise VerificationFailed(f"{source.name}: cannot unpack the tar archive: {process.tail(result.stderr)}")
         archive.unlink()
         yield dump

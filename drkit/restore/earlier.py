@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 def interrupted(begun: Iterable[Begun]) -> Begun | None:
-    """The one that ``--resume`` goes on with: the newest that did not come to its end, if none has replaced it."""
-    for number, (journal, history) in enumerate(begun):
-        if number and not _builds(history):
+    """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
+    for index, (journal, history) in enumerate(begun):
+        if index and not _builds(history):
             continue
         if not history.finished:
             return journal, history
@@ -31,28 +31,27 @@ def interrupted(begun: Iterable[Begun]) -> Begun | None:
 
 
 def to_remove(begun: Sequence[Begun]) -> Begun | None:
-    """The one that ``--destroy`` means: the last that made machines; once that is removed, one that was cut short.
+    """Return the restore that ``--destroy`` deletes: the latest that created servers, then incomplete ones.
 
-    Never one that came to its end before it: who says ``--destroy`` twice does not mean the cluster that lives.
+    An older successful restore is never chosen, so running ``--destroy`` twice cannot delete the live cluster.
     """
-    making = [each for each in begun if _builds(each[1])] or list(begun[:1])
-    if not making or not making[0][1].removed:
-        return making[0] if making else None
-    return next((each for each in making if is_half(each[1])), making[0])
+    rebuilds = [previous for previous in begun if _builds(previous[1])] or list(begun[:1])
+    if not rebuilds or not rebuilds[0][1].removed:
+        return rebuilds[0] if rebuilds else None
+    return next((previous for previous in rebuilds if is_half(previous[1])), rebuilds[0])
 
 
 def in_the_way(begun: Iterable[Begun]) -> Begun | None:
-    """One that has left half a cluster, beside which no other may be built: both would want the same names."""
-    making = (each for each in begun if _builds(each[1]) and not each[1].expires)
-    last = next(making, None)
+    """Return a restore that left an incomplete cluster whose names a new restore would need."""
+    rebuilds = (previous for previous in begun if _builds(previous[1]) and not previous[1].expires)
+    last = next(rebuilds, None)
     return last if last is not None and is_half(last[1]) else None
 
 
 def is_half(history: History) -> bool:
-    """Whether something of it may be there, and it is neither whole nor removed."""
+    """Return whether a restore, or its deletion, was started but not completed."""
     return history.destroyed and not history.removed if history.finished else bool(history.steps)
 
 
 def _builds(history: History) -> bool:
-    """Whether its plan makes machines, and does not only fill a cluster."""
-    return any(each.get("action") == MAKE for each in history.plan.get("steps") or ())
+    return any(step.get("action") == MAKE for step in history.plan.get("steps") or ())

@@ -31,7 +31,7 @@ class Endpoint(NamedTuple):
 
 
 def problem(url: str, address: str) -> str:
-    """What is wrong with the answer of ``url`` at ``address``; empty where it is 2xx or 3xx.
+    """Request ``url`` from ``address`` and return the error, or an empty string for a 2xx or 3xx status.
 
     TLS is verified for the URL's host name.
     """

@@ -25,13 +25,12 @@ _LOADING = frozenset({plan.LOAD, f"{rebuild_plan.IN_POD}{plan.LOAD}", rebuild_pl
 
 
 class WithFallback:
-    """Wraps the work of a restore; see ``drkit.restore.engine.action.Work``.
+    """A ``RestoreWork`` wrapper that retries with another vault's copy of an unreadable archive.
 
     Args:
         work: looks its sources up in ``copies`` each time it needs one.
         copies: the copies that may be read.
-        sealed: every copy in the descriptors. One that an earlier attempt loaded may be unavailable by now.
-        reporter: receives a warning for each fallback.
+        all_copies: every copy in the descriptors. One that an earlier attempt loaded may be unavailable by now.
     """
 
     def __init__(self, work: Work, copies: Copies, sealed: Sequence[SourceEntry], reporter: Reporter) -> None:
@@ -42,7 +41,6 @@ class WithFallback:
 
     @contextmanager
     def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:
-        """Run the preflight and yield the wrapped actions."""
         self._resume(history)
         with ExitStack() as stack:
             actions = self._copies.with_fallback(

@@ -1,4 +1,4 @@
-"""Archives out of the vault into files, for whoever wants to look or to restore by hand."""
+"""``drkit restore --into``: extract archives to a local directory, for inspection or a manual restore."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ def write_out(
     reporter: Reporter,
     warn: Callable[[str], None] | None = None,
 ) -> list[Path]:
-    """Write each source's archive to a file or directory of its own, readable by its owner alone, whole or not at all.
+    """Extract each source atomically to its own file or directory, readable only by the owner.
 
-    ``sources`` may list several copies of a source; the first one that can be read is written, and each fallback
-    is reported to ``warn`` (default: the reporter).
+    ``sources`` may list several copies of a source. The first readable one is extracted, and each fallback is reported
+    to ``warn`` (default: the reporter).
 
     Raises:
-        TargetNotEmpty: a file of that name is there, and none is overwritten; or another one writes there.
-        VerificationFailed: an archive is not what was sealed.
+        TargetNotEmpty: an output path exists, or another drkit process is writing to the directory.
+        VerificationFailed: an archive does not match its checksum.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     copies = Copies(sources)
-    places = {name: directory / _called(source) for name, source in copies.items()}
+    paths = {name: directory / _called(source) for name, source in copies.items()}
 
     def write(name: str) -> None:
         source = copies[name]
         with reporter.task(name) as task:
-            _TREES.get(source.kind, _as_file)(vaults[source.vault], source, places[name], task)
+            _TREES.get(source.kind, _as_file)(vaults[source.vault], source, paths[name], task)
 
-    # What one finds there half written it takes for a dead run's.
+    # Without the lock, a concurrent run would delete this run's partial files as leftovers.
     with state.exclusive(
         f"into-{names.slug(str(directory.resolve()))}",
         "drkit restore --into",
@@ -57,15 +57,15 @@ def write_out(
         lambda holder: TargetNotEmpty(f"{directory} is being written to by {holder}", "choose another directory"),
         lambda _: None,
     ):
-        there = [str(path) for path in places.values() if os.path.lexists(path)]
-        if there:
+        existing = [str(path) for path in paths.values() if os.path.lexists(path)]
+        if existing:
             raise TargetNotEmpty(
-                f"{', '.join(there)} is there already; nothing was written", "choose an empty directory"
+                f"{', '.join(existing)} already exists; nothing was written", "choose an empty directory"
             )
         for name in copies:
             copies.with_fallback(functools.partial(write, name), warn or reporter.warn)
         state.sync_directory(directory)
-    return list(places.values())
+    return list(paths.values())
 
 
 def _called(source: SourceEntry) -> str:
@@ -93,7 +93,7 @@ def _manifests(vault: Vault, source: SourceEntry, place: Path, _: Task) -> None:
 
 def _server_files(vault: Vault, source: SourceEntry, place: Path, _: Task) -> None:
     partial = place.with_name(f".{place.name}.partial")
-    _remove(partial)  # what a run left that was killed
+    _remove(partial)  # left over from a killed run
     try:
         with open_checked(vault, source) as reader:
             unpack(reader, partial)
@@ -103,7 +103,7 @@ def _server_files(vault: Vault, source: SourceEntry, place: Path, _: Task) -> No
 
 
 def _remove(directory: Path) -> None:
-    """Remove a tree, of which some directories may not be writable for their owner."""
+    """Remove a tree that may contain read-only directories."""
     for path, _, _ in os.walk(directory):
         Path(path).chmod(0o700)
     shutil.rmtree(directory, ignore_errors=True)
@@ -113,4 +113,3 @@ _TREES: dict[str, Callable[[Vault, SourceEntry, Path, Task], None]] = {
     "manifests": _manifests,
     "server-files": _server_files,
 }
-"""Kinds whose archive becomes a directory."""

@@ -1,8 +1,8 @@
-"""The steps that bring the files of volumes back: each claim gets its volume, on a node where it may be, and is filled.
+"""The plan actions that restore and verify the files of persistent volumes.
 
-A claim of local-path waits for its first pod, whose node then has the volume. Here no pod may run yet: so the node is
-told by what the scheduler would leave on the claim (``volume.kubernetes.io/selected-node``), and the volume is made on
-it. That is the new machine that takes the old node's place, so that volumes which were together stay together.
+A local-path claim normally gets its volume when its first pod is scheduled. No pod may run yet, so drkit sets the
+scheduler's annotation ``volume.kubernetes.io/selected-node`` itself. It selects the replacement of the old node, so
+volumes that shared a node stay together.
 """
 
 from __future__ import annotations
@@ -34,151 +34,128 @@ if TYPE_CHECKING:
 
 SELECTED = "volume.kubernetes.io/selected-node"
 _BOUND_SECONDS = 300.0
-"""How long the provisioner may take: the image of what makes a directory may have to be pulled."""
+"""Includes the time to pull the provisioner's helper image."""
 _LOOK_SECONDS = 1.0
 _BLOCK = 256 * 1024
 _NO_PODS = frozenset({"NoSchedule", "NoExecute"})
 
 
 class Filling:
-    """Made once for an attempt.
-
-    Args:
-        means: what the functions are made of.
-        machines: those of the cluster.
-        new: its API.
-    """
+    """The actions that load and verify volumes."""
 
     def __init__(self, means: Means, machines: Machines, new: NewCluster) -> None:
         self._means, self._machines, self._new = means, machines, new
 
     def actions(self) -> dict[str, Action]:
-        """The functions, by the names of the plan's actions."""
+        """Return the actions by name."""
         group = GROUPS[rebuild_plan.FILL]
         return {rebuild_plan.FILL: Action(self._fill, group), rebuild_plan.FILLED: Action(self._prove, group)}
 
     def _fill(self, call: Call) -> dict[str, Any]:
         api, claim = self._new.api(call), _claim(call)
         source = self._means.sources[call.step.details["source"]]
-        place = self._bound(api, claim, call)
-        name, node = self._node(api, place, call)
-        archive = f"{place.path}.{call.restore}.tar"
-        _see_directory(node, place.path)
-        if not (call.begun_before and _is_filled(node, place.path, archive, source)):
-            with open_checked(self._means.vaults[source.vault], source) as whole:
-                blocks = _told(iter(lambda: whole.read(_BLOCK), b""), call, source.size)
+        location = self._bound(api, claim, call)
+        name, node = self._node(api, location, call)
+        archive = f"{location.path}.{call.restore}.tar"
+        _see_directory(node, location.path)
+        if not (call.begun_before and _is_filled(node, location.path, archive, source)):
+            with open_checked(self._means.vaults[source.vault], source) as reader:
+                blocks = _told(iter(lambda: reader.read(_BLOCK), b""), call, source.size)
                 node.send(archive, blocks, size=source.size, sha256=source.sha256, mode=0o600)
-            run(node, volume_files.fill(place.path, archive))
-        return {"node": name, "path": place.path}
+            run(node, volume_files.fill(location.path, archive))
+        return {"node": name, "path": location.path}
 
     def _prove(self, call: Call) -> dict[str, Any]:
-        """Read it back, as a backup does, and compare with what was sealed.
-
-        Raises:
-            VerificationFailed: it is not the same; what differs is named.
-        """
+        """Read the volume back as a backup would, and raise ``VerificationFailed`` if it differs."""
         api, claim = self._new.api(call), _claim(call)
         source = self._means.sources[call.step.details["source"]]
-        place = self._bound(api, claim, call)
-        _, node = self._node(api, place, call)
-        found = read(node, place.path)
-        if found.digest == source.details["digest"]:
-            return {"files": found.files, "bytes": found.size}
+        location = self._bound(api, claim, call)
+        _, node = self._node(api, location, call)
+        actual = read(node, location.path)
+        if actual.digest == source.details["digest"]:
+            return {"files": actual.files, "bytes": actual.size}
         # Not open_checked: the volume holds this copy, so no other one may take its place.
         with self._means.vaults[source.vault].open(source.archive) as reader:
-            sealed = volume_files.listing(Whole(reader, source))
-        said = volume_files.differences(sealed, found) or ["its archive is not what its descriptor says"]
+            expected = volume_files.listing(Whole(reader, source))
+        differences = volume_files.differences(expected, actual) or ["the archive does not match its descriptor"]
         raise VerificationFailed(
-            f"{source.name} is not as it was sealed: {', '.join(said)}",
-            f"see {place.path} on {node.name}: who writes there? then go on with --resume",
+            f"{source.name} differs from the backup: {', '.join(differences)}",
+            f"check what writes to {location.path} on {node.name}, then continue with --resume",
         )
 
     def _bound(self, api: Api, claim: Claim, call: Call) -> claims.Place:
-        """Where the claim's volume is, which is made if need be.
+        """Return the location of a claim's volume, provisioning it if necessary.
 
         Raises:
-            RestoreFailed: there is no such claim, or it gets no volume.
+            RestoreFailed: the claim does not exist, or is not bound in time.
         """
         path = f"/api/v1/namespaces/{claim[0]}/persistentvolumeclaims/{claim[1]}"
-        until = time.monotonic() + _BOUND_SECONDS
-        chosen: str = ""
+        deadline = time.monotonic() + _BOUND_SECONDS
+        node_name: str = ""
         while True:
-            there = {claims.key_of(each): each for each in _all(api, claims.CLAIMS)}
-            volumes = {each["metadata"]["name"]: each for each in _all(api, claims.VOLUMES)}
-            obj = there.get(claim)
+            claims_by_key = {claims.key_of(item): item for item in _all(api, claims.CLAIMS)}
+            volumes = {item["metadata"]["name"]: item for item in _all(api, claims.VOLUMES)}
+            obj = claims_by_key.get(claim)
             if obj is None:
-                raise RestoreFailed(f"there is no claim {'/'.join(claim)}", "apply it, then go on with --resume")
+                raise RestoreFailed(f"claim {'/'.join(claim)} not found", "apply it, then continue with --resume")
             volume = volumes.get((obj.get("spec") or {}).get("volumeName"), {})
             if (volume.get("spec") or {}).get("claimRef"):
-                return _place(claim, there, volumes)
-            if not chosen:
-                chosen = (obj["metadata"].get("annotations") or {}).get(SELECTED) or self._chosen(api, call)
-                patch(api, path, {"metadata": {"annotations": {SELECTED: chosen}}})
-            if time.monotonic() > until:
+                return _place(claim, claims_by_key, volumes)
+            if not node_name:
+                node_name = (obj["metadata"].get("annotations") or {}).get(SELECTED) or self._chosen(api, call)
+                patch(api, path, {"metadata": {"annotations": {SELECTED: node_name}}})
+            if time.monotonic() > deadline:
                 raise RestoreFailed(
-                    f"{'/'.join(claim)} got no volume on {chosen} within {_BOUND_SECONDS:.0f} s",
-                    "see why: kubectl describe pvc; the provisioner's log says more; then go on with --resume",
+                    f"{'/'.join(claim)} got no volume on {node_name} within {_BOUND_SECONDS:.0f} s",
+                    "check kubectl describe pvc and the provisioner's log, then continue with --resume",
                 )
             process.pause(_LOOK_SECONDS)
 
     def _chosen(self, api: Api, call: Call) -> str:
-        """The node that gets the volume."""
         old = call.step.details["node"]
-        heir = next((name for name, step in self._machines.steps.items() if step.details["node"] == old), None)
-        preferred = "" if heir is None else self._machines.machine(heir, call).name
+        successor = next((name for name, step in self._machines.steps.items() if step.details["node"] == old), None)
+        preferred = "" if successor is None else self._machines.machine(successor, call).name
         return choose(_all(api, members.NODES), preferred)
 
     def _node(self, api: Api, place: claims.Place, call: Call) -> tuple[str, Node]:
-        """The machine that has the volume, by its name in the cluster.
-
-        Raises:
-            RestoreFailed: it is none of those that the restore made.
-        """
-        wanted = claims.node_names(_all(api, members.NODES)).get(place.node, place.node)
+        """Return the name of the node that hosts the volume, and a connection to it."""
+        node_name = claims.node_names(_all(api, members.NODES)).get(place.node, place.node)
         for name in self._machines.steps:
-            if self._machines.machine(name, call).name == wanted:
-                return wanted, self._machines.node(name, call)
-        raise RestoreFailed(f"the volume is on {wanted}, which this restore did not make")
+            if self._machines.machine(name, call).name == node_name:
+                return node_name, self._machines.node(name, call)
+        raise RestoreFailed(f"the volume is on {node_name}, which this restore did not create")
 
 
 def choose(nodes: list[Object], preferred: str) -> str:
-    """The node that gets a volume: the preferred one, else the first that takes pods. Pure.
+    """Return the preferred node if it exists, otherwise the first schedulable one.
 
     Raises:
-        RestoreFailed: there is none.
+        RestoreFailed: no node is schedulable.
     """
-    by_name: dict[str, Any] = {str(each["metadata"]["name"]): each.get("spec") or {} for each in nodes}
+    by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
     if preferred in by_name:
         return preferred
     for name, spec in sorted(by_name.items()):
-        taints = {each.get("effect") for each in spec.get("taints") or []}
+        taints = {taint.get("effect") for taint in spec.get("taints") or []}
         if not spec.get("unschedulable") and not taints & _NO_PODS:
             return name
-    raise RestoreFailed("no node takes pods, so none can have the volume", "see the nodes' taints: kubectl get nodes")
+    raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
 
 
 def read(node: Node, path: str) -> volume_files.Listing:
-    """What is on a node below a directory.
-
-    Raises:
-        SourceFailed: it cannot be read.
-    """
+    """List the files under a directory on a node, or raise ``SourceFailed``."""
     with node.open(volume_files.command(path)) as output:
         try:
-            found = volume_files.listing(Incoming(output.fileno()))
+            files = volume_files.listing(Incoming(output.fileno()))
         except VerificationFailed:
-            output.finish()  # its own words say more
+            output.finish()  # raises the command's own error, which is more specific
             raise
         output.finish()
-    return found
+    return files
 
 
 def run(node: Node, argv: list[str]) -> None:
-    """Run a program that may take long to its end.
-
-    Raises:
-        RestoreFailed: it failed.
-    """
+    """Run a command on a node without a timeout, and raise ``RestoreFailed`` if it fails."""
     try:
         with node.open(argv) as output:
             incoming = Incoming(output.fileno())
@@ -188,25 +165,25 @@ def run(node: Node, argv: list[str]) -> None:
     except SourceFailed as error:
         if error.passes:
             raise
-        raise RestoreFailed(error.message, error.hint) from None
+        raise RestoreFailed(error.message, error.hint) from error
 
 
 def _see_directory(node: Node, path: str) -> None:
-    """See that there is a directory to fill: local-path makes it, a volume that is there already may be without it."""
+    """Create the directory if necessary: local-path does so, but a static volume may not have one."""
     run(node, ["sh", "-c", '[ -d "$1" ] || mkdir -m 0777 -p -- "$1"', "sh", path])
 
 
 def _is_filled(node: Node, path: str, archive: str, source: SourceEntry) -> bool:
-    """Whether an earlier attempt came to its end there, and was cut off before it could say so."""
-    is_cut_short = node.read(volume_files.note(archive)) is not None
-    return not is_cut_short and read(node, path).digest == source.details["digest"]
+    """Return whether an earlier attempt finished loading the volume without recording that."""
+    was_interrupted = node.read(volume_files.note(archive)) is not None
+    return not was_interrupted and read(node, path).digest == source.details["digest"]
 
 
 def _told(blocks: Iterator[bytes], call: Call, size: int) -> Iterator[bytes]:
-    done = 0
+    sent = 0
     for block in blocks:
-        done += len(block)
-        call.task.update(done, size)
+        sent += len(block)
+        call.task.update(sent, size)
         yield block
 
 
@@ -219,9 +196,9 @@ def _place(claim: Claim, there: Mapping[Claim, Object], volumes: Mapping[str, Ob
     try:
         return claims.place(claim, there, volumes)
     except SourceFailed as error:
-        hint = "have the files by hand: drkit restore --only volumes --into DIR"
-        raise RestoreFailed(error.message, hint) from None
+        hint = "extract the files manually: drkit restore --only volumes --into DIR"
+        raise RestoreFailed(error.message, hint) from error
 
 
 def _all(api: Api, path: str) -> list[Object]:
-    return [each for page in api.pages(path) for each in page["items"]]
+    return [item for page in api.pages(path) for item in page["items"]]

@@ -1,4 +1,4 @@
-"""What the actions on machines and traffic share: the provider, and what is wanted of it."""
+"""The provider resources that a restore needs, and the safety checks on the old and new servers."""
 
 from __future__ import annotations
 
@@ -31,15 +31,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Ground:
-    """It.
+    """Shared state of the steps that provision servers and move traffic.
 
     Attributes:
-        means: of the restore.
-        machines: the ways to the machines.
-        provider: who has them.
-        wanted: what there shall be.
-        topology: the document of the source ``topology``; empty where there is none.
-        begun: the ids of the steps that earlier attempts started.
+        desired: the resources that should exist at the provider.
+        topology: the backed-up topology; empty if there is none.
+        started_steps: the ids of the steps that earlier attempts started.
     """
 
     means: Means
@@ -55,26 +52,26 @@ class Ground:
         return self.wanted.replace
 
     def name_of(self, machine: str) -> str:
-        """What the provider calls a machine of the plan."""
-        return next(each.name for each in self.wanted.servers if each.was == machine)
+        """Return the provider's name for a machine of the plan."""
+        return next(server.name for server in self.wanted.servers if server.was == machine)
 
     def old_addresses(self, machine: str) -> list[str]:
-        """The addresses of the old node whose place a machine takes."""
+        """Return the Kubernetes addresses of the old node that a machine replaces."""
         node = self.machines.steps[machine].details["node"]
-        listed = (each for each in self.topology.get("nodes") or () if each["name"] == node)
-        known: Mapping[str, Any] = next(listed, {})
-        found = known.get("addresses") or ()
-        return [each["address"] for each in found if each["type"] in {"ExternalIP", "InternalIP"}]
+        matches = (entry for entry in self.topology.get("nodes") or () if entry["name"] == node)
+        old_node: Mapping[str, Any] = next(matches, {})
+        addresses = old_node.get("addresses") or ()
+        return [entry["address"] for entry in addresses if entry["type"] in {"ExternalIP", "InternalIP"}]
 
     def old_interfaces(self, machine: str) -> set[str]:
-        """The addresses that this node itself had, where it was asked: its public one need not be the cluster's."""
+        """Return the addresses on the old node's interfaces, which Kubernetes may not have listed."""
         return nodes.own_addresses(
             (self.topology.get("hosts") or {}).get(self.machines.steps[machine].details["node"], {})
         )
 
     @property
     def may_switch_off(self) -> bool:
-        """Whether the user gives up what is left of the old cluster, in this attempt or in an earlier one."""
+        """Whether the user allowed powering off the old cluster, now or when the restore began."""
         fences = (step for step in self.means.plan.steps if step.action == rebuild_plan.FENCE)
         return self.replace or self.means.switch_off or any(step.details.get("switch_off") for step in fences)
 
@@ -84,42 +81,42 @@ class Ground:
         return self.means.old_is_dead or is_vouched(self.means.plan)
 
     def look(self, results: Mapping[str, Mapping[str, Any]]) -> alive.Seen:
-        """What can be known of the old cluster now. Changes nothing.
+        """Collect evidence about the old cluster without changing anything.
 
         Args:
-            results: what the steps have left that are done: new machines may have old addresses.
+            results: the results of the completed steps, which show whether new machines have reused old addresses.
         """
         config = self.means.config.cluster
-        given = config.kubeconfig
-        api = kubeconfig.read(given).server if isinstance(given, Path) and given.exists() else ""
-        entrance = results.get(rebuild_plan.BALANCER, {}).get("addresses") or ()
-        hosts = self.provider.present(self.wanted) | self.machines.addresses(results) | {*entrance}
-        new = frozenset(address for host in hosts for address in alive.addresses(host))
-        every = alive.doors(config, api, self.topology, alive.addresses)
-        asked = tuple(door for door in every if not door.addresses & new)
-        renewed = len(asked) < len(every)
+        path = config.kubeconfig
+        api = kubeconfig.read(path).server if isinstance(path, Path) and path.exists() else ""
+        ingress = results.get(rebuild_plan.BALANCER, {}).get("addresses") or ()
+        hosts = self.provider.present(self.wanted) | self.machines.addresses(results) | {*ingress}
+        new_addresses = frozenset(address for host in hosts for address in alive.addresses(host))
+        candidates = alive.doors(config, api, self.topology, alive.addresses)
+        probed = tuple(endpoint for endpoint in candidates if not endpoint.addresses & new_addresses)
+        address_reused = len(probed) < len(candidates)
         urls = [health.url for health in self.means.config.health]
-        counts = partial(routes.silence_is_evidence, routes=routes.read(), has_health_urls=bool(urls))
-        answers = () if self._may_have_traffic(results, renewed=renewed) else endpoints.answering(urls)
+        is_conclusive = partial(routes.silence_is_evidence, routes=routes.read(), has_health_urls=bool(urls))
+        answers = () if self._may_have_traffic(results, renewed=address_reused) else endpoints.answering(urls)
         return alive.Seen(
-            asked,
-            alive.answering(asked),
+            probed,
+            alive.answering(probed),
             self.provider.old(self.wanted),
-            renewed=renewed,
-            inconclusive=tuple(door for door in asked if not any(map(counts, door.addresses))),
-            serving=tuple(answer for answer in answers if answer.address not in new),
+            renewed=address_reused,
+            inconclusive=tuple(endpoint for endpoint in probed if not any(map(is_conclusive, endpoint.addresses))),
+            serving=tuple(answer for answer in answers if answer.address not in new_addresses),
         )
 
     def _may_have_traffic(self, results: Mapping[str, Mapping[str, Any]], *, renewed: bool) -> bool:
         """Return whether the new cluster may answer the health URLs already, at an old address or through a CDN."""
-        begun, balancer = self.begun.union(results), self.wanted.balancer
-        if rebuild_plan.DNS in begun:
+        started, balancer = self.begun.union(results), self.wanted.balancer
+        if rebuild_plan.DNS in started:
             return True
         has_new_address = results.get(rebuild_plan.BALANCER, {}).get("became") == MADE and not self.wanted.floating
-        if rebuild_plan.BALANCER in begun and not has_new_address:
+        if rebuild_plan.BALANCER in started and not has_new_address:
             return True
         inherits_address = renewed or self.replace or (balancer is not None and balancer.by_cluster)
-        return inherits_address and f"{rebuild_plan.START} {self.machines.first}" in begun
+        return inherits_address and f"{rebuild_plan.START} {self.machines.first}" in started
 
     def require_still_dead(self, results: Mapping[str, Mapping[str, Any]]) -> None:
         """Check the old cluster again before traffic is moved: minutes may have passed since fencing.
@@ -135,38 +132,30 @@ class Ground:
             raise PreflightFailed(*objection)
 
     def see_made(self, results: Mapping[str, Mapping[str, Any]]) -> None:
-        """See that the machines that earlier attempts have made are there: later steps go on with them.
-
-        Raises:
-            PreflightFailed: one is gone.
-        """
-        made = {name: results.get(f"{rebuild_plan.MAKE} {name}") for name in self.machines.steps}
-        there = self.provider.present(self.wanted) if any(made.values()) else frozenset()
-        gone = [name for name, result in made.items() if result and from_result(result).address not in there]
-        if gone:
+        """Raise ``PreflightFailed`` if a server that an earlier attempt created no longer exists."""
+        created = {name: results.get(f"{rebuild_plan.MAKE} {name}") for name in self.machines.steps}
+        present = self.provider.present(self.wanted) if any(created.values()) else frozenset()
+        missing = [name for name, result in created.items() if result and from_result(result).address not in present]
+        if missing:
             raise PreflightFailed(
-                f"{', '.join(gone)}: this restore made it, and it is not there any more",
-                "remove the rest, and begin anew: --destroy, then the restore without --resume",
+                f"{', '.join(missing)}: created by this restore, but no longer exists",
+                "delete the remaining resources with --destroy, then restore again without --resume",
             )
 
     def see_dead(self, results: Mapping[str, Mapping[str, Any]], *, at_once: bool = False) -> alive.Seen:
-        """See that the old cluster is dead; or that it may be switched off, and can be. Nothing is changed.
+        """Check that the old cluster is dead or may be powered off, and return the evidence.
 
         Args:
-            results: as for ``look``.
-            at_once: whether it has to be off before the new one begins.
-
-        Returns:
-            What was seen.
+            must_be_off: the old cluster has to be off before the new one starts.
 
         Raises:
-            PreflightFailed: it lives, or nothing tells; the message says who, and the hint what to do.
+            PreflightFailed: the old cluster is alive, or its state is unknown.
         """
-        seen = self.look(results)
-        objection = alive.objection(seen, may_switch_off=self.may_switch_off, at_once=at_once)
+        state = self.look(results)
+        objection = alive.objection(state, may_switch_off=self.may_switch_off, at_once=at_once)
         if objection is not None:
             raise PreflightFailed(*objection)
-        return seen
+        return state
 
 
 def is_vouched(plan: Plan) -> bool:
@@ -178,46 +167,42 @@ def is_vouched(plan: Plan) -> bool:
 
 
 def ground(means: Means, machines: Machines, restore: str) -> Ground:
-    """It for one restore.
+    """Read the backed-up topology and set up the provider for one restore.
 
     Raises:
-        ConfigurationError: the target does not say what to make, or with which key.
-        VerificationFailed: the topology is not what was sealed.
+        ConfigurationError: the target's servers or SSH key are not configured.
+        VerificationFailed: the topology does not match its checksum.
     """
     name = means.plan.target
     topology = sealed.topology(means.vaults, means.sources.get(sealed.TOPOLOGY))
-    wanted = wanted_by(means.plan, means.config.clusters[name], topology, restore, machines.public_keys())
-    return Ground(means, machines, find.provider(means.config, name, means.reporter), wanted, topology)
+    desired = wanted_by(means.plan, means.config.clusters[name], topology, restore, machines.public_keys())
+    return Ground(means, machines, find.provider(means.config, name, means.reporter), desired, topology)
 
 
 def wanted_by(plan: Plan, target: Target, topology: Mapping[str, Any], restore: str, keys: Sequence[str]) -> Wanted:
-    """What a plan's machines and their surroundings shall be. Pure.
+    """Return the provider resources that a plan needs.
 
     Args:
-        plan: it.
-        target: the configuration's, of the plan's name.
-        topology: the document of the source ``topology``; empty where there is none.
-        restore: the restore's id.
-        keys: the public keys that may log in.
+        keys: the public SSH keys to authorize on new servers.
 
     Raises:
-        ConfigurationError: the target does not say what to make.
+        ConfigurationError: the target's configuration is incomplete.
     """
     steps = made_by(plan)
-    by_role = {role: [each for each, step in steps.items() if step.details["role"] == role] for role in (SERVER, AGENT)}
-    # The plan has named them all; a target may leave that to the backup.
-    named = {"provider": target.provider or SSH, "servers": by_role[SERVER], "agents": by_role[AGENT]}
-    made = wanted_of(
+    by_role = {role: [name for name, step in steps.items() if step.details["role"] == role] for role in (SERVER, AGENT)}
+    # Take the machine names from the plan, because the target may omit them and rely on the backup.
+    overrides = {"provider": target.provider or SSH, "servers": by_role[SERVER], "agents": by_role[AGENT]}
+    desired = wanted_of(
         topology,
-        target.model_copy(update=named),
+        target.model_copy(update=overrides),
         restore,
         keys,
         section=f"clusters.{plan.target}",
         replace=any(step.details["replace"] for step in steps.values()),
-        stands_for={each: step.details["node"] for each, step in steps.items()},
+        stands_for={name: step.details["node"] for name, step in steps.items()},
     )
     if plan.mode != ETCD:
-        # Objects that are applied anew ask for new volumes.
-        made = replace(made, volumes=())
+        # Claims that are applied from manifests provision new volumes.
+        desired = replace(desired, volumes=())
     expires = next((str(step.details["expires"]) for step in steps.values() if "expires" in step.details), "")
-    return rehearsed(made, expires) if expires else made
+    return rehearsed(desired, expires) if expires else desired

@@ -1,9 +1,8 @@
-"""What must not wake before its data is there, and how it is put to sleep and woken. Pure.
+"""Suspending workloads until their data is restored, and resuming them.
 
-CronJobs are suspended; poolers, workloads that use a database, and programs that wake last are scaled to nothing.
-What was there before stands in an annotation on the object itself: so a release after a crash knows it, and releasing
-gives back just what was held. Each change is there as a merge patch (RFC 7386) for objects that are in the cluster, and
-as a changed object for those that have yet to be applied; both come to the same.
+Jobs and CronJobs are suspended, DaemonSets get a node selector that matches no node, and other workloads are scaled to
+zero. The original value is saved in an annotation on the object, so it survives a crash of drkit. Each change is
+available as a merge patch (RFC 7386) for live objects and as a modified copy for objects yet to be applied.
 """
 
 from __future__ import annotations
@@ -20,72 +19,68 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube import Object
 
-ANNOTATION: Final = "drkit.dev/held"
-_SELECTOR: Final = "drkit.dev/held"
-"""A node label that no node has: it keeps a DaemonSet from every node."""
+ANNOTATION: Final = "drkit.dev/suspended"
+_SELECTOR: Final = "drkit.dev/suspended"
+"""A label that no node has, so a DaemonSet that selects it runs nowhere."""
 _SCALED: Final = frozenset({"Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"})
 _CNPG: Final = "postgresql.cnpg.io/"
 _SUSPENDED: Final = frozenset({"CronJob", "Job"})
 _POOLER: Final = "Pooler"
-"""Of CloudNativePG. Its Deployment is left alone: the operator changes that when it sees the Pooler changed."""
+"""The Pooler is scaled instead of its Deployment, which the operator manages."""
 _ABSENT: Final = "absent"
 _WAS: Final = "was"
 
 
 def can_be_held(obj: Object) -> bool:
-    """Whether there is a way to hold an object of its kind."""
+    """Return whether objects of this kind can be suspended."""
     return obj.get("kind") in _SCALED | _SUSPENDED | {"DaemonSet"} or _is_pooler(obj)
 
 
 def hold_patch(obj: Object) -> Object | None:
-    """What holds an object; nothing where it is held already.
-
-    Args:
-        obj: one that ``can_be_held``.
-    """
-    before = _before(obj)
+    """Return the patch that suspends an object, or None if it is already suspended."""
+    saved = _before(obj)
     patch: Object = {"spec": _held_spec(obj)}
-    if before is None:
+    if saved is None:
         metadata = obj["metadata"]
-        noted = {**_now(obj), "annotations": _ABSENT if "annotations" not in metadata else _WAS}
-        patch["metadata"] = {"annotations": {ANNOTATION: json.dumps(noted, sort_keys=True)}}
+        state = {**_now(obj), "annotations": _ABSENT if "annotations" not in metadata else _WAS}
+        patch["metadata"] = {"annotations": {ANNOTATION: json.dumps(state, sort_keys=True)}}
     return patch if _merged(obj, patch) != obj else None
 
 
 def release_patch(obj: Object) -> Object | None:
-    """What gives an object its state back; nothing where it is not held."""
-    before = _before(obj)
-    if before is None:
+    """Return the patch that resumes an object, or None if it is not suspended."""
+    saved = _before(obj)
+    if saved is None:
         return None
-    alone = before["annotations"] == _ABSENT and len(obj["metadata"]["annotations"]) == 1
-    metadata = {"annotations": None if alone else {ANNOTATION: None}}
-    return {"metadata": metadata, "spec": _released_spec(obj, before)}
+    drop_map = saved["annotations"] == _ABSENT and len(obj["metadata"]["annotations"]) == 1
+    metadata = {"annotations": None if drop_map else {ANNOTATION: None}}
+    return {"metadata": metadata, "spec": _released_spec(obj, saved)}
 
 
 def hold(obj: Object) -> Object:
-    """The object as it is applied while it is held; itself where it cannot be held."""
+    """Return a suspended copy of the object, or the object itself if there is nothing to suspend."""
     patch = hold_patch(obj) if can_be_held(obj) else None
     return obj if patch is None else _merged(obj, patch)
 
 
 def release(obj: Object) -> Object:
-    """The object as it was before it was held."""
+    """Return the object as it was before it was suspended."""
     patch = release_patch(obj)
     return obj if patch is None else _merged(obj, patch)
 
 
 def _before(obj: Object) -> dict[str, Any] | None:
-    """What an annotation of drkit's says; nothing where there is none, or one that drkit did not write."""
+    """Return the state saved in the annotation, or None if it is missing or invalid."""
     annotations = obj.get("metadata", {}).get("annotations")
     text = annotations.get(ANNOTATION) if isinstance(annotations, dict) else None
     try:
-        found = json.loads(text) if isinstance(text, str) else None
+        state = json.loads(text) if isinstance(text, str) else None
     except (ValueError, RecursionError):
         return None
     key = _key(obj)
-    if not isinstance(found, dict) or found.get("annotations") not in (_ABSENT, _WAS) or not _is_possible(key, found):
+    if not isinstance(state, dict) or state.get("annotations") not in (_ABSENT, _WAS) or not _is_possible(key, state):
         return None
-    return found
+    return state
 
 
 def _is_possible(key: str, found: dict[str, Any]) -> bool:
@@ -102,7 +97,6 @@ def _is_possible(key: str, found: dict[str, Any]) -> bool:
 
 
 def _key(obj: Object) -> str:
-    """The field of the spec that holding changes."""
     kind = obj.get("kind")
     if _is_pooler(obj):
         return "instances"
@@ -118,8 +112,8 @@ def _now(obj: Object) -> dict[str, Any]:
 
 
 def _pod_spec(obj: Object) -> Object:
-    found: Object = (obj["spec"].get("template") or {}).get("spec") or {}
-    return found
+    spec: Object = (obj["spec"].get("template") or {}).get("spec") or {}
+    return spec
 
 
 def _held_spec(obj: Object) -> Object:
@@ -137,8 +131,8 @@ def _released_spec(obj: Object, before: dict[str, Any]) -> Object:
     value = before.get(key, _ABSENT)
     if key != "nodeSelector":
         return {key: None if value == _ABSENT else value}
-    alone = value == _ABSENT and set(_pod_spec(obj).get("nodeSelector") or {}) <= {_SELECTOR}
-    return {"template": {"spec": {"nodeSelector": None if alone else {_SELECTOR: None}}}}
+    drop_map = value == _ABSENT and set(_pod_spec(obj).get("nodeSelector") or {}) <= {_SELECTOR}
+    return {"template": {"spec": {"nodeSelector": None if drop_map else {_SELECTOR: None}}}}
 
 
 def _merged(obj: Object, patch: Object) -> Object:
@@ -146,96 +140,94 @@ def _merged(obj: Object, patch: Object) -> Object:
 
 
 def merge(into: Object, patch: Object) -> Object:
-    """A JSON merge patch (RFC 7386), done to ``into``."""
+    """Apply a JSON merge patch (RFC 7386) to ``into`` in place."""
     for name, value in patch.items():
         if value is None:
             into.pop(name, None)
         elif isinstance(value, dict):
-            below = into.get(name)
-            into[name] = merge(below if isinstance(below, dict) else {}, value)
+            child = into.get(name)
+            into[name] = merge(child if isinstance(child, dict) else {}, value)
         else:
             into[name] = value
     return into
 
 
 def is_finished(job: Object) -> bool:
-    """Whether a Job has ended, well or not: it runs no more."""
+    """Return whether a Job has completed or failed."""
     conditions = (job.get("status") or {}).get("conditions") or []
-    return any(each.get("type") in {"Complete", "Failed"} and each.get("status") == "True" for each in conditions)
+    return any(condition.get("type") in {"Complete", "Failed"} and condition.get("status") == "True" for condition in conditions)
 
 
 @dataclass(frozen=True)
 class Chosen:
-    """What must be held; and the ReplicaSets of held Deployments, which would make pods before their owner acts."""
+    """The workloads to suspend.
+
+    Attributes:
+        replica_sets: the ReplicaSets of suspended Deployments, which would create pods before their owner scales them.
+    """
 
     held: tuple[Object, ...]
     followers: tuple[Object, ...]
 
 
 def choose(objects: Iterable[Object], uses_database: Collection[Identity]) -> Chosen:
-    """Of these objects, those that must be held: every CronJob and what it has begun, poolers, what uses a database.
+    """Select the workloads that must not run before the data is restored.
 
-    What changes DNS records or servers is, too: it would lead users to the cluster before there is anything for them.
-    So is what puts back what git says.
-
-    What CloudNativePG controls is not among them: that is made anew in its time.
-
-    Args:
-        objects: workloads of all kinds.
-        uses_database: which of them do.
+    These are CronJobs and their Jobs, Poolers, the workloads in ``needs_data``, and the ``DEFERRED_CONTROLLERS``.
+    Objects that CloudNativePG controls are excluded, because they are recreated later.
     """
-    known = [each for each in objects if can_be_held(each) and not _is_of_cnpg(each)]
+    candidates = [obj for obj in objects if can_be_held(obj) and not _is_of_cnpg(obj)]
     roots = {
-        identity(each)
-        for each in known
-        if each["kind"] == "CronJob" or _is_pooler(each) or identity(each) in uses_database or wakes_last(each)
+        identity(obj)
+        for obj in candidates
+        if obj["kind"] == "CronJob" or _is_pooler(obj) or identity(obj) in uses_database or wakes_last(obj)
     }
-    wanted = [each for each in known if identity(each) in roots or owner(each) in roots]
-    running = [each for each in wanted if each["kind"] != "Job" or not is_finished(each)]
+    selected = [obj for obj in candidates if identity(obj) in roots or owner(obj) in roots]
+    running = [obj for obj in selected if obj["kind"] != "Job" or not is_finished(obj)]
     return Chosen(
-        tuple(each for each in running if not is_follower(each)), tuple(each for each in running if is_follower(each))
+        tuple(obj for obj in running if not is_follower(obj)), tuple(obj for obj in running if is_follower(obj))
     )
 
 
 def follower_patch(replica_set: Object) -> Object | None:
-    """What keeps a held Deployment's ReplicaSet from making pods; nothing where it makes none."""
+    """Return the patch that scales a ReplicaSet to zero, or None if it is already at zero."""
     return {"spec": {"replicas": 0}} if (replica_set.get("spec") or {}).get("replicas", 1) else None
 
 
 def forget_patch(replica_set: Object) -> Object | None:
-    """What takes the annotation off a ReplicaSet, onto which a Deployment's are copied; nothing where it has none."""
-    there = ANNOTATION in (replica_set["metadata"].get("annotations") or {})
-    return {"metadata": {"annotations": {ANNOTATION: None}}} if there else None
+    """Return the patch that removes the annotation that a ReplicaSet inherited from its Deployment, if any."""
+    annotated = ANNOTATION in (replica_set["metadata"].get("annotations") or {})
+    return {"metadata": {"annotations": {ANNOTATION: None}}} if annotated else None
 
 
 Identity = tuple[str, str, str]
-"""An object's kind, namespace (empty where it has none) and name."""
+"""An object's kind, namespace (empty if cluster-scoped) and name."""
 
 
 def identity(obj: Object) -> Identity:
-    """Which object it is."""
+    """Return the object's kind, namespace and name."""
     return obj.get("kind", ""), obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
 
 
 def owner(obj: Object) -> Identity | None:
-    """Which object controls it."""
-    found = _controller(obj)
-    return (found["kind"], obj["metadata"].get("namespace", ""), found["name"]) if found else None
+    """Return the identity of the object's controller, if it has one."""
+    reference = _controller(obj)
+    return (reference["kind"], obj["metadata"].get("namespace", ""), reference["name"]) if reference else None
 
 
 def is_follower(obj: Object) -> bool:
-    """Whether it is a ReplicaSet of a Deployment."""
+    """Return whether the object is a ReplicaSet that a Deployment controls."""
     return obj["kind"] == "ReplicaSet" and (owner(obj) or ("",))[0] == "Deployment"
 
 
 def _controller(obj: Object) -> Object | None:
     owners: list[Object] = obj["metadata"].get("ownerReferences") or []
-    return next((each for each in owners if each.get("controller")), None)
+    return next((reference for reference in owners if reference.get("controller")), None)
 
 
 def _is_of_cnpg(obj: Object) -> bool:
-    found = _controller(obj)
-    return found is not None and str(found.get("apiVersion", "")).startswith(_CNPG)
+    reference = _controller(obj)
+    return reference is not None and str(reference.get("apiVersion", "")).startswith(_CNPG)
 
 
 def _is_pooler(obj: Object) -> bool:

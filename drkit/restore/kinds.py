@@ -6,7 +6,7 @@ from typing import Final
 
 from drkit.restore import plan, rebuild_plan
 
-MACHINES, CLUSTER, DATA, PROOF, OBJECTS, TRAFFIC = "machines", "cluster", "data", "proof", "objects", "traffic"
+MACHINES, CLUSTER, DATA, PROOF, OBJECTS, TRAFFIC = "machines", "cluster", "data", "verification", "objects", "traffic"
 
 _DATABASES = {
     plan.ROLES: DATA,
@@ -46,4 +46,4 @@ KINDS: Final = {
     rebuild_plan.HEALTH: PROOF,
     rebuild_plan.DNS: TRAFFIC,
 }
-"""By the actions' names."""
+"""The category that determines each action's color in the report."""

@@ -1,7 +1,4 @@
-"""The actions that lead traffic to the new cluster: ``fence``, ``balancer``, ``health``, ``dns``.
-
-Each may be called again after drkit was killed in its middle, and ends the same.
-"""
+"""The idempotent plan actions that move traffic: ``fence``, ``balancer``, ``health`` and ``dns``."""
 
 from __future__ import annotations
 
@@ -27,25 +24,24 @@ if TYPE_CHECKING:
     from drkit.restore.ground import Ground
 
 _HEALTHY_SECONDS = 300.0
-"""Several times what a load balancer's checks take at most: retries times interval, 45 s with Hetzner's defaults."""
+"""Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""
 _COMMAND_SECONDS = 120.0
 _AGAIN_SECONDS = 1.0
 _KINDS = {"A": 4, "AAAA": 6}
 
 
 class Leading:
-    """The actions, for one attempt at a restore.
+    """The actions that fence the old cluster and send traffic to the new one.
 
     Args:
-        ground: what they share with others.
-        patience: seconds for which targets and endpoints may be unwell.
+        timeout: how many seconds to wait for load balancer targets and health URLs to become healthy.
     """
 
     def __init__(self, ground: Ground, patience: float = _HEALTHY_SECONDS) -> None:
         self._ground, self._patience = ground, patience
 
     def actions(self) -> Mapping[str, Action]:
-        """Them, by their names."""
+        """Return the actions by name."""
         return {
             rebuild_plan.FENCE: Action(self.fence, again=True),
             rebuild_plan.BALANCER: Action(self.balancer),
@@ -54,110 +50,110 @@ class Leading:
         }
 
     def fence(self, call: Call) -> dict[str, Any]:
-        """The old cluster dead, or switched off: without its load balancer its jobs would go on, and its backups.
+        """Ensure that the old cluster is off. Even without traffic, it would keep running jobs and backups.
 
         Raises:
-            PreflightFailed: it lives where nobody can switch it off, or nothing tells; the message says what to do.
-            ProviderFailed: a server cannot be switched off.
+            PreflightFailed: the old cluster is alive and cannot be powered off, or its state is unknown.
+            ProviderFailed: powering off a server failed.
         """
-        ground = self._ground
-        if ground.confirmed_dead:
-            call.note("the old cluster is dead, as the user says; nobody looked")
+        infra = self._ground
+        if infra.confirmed_dead:
+            call.note("the old cluster was not checked or fenced (--old-is-dead)")
             return {"vouched": True}
-        # Before anything is taken from its users: half a fence would leave them with no cluster at all.
-        seen = ground.see_dead(call.results)
+        # Check before powering anything off: partial fencing would leave users without any working cluster.
+        state = infra.see_dead(call.results)
         try:
-            fenced = ground.provider.fence(ground.wanted)
+            fenced = infra.provider.fence(infra.wanted)
         except ProviderFailed as error:
             error.hint = f"{error.hint}; {alive.GONE}" if error.hint else alive.GONE
             raise
-        living = alive.answering(seen.doors)
-        for door in living:
-            call.warn(f"{door} still answers, though its provider calls it off")
-        held = [each.name for each in fenced if each.there and each.off]
-        return {"silent": [str(door) for door in seen.doors if door not in living], "held": held}
+        responding = alive.answering(state.doors)
+        for endpoint in responding:
+            call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
+        powered_off = [server.name for server in fenced if server.there and server.off]
+        return {"silent": [str(endpoint) for endpoint in state.doors if endpoint not in responding], "held": powered_off}
 
     def balancer(self, call: Call) -> dict[str, Any]:
-        """The load balancer with the new machines as its targets, each port with one that is healthy, best all.
+        """Point the load balancer at the new machines and wait for its targets to become healthy.
 
         Raises:
-            RestoreFailed: a port has none; those that are not healthy are named.
+            RestoreFailed: a port has no healthy target after the timeout.
             PreflightFailed: the old cluster is alive again.
         """
-        ground = self._ground
-        ground.require_still_dead(call.results)
-        found = ground.provider.balancer(ground.wanted)
-        for each in ground.wanted.floating:
-            # Hetzner sends its packets there, and its system takes them for its own only where it is told to.
+        infra = self._ground
+        infra.require_still_dead(call.results)
+        load_balancer = infra.provider.balancer(infra.wanted)
+        for floating in infra.wanted.floating:
+            # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
             call.warn(
-                f"the floating address {each.name} leads to {each.server}, whose system must have it, too: there, as"
-                " root, ip address add ADDRESS/32 dev eth0; and write it into its network's configuration"
+                f"the floating IP {floating.name} now points to {floating.server}: on that server, run as root"
+                " ip address add ADDRESS/32 dev eth0, and add the address to the network configuration"
             )
-        if found is None:
+        if load_balancer is None:
             return {}
-        until = time.monotonic() + self._patience
+        deadline = time.monotonic() + self._patience
         while True:
-            known = ground.provider.health(ground.wanted)
-            missing = unwell(known, found.targets)
-            if not missing:
+            statuses = infra.provider.health(infra.wanted)
+            unhealthy = unwell(statuses, load_balancer.targets)
+            if not unhealthy:
                 break
-            if time.monotonic() > until:
-                _see_one_healthy(found.name, known, missing, self._patience)
-                call.warn(f"load balancer {found.name}: {', '.join(missing)}")
+            if time.monotonic() > deadline:
+                _see_one_healthy(load_balancer.name, statuses, unhealthy, self._patience)
+                call.warn(f"load balancer {load_balancer.name}: {', '.join(unhealthy)}")
                 break
             process.pause(_AGAIN_SECONDS)
         return {
-            "name": found.name,
-            "addresses": list(found.addresses),
-            "became": found.became,
-            "targets": list(found.targets),
+            "name": load_balancer.name,
+            "addresses": list(load_balancer.addresses),
+            "became": load_balancer.became,
+            "targets": list(load_balancer.targets),
         }
 
     def health(self, call: Call) -> dict[str, Any]:
-        """Every health endpoint answers where the names will lead.
+        """Wait until every health URL responds at the addresses that DNS will point to.
 
         Raises:
-            RestoreFailed: one does not; all that do not are named.
+            RestoreFailed: a URL is still unhealthy after the timeout.
         """
         addresses = self._entrance(call)
-        urls = [each.url for each in self._ground.means.config.health]
-        until = time.monotonic() + self._patience
+        urls = [check.url for check in self._ground.means.config.health]
+        deadline = time.monotonic() + self._patience
         while True:
-            problems = [said for url in urls for said in [_any_answer(url, addresses)] if said]
+            problems = [problem for url in urls for problem in [_any_answer(url, addresses)] if problem]
             if not problems:
                 return {"answered": urls, "addresses": list(addresses)}
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise RestoreFailed(
                     "\n".join([f"not healthy after {self._patience:.0f} s:", *problems]),
-                    "see why with kubectl; names were not changed",
+                    "investigate with kubectl; DNS records were not changed",
                 )
             process.pause(_AGAIN_SECONDS)
 
     def dns(self, call: Call) -> dict[str, Any]:
-        """The names lead to the new cluster; what they were is told before each change.
+        """Point the DNS names at the new cluster, recording the old values first.
 
         Raises:
-            RestoreFailed: a command that changes one failed.
+            RestoreFailed: a configured DNS command failed.
             PreflightFailed: the old cluster is alive again.
         """
         self._ground.require_still_dead(call.results)
         addresses = self._entrance(call)
-        done: dict[str, str] = {}
-        commands = {each.name: each.command for each in self._target_names() if isinstance(each, DnsName)}
-        known = dict(_by_kind(addresses))
+        outcomes: dict[str, str] = {}
+        commands = {entry.name: entry.command for entry in self._target_names() if isinstance(entry, DnsName)}
+        by_type = dict(_by_kind(addresses))
         for name in call.step.details["names"]:
-            for kind, values in known.items():
-                done[f"{name} {kind}"] = self._lead(call, Record(name, kind, values), commands.get(name))
-            for kind in _KINDS.keys() - known.keys():
+            for kind, values in by_type.items():
+                outcomes[f"{name} {kind}"] = self._lead(call, Record(name, kind, values), commands.get(name))
+            for kind in _KINDS.keys() - by_type.keys():
                 self._see_left(call, name, kind)
-        return {"records": done, "addresses": list(addresses)}
+        return {"records": outcomes, "addresses": list(addresses)}
 
     def _target_names(self) -> Sequence[str | DnsName]:
-        means = self._ground.means
-        return means.config.clusters[means.plan.target].dns
+        context = self._ground.means
+        return context.config.clusters[context.plan.target].dns
 
     def _lead(self, call: Call, record: Record, command: Sequence[str] | None) -> str:
-        """Change one record, and say how."""
+        """Update one record and return how it was handled."""
         if command is not None:
             _run([*command, record.name, record.kind, *record.values])
             return "by command"
@@ -165,71 +161,70 @@ class Leading:
         try:
             before = provider.record(record.name, record.kind)
         except PreflightFailed:
-            call.note(f"change by hand: {record.name} {record.kind} {' '.join(record.values)}")
+            call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
             return "by hand"
         call.old_record(record.name, record.kind, [] if before is None else list(before.values))
         provider.point(call.restore, record)
         return "changed"
 
     def _see_left(self, call: Call, name: str, kind: str) -> None:
-        """Say where a record goes on leading, for the new cluster has no address of its kind."""
-        with suppress(PreflightFailed):  # that the provider has no zone for the name is told already
-            left = self._ground.provider.record(name, kind)
-            if left is not None:
-                old = " ".join(left.values)
-                call.warn(f"{name} {kind} still leads to {old}, and the new cluster has no address like it: remove it")
+        """Warn about an existing record of an IP family for which the new cluster has no address."""
+        with suppress(PreflightFailed):  # a missing zone has already been reported
+            stale = self._ground.provider.record(name, kind)
+            if stale is not None:
+                old = " ".join(stale.values)
+                call.warn(f"{name} {kind} still points to {old}, and the new cluster has no such address: remove it")
 
     def _entrance(self, call: Call) -> tuple[str, ...]:
-        """Where traffic comes in: the load balancer's addresses, else those of the agents, else of the servers."""
-        behind = call.results.get(rebuild_plan.BALANCER, {}).get("addresses")
-        if behind:
-            return tuple(behind)
+        """Return the load balancer's addresses, else those of the agents, else those of the servers."""
+        balancer_addresses = call.results.get(rebuild_plan.BALANCER, {}).get("addresses")
+        if balancer_addresses:
+            return tuple(balancer_addresses)
         machines = [self._ground.machines.machine(name, call) for name in self._ground.machines.steps]
-        usual = [each for each in machines if each.role == "agent"] or machines
-        return tuple(address for each in usual for address in each.external or each.internal)
+        ingress_nodes = [machine for machine in machines if machine.role == "agent"] or machines
+        return tuple(address for machine in ingress_nodes for address in machine.external or machine.internal)
 
 
 def unwell(known: Iterable[TargetHealth], targets: Iterable[str]) -> list[str]:
-    """What is not healthy, and targets of which nothing is known. Pure."""
-    found = list(known)
-    bad = [f"{each.target} port {each.port} {each.status}" for each in found if each.status != HEALTHY]
-    there = {each.target for each in found}
-    return bad + [f"{target} unknown" for target in targets if target not in there]
+    """Describe the load balancer targets that are unhealthy or have no status."""
+    checks = list(known)
+    unhealthy = [f"{check.target} port {check.port} {check.status}" for check in checks if check.status != HEALTHY]
+    reported = {check.target for check in checks}
+    return unhealthy + [f"{target} unknown" for target in targets if target not in reported]
 
 
 def _see_one_healthy(name: str, known: Iterable[TargetHealth], missing: Sequence[str], seconds: float) -> None:
-    found = list(known)
-    ports = {each.port for each in found}
-    served = {each.port for each in found if each.status == HEALTHY}
+    checks = list(known)
+    ports = {check.port for check in checks}
+    served = {check.port for check in checks if check.status == HEALTHY}
     if not served or ports - served:
         raise RestoreFailed(
             f"load balancer {name}: no healthy target after {seconds:.0f} s: {', '.join(missing)}",
-            "see that the ingress runs on these machines, and what the load balancer's check asks for",
+            "check that the ingress controller runs on these nodes and passes the load balancer's health check",
         )
 
 
 def _any_answer(url: str, addresses: Sequence[str]) -> str:
-    """What is wrong at each of the addresses; empty where the URL is answered at one of them."""
-    said = []
+    """Return the errors from all addresses, or an empty string if the URL is healthy at any of them."""
+    problems = []
     for address in addresses:
         problem = endpoints.problem(url, address)
         if not problem:
             return ""
-        said.append(problem)
-    return "; ".join(said) or f"{url}: no address is known to ask"
+        problems.append(problem)
+    return "; ".join(problems) or f"{url}: no address to connect to"
 
 
 def _by_kind(addresses: Iterable[str]) -> list[tuple[str, tuple[str, ...]]]:
-    listed = list(addresses)
-    found = [(kind, tuple(each for each in listed if family(each) == version)) for kind, version in _KINDS.items()]
-    return [(kind, values) for kind, values in found if values]
+    candidates = list(addresses)
+    groups = [(kind, tuple(address for address in candidates if family(address) == version)) for kind, version in _KINDS.items()]
+    return [(kind, values) for kind, values in groups if values]
 
 
 def _run(argv: Sequence[str]) -> None:
-    """Run the user's command that changes a record."""
     try:
-        done = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ)  # it may need the user's own variables
+        result = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ)  # may need the user's credentials
     except (OSError, DeadlineExceeded) as error:
-        raise RestoreFailed(f"{argv[0]}: {error}") from None
-    if done.status != 0:
-        raise RestoreFailed(f"{argv[0]} ended with status {done.status}: {process.tail(done.stderr)}")
+        raise RestoreFailed(f"{argv[0]}: {error}") from error
+    if result.status != 0:
+        raise RestoreFailed(f"{argv[0]} exited with status {result.status}: {process.tail(result.stderr)}")

@@ -1,7 +1,7 @@
-"""The machines of a rebuild, for all its steps: what the steps ``server NAME`` left, and the ways to them.
+"""SSH access to the machines of a restore.
 
-The plan calls a machine as the configuration does. What the provider calls it, which is its name in the new cluster,
-its addresses and its host keys are in the result of its step ``server NAME``.
+The plan identifies a machine by its configured name. The result of its ``server`` step holds its addresses, its host
+keys, and its name at the provider, which is also its node name in the new cluster.
 """
 
 from __future__ import annotations
@@ -33,16 +33,11 @@ if TYPE_CHECKING:
 
 _SECONDS = 30.0
 _ROOT = "root"
-"""In whose account a provider puts the keys that may log in."""
+"""The account for which providers authorize SSH keys."""
 
 
 class Machines:
-    """Made once for an attempt at a restore; leaving it closes the connections. Safe to use from several threads.
-
-    Args:
-        plan: of the restore.
-        config: the configuration, of which ``clusters.T.ssh`` says how machines are logged in to.
-    """
+    """The machines of a restore. A thread-safe context manager that closes their SSH connections on exit."""
 
     def __init__(self, plan: Plan, config: Config) -> None:
         self._steps = made_by(plan)
@@ -65,7 +60,7 @@ class Machines:
 
     @property
     def steps(self) -> Mapping[str, Step]:
-        """The steps ``server NAME`` by the machines' names, the first server first."""
+        """The ``server`` steps by machine name, starting with the first server."""
         return self._steps
 
     @property
@@ -74,37 +69,33 @@ class Machines:
         return next(iter(self._steps))
 
     def public_keys(self) -> tuple[str, ...]:
-        """The public halves of the keys that new machines let in; the private ones stay with OpenSSH.
-
-        Raises:
-            ConfigurationError: none is configured, or its public half is not to be had.
-        """
+        """Return the public keys to authorize on new servers, or raise ``ConfigurationError``."""
         return (public_key(self._section, self.ssh),) if self._makes else ()
 
     def made(self, name: str, call: Call) -> Server:
-        """What the step ``server NAME`` left, which is done."""
+        """Return the provider's server. The machine's ``server`` step must be done."""
         return from_result(self._result(name, call))
 
     def node(self, name: str, call: Call) -> Node:
-        """The way to a machine whose step ``server NAME`` is done; connected to when first used."""
+        """Return a lazy connection to a machine whose ``server`` step is done."""
         return self.way_to(name, self.made(name, call))
 
     def machine(self, name: str, call: Call) -> Machine:
-        """A machine as k3s on it has to know it; its step ``server NAME`` is done, and the first server's is."""
+        """Return a machine's node settings. Its own and the first server's ``server`` steps must be done."""
         return machine_of(self._steps, name, call.results)
 
     def addresses(self, results: Mapping[str, Mapping[str, Any]]) -> frozenset[str]:
-        """All addresses of the machines that are there so far, by what steps have left."""
+        """Return all addresses of the machines provisioned so far."""
         steps = (f"{rebuild_plan.MAKE} {name}" for name in self._steps)
-        made = [from_result(results[step]) for step in steps if step in results]
-        return frozenset(address for each in made for address in (each.address, *each.public, *each.private))
+        servers = [from_result(results[step]) for step in steps if step in results]
+        return frozenset(address for server in servers for address in (server.address, *server.public, *server.private))
 
     def way_to(self, name: str, server: Server) -> Node:
-        """The way to a machine, which is believed by ``server.host_keys`` from now on, or by the user's known_hosts."""
+        """Return a lazy connection that trusts ``server.host_keys`` or, without any, the user's known_hosts."""
         with self._lock:
             ssh = self._trusting(name, server)
             if name not in self._nodes:
-                # Who made the machine knows that it is not this one, whatever its address.
+                # A newly created server is never the local machine, whatever its address.
                 node = SshNode(server.name, server.address, ssh) if self._makes else reach(name, server.address, ssh)
                 if isinstance(node, SshNode):
                     self._cleanup.callback(node.close)
@@ -115,23 +106,23 @@ class Machines:
         return call.results[f"{rebuild_plan.MAKE} {name}"]
 
     def _trusting(self, name: str, server: Server) -> Ssh:
-        """How the server is logged in to; its host keys stand in a file of this attempt, public halves alone."""
+        """Write the server's host keys to a temporary known_hosts file and return SSH settings that use it."""
         if not server.host_keys:
             return self.ssh
         path = self._directory / f"{name}.known_hosts"
         others = self._known_others(path, server) if self.ssh.jump else ""
-        written = path.with_suffix(".new")
-        written.write_text(server.known_hosts(self.ssh.port or SSH_PORT) + others)
-        written.replace(path)
+        temporary = path.with_suffix(".new")
+        temporary.write_text(server.known_hosts(self.ssh.port or SSH_PORT) + others)
+        temporary.replace(path)
         return self.ssh.model_copy(update={"known_hosts": path})
 
     def _known_others(self, beside: Path, server: Server) -> str:
-        """The user's known_hosts, for the hosts on the way, without what it says of an earlier one of this address."""
-        known = self.ssh.known_hosts or Path("~/.ssh/known_hosts").expanduser()
-        if not known.exists():
+        """Return the user's known_hosts, needed for jump hosts, without stale entries for the server's address."""
+        user_file = self.ssh.known_hosts or Path("~/.ssh/known_hosts").expanduser()
+        if not user_file.exists():
             return ""
         copy = beside.with_suffix(".others")
-        copy.write_bytes(known.read_bytes() + b"\n")
+        copy.write_bytes(user_file.read_bytes() + b"\n")
         port = self.ssh.port or SSH_PORT
         host = server.address if port == SSH_PORT else f"[{server.address}]:{port}"
         process.run(
@@ -141,57 +132,45 @@ class Machines:
 
 
 def made_by(plan: Plan) -> dict[str, Step]:
-    """A plan's steps ``server NAME`` by the machines' names, the first server first. Pure."""
+    """Return the plan's ``server`` steps by machine name, starting with the first server."""
     return {step.details["name"]: step for step in plan.steps if step.action == rebuild_plan.MAKE}
 
 
 def machine_of(steps: Mapping[str, Step], name: str, results: Mapping[str, Mapping[str, Any]]) -> Machine:
-    """A machine as k3s on it has to know it. Pure.
-
-    Args:
-        steps: see ``made_by``.
-        name: the machine's.
-        results: what steps left, by their ids: this machine's and the first server's are done.
-    """
+    """Build a machine's node settings from its own and the first server's step results."""
     first = next(iter(steps))
-    own, joined = results[f"{rebuild_plan.MAKE} {name}"], results[f"{rebuild_plan.MAKE} {first}"]
+    result, first_result = results[f"{rebuild_plan.MAKE} {name}"], results[f"{rebuild_plan.MAKE} {first}"]
     return Machine(
-        own["provider_name"],
+        result["provider_name"],
         steps[name].details["role"],
-        tuple(own["internal"]),
-        tuple(own["external"]),
-        own["interface"],
-        "" if name == first else joined["internal"][0],
-        own.get("provider_id", ""),  # a restore that an earlier version began has none
+        tuple(result["internal"]),
+        tuple(result["external"]),
+        result["interface"],
+        "" if name == first else first_result["internal"][0],
+        result.get("provider_id", ""),  # missing in older journals
     )
 
 
 def way(target: Ssh, cluster: Ssh, *, makes: bool) -> Ssh:
-    """How new machines are logged in to: as the target says, else as the cluster that is backed up is. Pure.
+    """Return the target's SSH settings, falling back to those of the backed-up cluster.
 
-    A machine that is made is a fresh one: only the key, and the host on the way there, are as they were.
-
-    Args:
-        target: ``clusters.T.ssh``.
-        cluster: ``cluster.ssh``.
-        makes: whether the machines are made, so that it is known whose account the key is put into.
+    Servers that drkit creates inherit only the key, known_hosts and jump host, and their user defaults to root.
     """
     if any(value is not None for _, value in target):
-        said = target
+        settings = target
     else:
-        said = Ssh(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump) if makes else cluster
-    return said.model_copy(update={"user": _ROOT}) if makes and said.user is None else said
+        settings = Ssh(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump) if makes else cluster
+    return settings.model_copy(update={"user": _ROOT}) if makes and settings.user is None else settings
 
 
 def public_key(section: str, ssh: Ssh) -> str:
-    """The public half of the key that new machines let in.
+    """Return the public key to authorize on new servers.
 
     Args:
-        section: the target's, as ``clusters.NAME``.
-        ssh: how they are logged in to; see ``way``.
+        section: the target's configuration key, ``clusters.NAME``, for messages.
 
     Raises:
-        ConfigurationError: none is configured, or its public half is not to be had.
+        ConfigurationError: no key is configured, or the public key cannot be read.
     """
     if ssh.key is None:
         raise ConfigurationError(
@@ -202,26 +181,26 @@ def public_key(section: str, ssh: Ssh) -> str:
 
 
 def public_half(key: Path, section: str) -> str:
-    """The public half of a private key: the file beside it, or what OpenSSH makes of a key without a passphrase.
+    """Read the ``.pub`` file of a private key, or derive the public key if there is no passphrase.
 
     Raises:
-        ConfigurationError: there is none.
+        ConfigurationError: neither is possible.
     """
-    beside = key.with_name(f"{key.name}.pub")
-    if beside.is_file():
-        return beside.read_text(errors="replace").strip()
+    public_file = key.with_name(f"{key.name}.pub")
+    if public_file.is_file():
+        return public_file.read_text(errors="replace").strip()
     argv = ["ssh-keygen", "-y", "-P", "", "-f", str(key)]
-    done = process.run(argv, deadline=_SECONDS, env=process.clean_environment())
-    if done.status != 0:
+    result = process.run(argv, deadline=_SECONDS, env=process.clean_environment())
+    if result.status != 0:
         raise ConfigurationError(
-            f"{section}: {key}: its public half is not to be had: {process.tail(done.stderr)}",
-            f"put it beside the key, as {beside.name}",
+            f"{section}: {key}: cannot read the public key: {process.tail(result.stderr)}",
+            f"save the public key next to the private key as {public_file.name}",
         )
-    return done.stdout.decode(errors="replace").strip()
+    return result.stdout.decode(errors="replace").strip()
 
 
 def to_result(server: Server, machine: Machine) -> dict[str, Any]:
-    """What a step ``server NAME`` leaves. Pure."""
+    """Serialize the result of a ``server`` step."""
     return {
         "provider_name": server.name,
         "stands_for": server.was,
@@ -239,7 +218,7 @@ def to_result(server: Server, machine: Machine) -> dict[str, Any]:
 
 
 def from_result(result: Mapping[str, Any]) -> Server:
-    """The server of such a result. Pure."""
+    """Return the server described by the result of a ``server`` step."""
     return Server(
         result["provider_name"],
         result["stands_for"],

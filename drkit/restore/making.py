@@ -1,7 +1,7 @@
-"""The actions that make machines, and what is seen before the first of them: ``network``, ``server``, ``mark``.
+"""The plan actions that provision servers (``network``, ``server``, ``mark``) and their preflight checks.
 
-Each may be called again after drkit was killed in its middle, and ends the same: what was made carries the restore's
-id.
+The actions are idempotent, because every created resource is labeled with the restore id. They also report which
+external settings still refer to the old addresses.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ if TYPE_CHECKING:
     from drkit.restore.ground import Ground
 
 BOOT_SECONDS = 600.0
-"""From a server that the provider calls running to one that lets drkit in, and has its private address."""
+"""How long a running server may take to accept SSH and get its private address."""
 _ASK_SECONDS = 30.0
 _AGAIN_SECONDS = 1.0
 
 
 class Making:
-    """The actions, for one attempt at a restore."""
+    """The actions that create the network and the servers."""
 
     def __init__(self, ground: Ground) -> None:
         self._ground = ground
 
     def actions(self) -> Mapping[str, Action]:
-        """Them, by their names."""
+        """Return the actions by name."""
         return {
             rebuild_plan.NETWORK: Action(self.network, again=True),
             rebuild_plan.MAKE: Action(self.server),
@@ -52,151 +52,143 @@ class Making:
         }
 
     def preflight(self, restore: str, *, vouched: bool, results: Mapping[str, Mapping[str, Any]] | None = None) -> None:
-        """See that what is wanted can be had, and that nobody lives where it shall be. Nothing is changed.
+        """Check that the resources are available and that the old cluster is not in the way.
 
         Args:
-            restore: the restore's id.
-            vouched: the user says that the old cluster is dead.
-            results: what the steps of earlier attempts have left.
+            confirmed_dead: skip the check of the old cluster.
+            results: the step results of earlier attempts.
 
         Raises:
-            PreflightFailed: it cannot be had; a given host has another version of k3s; or the old cluster lives, and
-                nothing here can keep it from serving.
-            TargetNotEmpty: k3s has run on a given host, or it is another restore's.
-            ConfigurationError: what is wanted contradicts itself.
-            ProviderFailed: the provider does not answer.
+            PreflightFailed: a resource is unavailable, an existing host has an incompatible k3s, or the old cluster is
+                alive and cannot be fenced.
+            TargetNotEmpty: k3s has run on an existing host, or another restore owns it.
+            ConfigurationError: the target's settings contradict each other.
+            ProviderFailed: the provider does not respond.
         """
-        ground = self._ground
-        for note in ground.provider.check(ground.wanted):
-            ground.means.reporter.note(note)
-        if ground.provider.name == SSH:
+        infra = self._ground
+        for note in infra.provider.check(infra.wanted):
+            infra.means.reporter.note(note)
+        if infra.provider.name == SSH:
             self._see_hosts(restore)
-        balancer = ground.wanted.balancer
-        if not (vouched or ground.wanted.expires):
-            # Else the old machines are switched off: before the new ones are made, or when the data is there.
-            at_once = not ground.replace and balancer is not None and balancer.by_cluster
-            ground.see_dead(results or {}, at_once=at_once)
+        balancer = infra.wanted.balancer
+        if not (vouched or infra.wanted.expires):
+            # In all other cases the fence step powers the old servers off in time.
+            must_be_off = not infra.replace and balancer is not None and balancer.by_cluster
+            infra.see_dead(results or {}, at_once=must_be_off)
 
     def _see_hosts(self, restore: str) -> None:
-        ground = self._ground
-        planned = (each for each in ground.means.plan.steps if each.action == rebuild_plan.K3S)
-        versions = {each.details["name"]: str(each.details["version"]) for each in planned}
-        for name, step in ground.machines.steps.items():
-            node = ground.machines.way_to(name, ground.provider.server(ground.wanted, ground.name_of(name)))
+        infra = self._ground
+        planned = (step for step in infra.means.plan.steps if step.action == rebuild_plan.K3S)
+        versions = {step.details["name"]: str(step.details["version"]) for step in planned}
+        for name, step in infra.machines.steps.items():
+            node = infra.machines.way_to(name, infra.provider.server(infra.wanted, infra.name_of(name)))
             try:
                 hosts.see_free(node, restore)
                 program.see_version(node, step.details["role"], versions.get(name, ""))
             except (NodeUnreachable, DeadlineExceeded) as error:
                 hint = error.hint if isinstance(error, NodeUnreachable) else ""
-                raise PreflightFailed(f"{error}; nothing was touched", hint) from None
+                raise PreflightFailed(f"{error}; nothing was changed", hint) from error
 
     def network(self, call: Call) -> dict[str, Any]:
-        """What servers stand on: made, or adopted where it is there."""
-        things = self._ground.provider.foundation(self._ground.wanted)
-        for thing in things:
-            if thing.became == ADOPTED:
-                call.note(f"{thing.kind} {thing.name}: was there, and is adopted")
-            elif thing.kind == "network" and _has_cloud_controller(self._ground.topology):
+        """Create or adopt the resources that the servers share."""
+        resources = self._ground.provider.foundation(self._ground.wanted)
+        for resource in resources:
+            if resource.became == ADOPTED:
+                call.note(f"{resource.kind} {resource.name}: already exists and is adopted")
+            elif resource.kind == "network" and _has_cloud_controller(self._ground.topology):
                 call.warn(
-                    f"the network {thing.name} is a new one: Hetzner's cloud controller, without which nodes get no"
-                    " pods, finds it and its token in the Secret kube-system/hcloud; change that as soon as the API"
-                    " answers"
+                    f"the network {resource.name} is new: update the network and token in the Secret kube-system/hcloud"
+                    " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"
                 )
-        return {"things": [{"kind": each.kind, "name": each.name, "became": each.became} for each in things]}
+        return {"things": [{"kind": resource.kind, "name": resource.name, "became": resource.became} for resource in resources]}
 
     def server(self, call: Call) -> dict[str, Any]:
-        """One machine: there, answering over SSH with a host key of its own, and known by its addresses."""
-        ground, name = self._ground, call.step.details["name"]
-        made = ground.provider.server(ground.wanted, ground.name_of(name))
-        node = ground.machines.way_to(name, made)
-        until = time.monotonic() + BOOT_SECONDS
-        _wait_for(node, until)
+        """Create or adopt one server, wait for SSH, pin its host key and determine its addresses."""
+        infra, name = self._ground, call.step.details["name"]
+        created = infra.provider.server(infra.wanted, infra.name_of(name))
+        node = infra.machines.way_to(name, created)
+        deadline = time.monotonic() + BOOT_SECONDS
+        _wait_for(node, deadline)
 
-        def believe(server: Server) -> None:
-            ground.machines.way_to(name, server)
+        def trust(server: Server) -> None:
+            infra.machines.way_to(name, server)
 
-        settled = hostkeys.settle(ground.provider, made, node, believe)
-        machine = _placed(node, call.step.details["role"], settled, until)
-        before = ground.old_addresses(name)
-        for line in reissue.of_machine(call.step.details["node"], before, machine.addresses):
+        trusted = hostkeys.settle(infra.provider, created, node, trust)
+        machine = _placed(node, call.step.details["role"], trusted, deadline)
+        old_addresses = infra.old_addresses(name)
+        for line in reissue.of_machine(call.step.details["node"], old_addresses, machine.addresses):
             call.reissue(line)
-        known = {*before, *ground.old_interfaces(name)}
-        for line in reissue.of_firewalls(ground.wanted.firewalls, call.step.details["node"], known, machine.addresses):
+        all_old_addresses = {*old_addresses, *infra.old_interfaces(name)}
+        for line in reissue.of_firewalls(infra.wanted.firewalls, call.step.details["node"], all_old_addresses, machine.addresses):
             call.warn(line)
-        if name == ground.machines.first:
-            for line in reissue.of_cluster(ground.means.plan.mode, machine.addresses):
+        if name == infra.machines.first:
+            for line in reissue.of_cluster(infra.means.plan.mode, machine.addresses):
                 call.reissue(line)
-        return to_result(settled, machine)
+        return to_result(trusted, machine)
 
     def mark(self, call: Call) -> None:
-        """The restore's id on a machine; refused where k3s has run, unless it is there."""
+        """Claim a machine for this restore, unless k3s has run on it before."""
         hosts.mark(self._ground.machines.node(call.step.details["name"], call), call.restore)
 
 
 def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
-    """Whether Hetzner's cloud controller looked after the old nodes: it gives them their ``providerID``."""
-    return any(str(each.get("provider_id", "")).startswith("hcloud://") for each in topology.get("nodes") or ())
+    """Return whether Hetzner's cloud controller managed the old nodes, as their ``providerID`` shows."""
+    return any(str(node.get("provider_id", "")).startswith("hcloud://") for node in topology.get("nodes") or ())
 
 
 def _wait_for(node: Node, until: float) -> None:
-    """Wait until a machine lets drkit in."""
     while True:
         try:
             node.run(["true"], deadline=_ASK_SECONDS)
         except (NodeUnreachable, DeadlineExceeded) as error:
             if time.monotonic() > until:
                 raise RestoreFailed(
-                    f"{node.name} is there, and did not let drkit in within {BOOT_SECONDS:.0f} s: {error}",
-                    "look at its console; it is asked again with --resume, or made again after --destroy",
-                ) from None
+                    f"{node.name} exists, but SSH login did not succeed within {BOOT_SECONDS:.0f} s: {error}",
+                    "check the server's console, then retry with --resume or start over after --destroy",
+                ) from error
             process.pause(_AGAIN_SECONDS)
         else:
             return
 
 
 def _placed(node: Node, role: Any, server: Server, until: float) -> Machine:
-    """The machine as the cluster has to know it; its private interface may come up after its public one."""
+    """Wait for the server's private interface, which may come up after the public one."""
     while True:
         try:
             host = nodes.look(node)
         except SourceFailed as error:
-            raise RestoreFailed(error.message, error.hint) from None
-        there = placed(server, role, host)
-        if there is not None:
-            return there
+            raise RestoreFailed(error.message, error.hint) from error
+        new_node = placed(server, role, host)
+        if new_node is not None:
+            return new_node
         if time.monotonic() > until:
             raise RestoreFailed(
                 f"{node.name}: none of its interfaces has the address {', '.join(server.private)}",
-                "its image has to take the private network's address by DHCP, as Hetzner's own images do",
+                "use an image that configures the private network through DHCP, as Hetzner's images do",
             )
         process.pause(_AGAIN_SECONDS)
 
 
 def placed(server: Server, role: Any, host: Mapping[str, Any]) -> Machine | None:
-    """The addresses by which a cluster's machines know this one. Pure.
+    """Choose a new node's addresses, or return None if its internal address is not on an interface yet.
 
     Args:
-        server: as the provider has it.
         role: ``server`` or ``agent``.
-        host: what it says of itself; see ``drkit.topology.nodes.look``.
-
-    Returns:
-        Nothing where the private address that the provider says is on no interface yet.
+        host: the interfaces and routes that the machine reports.
     """
-    own = {address.partition("/")[0]: str(each["name"]) for each in host["interfaces"] for address in each["addresses"]}
-    inside = tuple(_one_of_each(server.private))
-    if inside and inside[0] not in own:
+    interfaces = {address.partition("/")[0]: str(link["name"]) for link in host["interfaces"] for address in link["addresses"]}
+    internal = tuple(_one_of_each(server.private))
+    if internal and internal[0] not in interfaces:
         return None
-    if not inside:
-        inside = tuple(_one_of_each(each for each in server.public if each in own)) or _by_the_way_out(host, own)
-    if not inside:
+    if not internal:
+        internal = tuple(_one_of_each(address for address in server.public if address in interfaces)) or _by_the_way_out(host, interfaces)
+    if not internal:
         return None
-    outside, interface = tuple(_one_of_each(server.public)), own[inside[0]]
-    return Machine(server.name, role, inside, outside, interface, provider_id=server.provider_id)
+    external, interface = tuple(_one_of_each(server.public)), interfaces[internal[0]]
+    return Machine(server.name, role, internal, external, interface, provider_id=server.provider_id)
 
 
 def _one_of_each(addresses: Iterable[str]) -> Iterator[str]:
-    """The first address of each family."""
     seen: set[int] = set()
     for address in addresses:
         kind = family(address)
@@ -206,6 +198,6 @@ def _one_of_each(addresses: Iterable[str]) -> Iterator[str]:
 
 
 def _by_the_way_out(host: Mapping[str, Any], own: Mapping[str, str]) -> tuple[str, ...]:
-    """The address of the interface that leads outside: what k3s takes by itself (``--node-ip``)."""
-    out = next((each.get("dev") for each in host["routes"] if each.get("dst") == "default"), None)
-    return tuple(_one_of_each(address for address, interface in own.items() if interface == out))
+    """Return the addresses of the default route's interface, which k3s uses if ``--node-ip`` is unset."""
+    device = next((route.get("dev") for route in host["routes"] if route.get("dst") == "default"), None)
+    return tuple(_one_of_each(address for address, interface in own.items() if interface == device))

@@ -1,4 +1,7 @@
-"""The API of the cluster that is brought back, as its administrator: what proves who that is stays in memory."""
+"""Admin access to the restored cluster's API, and the requests that bring its nodes and workloads up.
+
+The admin credentials are read over SSH and kept in memory only.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Way(NamedTuple):
-    """A server of the cluster, its address as seen from here, and where its kubeconfig is there."""
+    """A k3s server, its address as seen from this machine, and the path of its kubeconfig."""
 
     node: Node
     address: str
@@ -35,14 +38,14 @@ class Way(NamedTuple):
 
 
 class NewCluster:
-    """Made once for an attempt. Safe to use from several threads.
+    """A lazily opened admin connection to the target cluster. Thread-safe.
 
-    The API is reached directly if that is safe (``Way.direct``) and its port answers, otherwise through SSH.
+    The API is reached directly if that is safe (``ApiHost.direct``) and its port is open, otherwise through SSH.
 
     Args:
-        way: to the first server, whose k3s runs when it is asked for.
-        stack: ends the ways through SSH.
-        lives: others may work on it as well: its Lease is held from the first time on that it is asked for.
+        locate: returns the first server. It is called only once k3s is running there.
+        stack: closes the SSH tunnels.
+        needs_lease: the cluster is live, so acquire its lease on first use.
     """
 
     def __init__(self, way: Callable[[Call], Way], stack: ExitStack, *, lives: bool) -> None:
@@ -53,41 +56,41 @@ class NewCluster:
         self._held: lease.Holding | None = None
 
     def api(self, call: Call) -> HttpApi:
-        """It. Nothing is asked of it yet.
+        """Return the API client, reconnecting if the SSH tunnel has dropped.
 
         Raises:
             RestoreFailed: the server has no kubeconfig.
-            NodeUnreachable: the server does not answer.
-            ClusterBusy: a drill, or somebody else's restore, is at work there, or has been meanwhile.
+            NodeUnreachable: the server does not respond.
+            ClusterBusy: a drill or another restore holds the lease, or has taken it over.
         """
         with self._lock:
-            is_cut = self._through is not None and not answers(*self._through)
-            if self._api is None or is_cut:
+            tunnel_is_down = self._through is not None and not answers(*self._through)
+            if self._api is None or tunnel_is_down:
                 access, self._through = reached(self._way(call), self._stack)
                 if self._held is not None:
                     self._held.go_on(connect(access, PROMPT))
                 elif self._to_hold:
-                    held = lease.hold(connect(access, PROMPT), f"restore {call.restore}", say=call.note)
-                    self._held = self._stack.enter_context(held)
+                    acquisition = lease.hold(connect(access, PROMPT), f"restore {call.restore}", say=call.note)
+                    self._held = self._stack.enter_context(acquisition)
                 self._api = connect(access, ALONE)
             if self._held is not None and self._held.lost:
                 raise ClusterBusy(
-                    "this restore does nothing more in the cluster, whose lease was lost while it worked there: "
+                    "the restore stopped because the cluster's lease was lost: "
                     + self._held.lost,
-                    "wait until nobody else works on the cluster",
+                    "wait until no other drill or restore is using the cluster",
                 )
             return self._api
 
 
 def reached(way: Way, stack: ExitStack) -> tuple[Access, tuple[str, int] | None]:
-    """How the API is asked, and host and port here that lead through SSH to it, where it is not reached directly.
+    """Return the admin credentials and, if an SSH tunnel had to be opened, its local host and port.
 
     Raises:
         RestoreFailed: the server has no kubeconfig.
-        NodeUnreachable: the server does not answer.
+        NodeUnreachable: the server does not respond.
     """
-    host, port, through = way.address, api_port(way.node.read(way.kubeconfig) or b""), None
+    host, port, tunnel = way.address, api_port(way.node.read(way.kubeconfig) or b""), None
     if not (way.direct and answers(host, port)):
-        host, port = through = stack.enter_context(way.node.forward("127.0.0.1", port))
-    shown = f"[{host}]" if ":" in host else host
-    return machine.access(way.node, way.kubeconfig, f"https://{shown}:{port}"), through
+        host, port = tunnel = stack.enter_context(way.node.forward("127.0.0.1", port))
+    url_host = f"[{host}]" if ":" in host else host
+    return machine.access(way.node, way.kubeconfig, f"https://{url_host}:{port}"), tunnel

@@ -29,17 +29,12 @@ if TYPE_CHECKING:
 
 DATASTORE = "datastore"
 _AT_ONCE = 4
-"""Archives that are read side by side."""
 
 
 class NodeSetups:
-    """Made once for an attempt; safe to use from several threads. What it reads is secret, and stays in memory.
+    """Reads the old nodes' files and derives each new node's configuration from them. Thread-safe.
 
-    Args:
-        plan: of the restore.
-        vaults: by name.
-        sources: those that the plan draws on, with their details, by name.
-        machines: the ways to them.
+    The files contain secrets and are kept in memory only.
     """
 
     def __init__(
@@ -50,42 +45,38 @@ class NodeSetups:
         self._fresh = plan.mode == MANIFESTS
         self._lock = threading.RLock()
         self.topology: Mapping[str, Any] = {}
-        """The document of the source ``topology``, once ``olds`` has read it."""
+        """The backed-up topology, available after the first call of ``old_nodes``."""
         self._olds: dict[str, Old] = {}
         self._made: dict[str, Rewritten] = {}
 
     def olds(self) -> dict[str, Old]:
-        """What each machine takes the place of, by the machines' names.
+        """Return the old node that each machine replaces, by machine name.
 
         Raises:
-            VerificationFailed: what is in the vault is not what was sealed.
+            VerificationFailed: an archive does not match its checksum.
         """
         with self._lock:
             if not self._olds:
                 with ThreadPoolExecutor(_AT_ONCE, "files") as pool:
-                    reading = pool.submit(topology, self._vaults, self._sources.get(TOPOLOGY))
+                    future = pool.submit(topology, self._vaults, self._sources.get(TOPOLOGY))
                     sources = {str(step.details["source"]) for step in self._steps.values() if "source" in step.details}
                     archives = dict(zip(sources, pool.map(self._files, sources), strict=True))
-                self.topology = reading.result()
+                self.topology = future.result()
                 self._olds = {name: taken_over(step, self.topology, archives) for name, step in self._steps.items()}
             return self._olds
 
     def token(self) -> str:
-        """The token that opens the datastore's identity.
-
-        Raises:
-            WrongKey: no server's token in the recovery set does.
-        """
-        olds = self.olds()
-        servers = [olds[name] for name, step in self._steps.items() if step.details["role"] == SERVER]
+        """Return the token that decrypts the datastore's bootstrap data, or raise ``WrongKey``."""
+        old_nodes = self.olds()
+        servers = [old_nodes[name] for name, step in self._steps.items() if step.details["role"] == SERVER]
         return kept.cluster_token(servers, self._sources[DATASTORE].details["bootstrap"])
 
     def settings(self) -> k3s.Settings:
-        """What k3s was told on the node that the first server takes the place of."""
+        """Return the k3s settings of the node that the first server replaces."""
         return k3s.settings({path: file.content for path, file in self.olds()[self._machines.first].files.items()})
 
     def missing_files(self) -> list[str]:
-        """Return a warning for each file that a node's settings name and its archive does not hold."""
+        """Return a warning for each file that a node's settings refer to but that was not backed up."""
         warnings = []
         for name, old in self.olds().items():
             contents = {path: file.content for path, file in old.files.items()}
@@ -94,10 +85,10 @@ class NodeSetups:
         return warnings
 
     def of(self, name: str, call: Call) -> Rewritten:
-        """What a machine gets; the steps ``server NAME`` and ``mark NAME`` of all of them are done.
+        """Return a machine's configuration. The ``server`` and ``mark`` steps of all machines must be done.
 
         Raises:
-            SourceFailed: the old node's files cannot be understood.
+            SourceFailed: the old node's files cannot be parsed.
         """
         with self._lock:
             if name not in self._made:
@@ -106,12 +97,12 @@ class NodeSetups:
             return self._made[name]
 
     def network_is_applied(self, call: Call) -> bool:
-        """Whether the pods' network comes with the objects, which a fresh cluster gets once all have joined."""
+        """Return whether the pod network is only installed with the manifests, after all nodes have joined."""
         return self._fresh and not self.of(self._machines.first, call).flannel
 
     def _rebuild(self, call: Call) -> Rebuild:
-        made = {name: self._machines.machine(name, call) for name in self._steps}
-        pairs = paired(self._steps, self.olds(), made)
+        new_nodes = {name: self._machines.machine(name, call) for name in self._steps}
+        pairs = paired(self._steps, self.olds(), new_nodes)
         if self._fresh:
             token = machine.fresh_token(self._machines.node(self._machines.first, call))
             return Rebuild(pairs, self._keeps_etcd(), token, fresh=True)
@@ -119,10 +110,9 @@ class NodeSetups:
         return Rebuild(pairs, kind == "embedded-etcd", self.token())
 
     def _keeps_etcd(self) -> bool:
-        """Whether a cluster that begins anew keeps its objects in an etcd of its own: where the old one did."""
         servers = sum(step.details["role"] == SERVER for step in self._steps.values())
-        told = self.settings()
-        return servers > 1 or told.cluster_init or bool(told.server)
+        original = self.settings()
+        return servers > 1 or original.cluster_init or bool(original.server)
 
     def _files(self, name: str) -> dict[str, File]:
         source = self._sources[name]
@@ -131,30 +121,29 @@ class NodeSetups:
 
 
 def set_up_by(plan: Plan) -> dict[str, Step]:
-    """A plan's steps ``files NAME`` by the machines' names. Pure."""
+    """Return the plan's ``files`` steps by machine name."""
     return {step.details["name"]: step for step in plan.steps if step.action == rebuild_plan.FILES}
 
 
 def taken_over(step: Step, topology: Mapping[str, Any], archives: Mapping[str, Mapping[str, File]]) -> Old:
-    """What a machine takes the place of, or the pattern that it is made by. Pure.
+    """Return the old node that a machine replaces or, for an additional machine, its template.
 
     Args:
-        step: the machine's step ``files NAME``.
-        topology: the document of the source ``topology``.
-        archives: the files that were sealed, by their sources.
+        step: the machine's ``files`` step.
+        archives: the backed-up files, by source name.
     """
     source, node = str(step.details.get("source", "")), str(step.details["node"])
     files = archives.get(source, {})
     if node:
         return old_node(topology, node, files)
-    pattern = old_node(topology, source.partition("/")[2], files)
-    return Old(step.details["name"], internal=pattern.internal, external=pattern.external, files=files)
+    template = old_node(topology, source.partition("/")[2], files)
+    return Old(step.details["name"], internal=template.internal, external=template.external, files=files)
 
 
 def paired(
     steps: Mapping[str, Step], olds: Mapping[str, Old], made: Mapping[str, Machine]
 ) -> tuple[tuple[Old, Machine], ...]:
-    """Each old node and its machine, as ``Rebuild`` takes them. Pure."""
-    # What more there is than there was stands for no node: its pattern's addresses are that node's machine's.
+    """Pair each old node with its replacement."""
+    # Additional machines come first, so that their template's addresses end up mapped to its real replacement.
     order = sorted(steps, key=lambda name: bool(steps[name].details["node"]))
     return tuple((olds[name], made[name]) for name in order)

@@ -1,4 +1,4 @@
-"""Changes to objects of a cluster, decided in one place as plain values and made through the API in another."""
+"""API requests as plain values, so that pure functions can decide which changes to make."""
 
 from __future__ import annotations
 
@@ -14,15 +14,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Operation:
-    """One request. Each may be made twice, and one whose object is gone is done.
+    """An idempotent API request. Patching or deleting a missing object counts as success.
 
     Attributes:
-        verb: what is asked of the API.
-        path: where.
-        about: the object, for people.
-        content: the object or the merge patch.
-        uid: of the object to patch or delete; another that has its name by now is left alone. Empty where it may be
-            any object of that name.
+        description: the object's kind and name, for messages.
+        content: the object to apply, or the merge patch.
+        uid: if set, a newer object with the same name is left unchanged.
     """
 
     verb: Literal["apply", "patch", "delete"]
@@ -33,11 +30,11 @@ class Operation:
 
 
 def perform(api: Api, operation: Operation) -> None:
-    """Make one request.
+    """Send an operation to the API server.
 
     Raises:
-        KubeUnreachable: the API does not answer; likewise below.
-        KubeRefused: it refuses; likewise below.
+        KubeUnreachable: the API server does not respond.
+        KubeRefused: the API server rejects the request.
     """
     content = operation.content or {}
     match operation.verb:
@@ -50,13 +47,13 @@ def perform(api: Api, operation: Operation) -> None:
 
 
 def patch(api: Api, path: str, content: Object, *, uid: str = "") -> bool:
-    """Merge into an object, and say whether it was there; ``uid`` as in ``Operation``."""
+    """Apply a merge patch and return whether the object (with ``uid``, if given) exists."""
     if uid:
         content = {**content, "metadata": {**content.get("metadata", {}), "uid": uid}}
     try:
         api.patch(path, content)
     except KubeRefused as error:
-        # A conflict without a uid is no word about the object: whatever the patch was for has not happened.
+        # Without a uid, a conflict does not mean that the object was replaced, only that the patch failed.
         if error.status == HTTPStatus.NOT_FOUND or (uid and error.status == HTTPStatus.CONFLICT):
             return False
         raise

@@ -1,4 +1,4 @@
-"""The declared patches (``patches``), put back into a cluster that a restore has made."""
+"""Reapplying the declared patches to a restored cluster."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 
 def apply_patches(api: Api, patches: Iterable[ObjectPatch | ChartPatch]) -> list[str]:
-    """Apply them all, and say to which objects. Comes to the same when it is done again.
+    """Apply the declared patches to a restored cluster and return the patched objects. Idempotent.
 
-    Others' fields are taken over: in a cluster that has just been made, nobody but drkit and k3s has set any.
+    Field ownership is forced, because only drkit and k3s have set fields in a new cluster.
 
     Raises:
-        ConfigurationError: one of them is of a kind that the cluster does not serve.
-        RestoreFailed: the API refuses one, or the object is not there.
+        ConfigurationError: the cluster does not serve the kind of a patch.
+        RestoreFailed: the API server rejects a patch, or the object does not exist.
     """
-    done = harden.apply(api, patches, take_over=True)
-    for each in drifted(done):
-        raise RestoreFailed(f"patches[{each.number}]: {each.what}: {each.why}")
-    return [each.what for each in done]
+    results = harden.apply(api, patches, take_over=True)
+    for result in drifted(results):
+        raise RestoreFailed(f"patches[{result.number}]: {result.what}: {result.why}")
+    return [result.what for result in results]

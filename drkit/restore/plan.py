@@ -1,4 +1,4 @@
-"""The plan for restoring databases: made without any I/O from what was sealed and what the target names."""
+"""Planning the steps that restore databases, without any I/O."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ CREATE = "create"
 LOAD = "load"
 SETTINGS = "settings"
 ANALYZE = "analyze"
-PROVE = "prove"
-PUBLISH = "publish"
+PROVE = "verify"
+PUBLISH = "rename-database"
 
 _TITLES = {
-    CREATE: "make the database aside, if it is not there",
-    LOAD: "load the dump: aside, or in one transaction",
-    ANALYZE: "collect the planner's statistics",
-    PROVE: "count, and compare with the descriptor's proof",
-    PUBLISH: "give the database its own name",
-    SETTINGS: "put back the database's own owner, privileges, settings and comment",
+    CREATE: "create a staging database, unless the database exists",
+    LOAD: "load the dump into the staging database, or in one transaction",
+    ANALYZE: "collect planner statistics",
+    PROVE: "count rows and compare with the backup's fingerprint",
+    PUBLISH: "give the staging database its final name",
+    SETTINGS: "restore the database's owner, privileges, settings and comment",
 }
 
 
 def bind(source: str, databases: Sequence[str]) -> str | None:
-    """The target's database for a source: of the same name, or of the source's last part (``…/docfast``)."""
+    """Return the target database that matches a source's name or its last component (``…/docfast``)."""
     name = source.partition("/")[2]
     if name in databases:
         return name
@@ -43,7 +43,7 @@ def bind(source: str, databases: Sequence[str]) -> str | None:
 
 
 def is_maintenance(source: str) -> bool:
-    """Whether a source is the database that every server of a cluster has for its own upkeep."""
+    """Return whether a source is the ``postgres`` maintenance database of a CloudNativePG cluster."""
     kind, *_, name = source.split("/")
     return kind == "database" and name == "postgres" and source.count("/") > 1
 
@@ -51,47 +51,44 @@ def is_maintenance(source: str) -> bool:
 def make(
     target: str, databases: Sequence[str], chosen: RecoverySet, roles_from: Sequence[Chosen], now: datetime
 ) -> Plan:
-    """The plan for restoring the databases of a recovery set.
+    """Return the plan that restores the databases of a recovery set.
 
     Args:
-        target: its name in the configuration.
         databases: the names of the target's databases.
-        chosen: what to restore.
-        roles_from: the sources with roles that belong to it.
-        now: the time, for ages.
+        roles_from: the ``globals`` sources that provide the roles.
 
     Raises:
-        PreflightFailed: the target has no place for a source.
+        PreflightFailed: a source matches no target database, or several sources match the same one.
     """
-    everything = [each for each in chosen.chosen if each.source.kind == "database"]
-    places = {each.source.name: bind(each.source.name, databases) for each in everything}
-    wanted = [each for each in everything if places[each.source.name] or not is_maintenance(each.source.name)]
-    # Asked for by name, it is a source without a place like any other.
-    wanted = wanted or everything
-    bound = {each.source.name: places[each.source.name] for each in wanted}
-    passed_over = places.keys() - bound.keys()
-    homeless = [name for name, database in bound.items() if database is None]
-    if homeless:
+    dumps = [item for item in chosen.chosen if item.source.kind == "database"]
+    matches = {item.source.name: bind(item.source.name, databases) for item in dumps}
+    included = [item for item in dumps if matches[item.source.name] or not is_maintenance(item.source.name)]
+    # If only the maintenance database was requested, report it as unmatched instead of skipping it.
+    included = included or dumps
+    destinations = {item.source.name: matches[item.source.name] for item in included}
+    skipped = matches.keys() - destinations.keys()
+    unmatched = [name for name, database in destinations.items() if database is None]
+    if unmatched:
         raise PreflightFailed(
-            f"target {target} has no database for {', '.join(homeless)} (it has: {', '.join(databases) or 'none'})",
+            f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
             f"add it to clusters.{target}.databases, or choose what to restore with --only",
         )
-    twice = sorted({str(database) for database in bound.values() if list(bound.values()).count(database) > 1})
-    if twice:
+    duplicates = sorted({str(database) for database in destinations.values() if list(destinations.values()).count(database) > 1})
+    if duplicates:
         raise PreflightFailed(
-            f"more than one source would go to {', '.join(twice)} of target {target}", "choose one of them with --only"
+            f"more than one source would go to {', '.join(duplicates)} of target {target}", "choose one of them with --only"
         )
-    all_roles = any(each.source.kind == "globals" for each in chosen.chosen)
+    all_roles = any(item.source.kind == "globals" for item in chosen.chosen)
     steps: list[Step] = []
-    for each in roles_from:
-        # One after the other: two servers may both have had a role of that name, and the first one's is made.
-        steps.append(roles_step(each.source.name, all_roles=all_roles, needs=tuple(step.id for step in steps[-1:])))
+    for item in roles_from:
+        # Run these in sequence: if two servers had a role with the same name, the first one wins.
+        steps.append(roles_step(item.source.name, all_roles=all_roles, needs=tuple(step.id for step in steps[-1:])))
     needs = tuple(step.id for step in steps)
-    sizes = {each.source.name: each.source.size for each in wanted}
-    for name, database in bound.items():
+    sizes = {item.source.name: item.source.size for item in included}
+    for name, database in destinations.items():
         steps += database_steps(name, str(database), sizes[name], needs)
-    warnings = [f"{name} is left out: target {target} has no database for it" for name in sorted(passed_over)]
-    return Plan(target, tuple(steps), drawn((*roles_from, *wanted), now), (*chosen.warnings, *warnings))
+    warnings = [f"{name} is skipped: target {target} has no database for it" for name in sorted(skipped)]
+    return Plan(target, tuple(steps), drawn((*roles_from, *included), now), (*chosen.warnings, *warnings))
 
 
 def owner_code_warnings(made: Plan, sources: Iterable[SourceEntry]) -> list[str]:
@@ -118,31 +115,30 @@ def owner_code_warnings(made: Plan, sources: Iterable[SourceEntry]) -> list[str]
 
 
 def drawn(sources: Iterable[Chosen], now: datetime) -> tuple[Drawn, ...]:
-    """What a restore draws on, each with its age."""
+    """Describe the selected sources for a plan, with their ages."""
     return tuple(
-        Drawn(each.source.name, each.point.id, round((now - each.point.created).total_seconds()), each.source.size)
-        for each in sources
+        Drawn(item.source.name, item.point.id, round((now - item.point.created).total_seconds()), item.source.size)
+        for item in sources
     )
 
 
 def roles_step(source: str, *, all_roles: bool, needs: tuple[str, ...] = ()) -> Step:
-    """The step that makes the roles of a source: all, or those that the databases of the plan need."""
+    """Return the step that creates a source's roles: all of them, or those that the databases need."""
     return Step(
-        f"{ROLES} {source}", ROLES, "make the roles that are missing", needs, {"source": source, "all": all_roles}
+        f"{ROLES} {source}", ROLES, "create missing roles", needs, {"source": source, "all": all_roles}
     )
 
 
 def database_steps(source: str, database: str, size: int, needs: tuple[str, ...]) -> list[Step]:
-    """The steps that bring one database back, its proof before its name.
+    """Return the steps that restore one database. It is verified before it gets its final name.
 
     Args:
-        source: what fills it.
-        database: what it is called in the target.
-        size: of the source, in bytes.
-        needs: the steps that come before all of them.
+        database: the database's name in the target.
+        size: the source's size in bytes.
+        needs: the ids of the steps that must finish first.
     """
     loaded = (f"{LOAD} {database}",)
-    after = {
+    dependencies = {
         CREATE: needs,
         LOAD: (f"{CREATE} {database}",),
         ANALYZE: loaded,
@@ -151,4 +147,4 @@ def database_steps(source: str, database: str, size: int, needs: tuple[str, ...]
         SETTINGS: (f"{PUBLISH} {database}",),
     }
     details = {"database": database, "source": source, "size": size}
-    return [Step(f"{action} {database}", action, title, after[action], details) for action, title in _TITLES.items()]
+    return [Step(f"{action} {database}", action, title, dependencies[action], details) for action, title in _TITLES.items()]

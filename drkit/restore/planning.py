@@ -1,4 +1,4 @@
-"""From the vaults to a plan: what is drawn on is chosen, descriptors are opened, and the pure planners are asked."""
+"""Turning a restore request into a plan: select sources, read their descriptors, and build the steps."""
 
 from __future__ import annotations
 
@@ -35,28 +35,28 @@ if TYPE_CHECKING:
 LATEST = "latest"
 _PARTS = "manifests/"
 _ANCHORS = {ETCD: "datastore", MANIFESTS: "manifests"}
-"""What a cluster comes out of, in each mode."""
-_NEVER_READ = {"size": "", "storage_class": "", "used_by": ("what was to be backed up and never was",)}
-"""A claim with a source that has no whole backup."""
+"""The source from which each mode rebuilds the cluster."""
+_NEVER_READ = {"size": "", "storage_class": "", "used_by": ("a workload whose volume backup never succeeded",)}
+"""Placeholder details for a claim that is configured as a source but has no complete backup."""
 _TOGETHER = frozenset({"manifests", "server-files", "topology"})
-"""Kinds that are taken from its point, where it has them."""
+"""Source kinds that are taken from the anchor's recovery point if it has them."""
 
 
 @dataclass(frozen=True)
 class Asked:
-    """What the user asks to be restored, as the command line has it.
+    """The command-line options of a restore.
 
     Attributes:
-        point: a point's id, or ``latest``.
-        at: the newest of each source at or before this time.
-        only: kinds and names; those that begin with ``manifests/`` mean objects of that source.
-        accept_incomplete: whether an incomplete point that is named will do, and a cluster without some of its images.
-        mode: ``etcd``, ``manifests``, or empty; of clusters alone, as all that follows.
-        namespaces: old and new names.
-        switch_off: whether what is left of the old cluster may be switched off.
-        lifetime: of a rehearsal, in seconds; 0 where the cluster is to live.
+        point: a recovery point id, or ``latest``.
+        at: use the newest backup of each source at or before this time.
+        only: source kinds and names. Entries that start with ``manifests/`` select individual objects.
+        accept_incomplete: accept an incomplete recovery point and unavailable images.
+        mode: ``etcd``, ``manifests``, or empty to choose automatically.
+        namespaces: pairs of old and new namespace names.
+        switch_off: the remaining servers of the old cluster may be powered off.
+        lifetime: the lifetime of a rehearsal in seconds; 0 for a real restore.
         from_vault: the only vault to read from, for the sources that are backed up to it.
-        expect_points: points that the vaults must list.
+        expect_points: recovery points that the vaults must list.
     """
 
     point: str = LATEST
@@ -79,65 +79,57 @@ class Asked:
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """The objects that are asked for one by one."""
-        return tuple(each.removeprefix(_PARTS) for each in self.only if each.startswith(_PARTS))
+        """The selectors of individually requested objects."""
+        return tuple(selector.removeprefix(_PARTS) for selector in self.only if selector.startswith(_PARTS))
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """What is asked for as ``drkit.points.select`` takes it."""
-        named = ("manifests" if each.startswith(_PARTS) else each for each in self.only)
-        return tuple(dict.fromkeys(named))
+        """The requested source kinds and names, with object selectors reduced to ``manifests``."""
+        names = ("manifests" if selector.startswith(_PARTS) else selector for selector in self.only)
+        return tuple(dict.fromkeys(names))
 
     def chosen(self, catalogue: Catalogue, only: tuple[str, ...], known: Configured | None = None) -> RecoverySet:
-        """The sources to draw on, and a warning for each problem of the catalogue that may hide newer ones.
+        """Select the sources to restore, with a warning for each catalog problem that may hide newer backups.
 
-        With ``known``, which the configuration says, what was there no more is left out; see ``recovery_set``.
+        If ``configured`` is given, sources that were removed from the cluster or the configuration are skipped.
 
         Raises:
-            NoSuchPoint: there are none.
-            PreflightFailed: the point is incomplete, and that was not accepted.
+            NoSuchPoint: no source matches.
+            PreflightFailed: the recovery point is incomplete and ``accept_incomplete`` is not set.
         """
         if self.point == LATEST:
             if not catalogue.points:
-                catalogue.find(LATEST)  # raises what is wrong
-            found = recovery_set(catalogue.points, at=self.at, only=only, known=known)
-            hiding = (problem.message.partition("\n")[0] for problem in catalogue.problems)
-            warnings = (f"there may be newer backups: {each}" for each in hiding)
-            missing = freshness.warnings(catalogue.missing, found.chosen, self.at, only)
-            return RecoverySet(found.chosen, (*warnings, *missing, *found.warnings))
+                catalogue.find(LATEST)  # raises the error that explains the empty catalog
+            selection = recovery_set(catalogue.points, at=self.at, only=only, known=known)
+            problems = (problem.message.partition("\n")[0] for problem in catalogue.problems)
+            warnings = (f"there may be newer backups: {problem}" for problem in problems)
+            missing = freshness.warnings(catalogue.missing, selection.chosen, self.at, only)
+            return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
         return exactly(catalogue.find(self.point), only=only, accept_incomplete=self.accept_incomplete)
 
     def beside(self, catalogue: Catalogue) -> RecoverySet:
-        """All that may be drawn on for what is asked for: of a point that lacks something else, what is whole.
+        """Return all usable sources, including supporting ones such as roles that were not requested.
 
         Raises:
-            NoSuchPoint: there is nothing.
-            PreflightFailed: what is asked for needs what the point lacks, and that was not accepted.
+            NoSuchPoint: there are no sources.
+            PreflightFailed: a required source is incomplete and ``accept_incomplete`` is not set.
         """
         if self.point == LATEST or self.accept_incomplete or not self.only:
             return self.chosen(catalogue, ())
         point = catalogue.find(self.point)
-        whole = {source.name for source in point.whole_sources}
-        asked = self.chosen(catalogue, self.sources).chosen
+        complete = {source.name for source in point.whole_sources}
+        requested = self.chosen(catalogue, self.sources).chosen
         roles = tuple(source.name for source in point.sources if source.kind == "globals")
-        if roles and any(each.source.kind == "database" for each in asked):
-            # Whose roles they are only whole descriptors tell, and a dump cannot be loaded without its owners.
+        if roles and any(item.source.kind == "database" for item in requested):
+            # A dump needs its owners, and only the full descriptor shows which roles belong to it, so require all.
             exactly(point, only=roles, accept_incomplete=False)
-        found = exactly(point, accept_incomplete=True)
-        return RecoverySet(tuple(each for each in found.chosen if each.source.name in whole), ())
+        selection = exactly(point, accept_incomplete=True)
+        return RecoverySet(tuple(item for item in selection.chosen if item.source.name in complete), ())
 
 
 @dataclass
 class Planning:
-    """Makes plans of what the vaults hold.
-
-    Args:
-        config: the configuration.
-        vaults: by name.
-        verifier: holds the pinned keys.
-        catalogue: what the vaults hold.
-        now: the time, for ages.
-    """
+    """Builds restore plans from the contents of the vaults, caching descriptors and topologies."""
 
     config: Config
     vaults: Mapping[str, Vault]
@@ -164,16 +156,13 @@ class Planning:
         ]
 
     def topology(self, full: Copies) -> dict[str, Any]:
-        """What is known of the machines, read out of the vault once; empty where nothing is.
-
-        Args:
-            full: what ``full`` gave.
+        """Return the backed-up topology, or an empty document if there is none.
 
         Raises:
-            VerificationFailed: it is not what was sealed.
+            VerificationFailed: the archive does not match its checksum.
         """
-        sealed = full.get(TOPOLOGY)
-        archive = sealed.archive if sealed else ""
+        source = full.get(TOPOLOGY)
+        archive = source.archive if source else ""
         if archive not in self._topologies:
             self._topologies[archive] = full.with_fallback(
                 lambda: topology(self.vaults, full.get(TOPOLOGY)), self.fallbacks.append
@@ -200,48 +189,48 @@ class Planning:
         return any(chosen.source.kind not in {"database", "globals"} for chosen in selected)
 
     def databases(self, asked: Asked, target: str) -> tuple[Plan, list[Chosen]]:
-        """The plan for a target of databases alone, and the sources that it needs, roles included.
+        """Return the plan for a databases-only restore and the sources that it reads, including roles.
 
         Raises:
-            DrkitError: as ``plan.make`` and ``Asked.chosen``.
-            PreflightFailed: there is no database to restore.
+            NoSuchPoint: no source matches the request.
+            PreflightFailed: there is no database to restore, or no matching database in the target.
         """
-        chosen = asked.chosen(self.catalogue, asked.only, known_by(self.config))
-        kinds = {each.source.kind for each in chosen.chosen}
+        selection = asked.chosen(self.catalogue, asked.only, known_by(self.config))
+        kinds = {item.source.kind for item in selection.chosen}
         if "database" not in kinds and not (asked.only and "globals" in kinds):
             raise PreflightFailed(
-                f"there is no whole backup of a database in what was chosen, and target {target} takes nothing else",
-                "see what there is: drkit points show; with --only, name databases",
+                f"the selection has no complete database backup, and target {target} accepts only databases",
+                "list the sources with drkit points show, and select databases with --only",
             )
-        points, names = {each.point.id for each in chosen.chosen}, {each.source.name for each in chosen.chosen}
+        points, names = {item.point.id for item in selection.chosen}, {item.source.name for item in selection.chosen}
         servers = [
-            each
-            for each in asked.beside(self.catalogue).chosen
-            if each.source.kind == "globals" and each.point.id in points
+            item
+            for item in asked.beside(self.catalogue).chosen
+            if item.source.kind == "globals" and item.point.id in points
         ]
-        # Where there is one, it is theirs; of several the descriptors tell.
-        full = self.full(servers if len(servers) > 1 else ())
+        # With a single roles source there is no need to read descriptors to find the right one.
+        detailed = self.full(servers if len(servers) > 1 else ())
         roles = [
-            each
-            for each in servers
-            if not full or each.source.name in names or _is_server_of(full[each.source.name], names)
+            item
+            for item in servers
+            if not detailed or item.source.name in names or _is_server_of(detailed[item.source.name], names)
         ]
-        needed = [*chosen.chosen, *roles]
-        see_vaults([each for each in needed if group(each.source.kind) == DATABASES], self.config.vaults)
-        places = [each.name for each in self.config.clusters[target].databases]
-        return databases.make(target, places, chosen, roles, self.now), needed
+        needed = [*selection.chosen, *roles]
+        see_vaults([item for item in needed if group(item.source.kind) == DATABASES], self.config.vaults)
+        database_names = [database.name for database in self.config.clusters[target].databases]
+        return databases.make(target, database_names, selection, roles, self.now), needed
 
     def cluster(self, asked: Asked, target: str) -> tuple[Plan, list[Chosen]]:
-        """The plan for a target of machines, and the sources that it needs.
+        """Return the plan for a cluster restore and the sources that it reads.
 
         Raises:
-            DrkitError: as ``rebuild_wanted.derive`` and ``Asked.chosen``.
-            VerificationFailed: the topology is not what was sealed.
+            DrkitError: see ``resolve_rebuild`` and ``RestoreRequest.select_sources``.
+            VerificationFailed: the topology does not match its checksum.
         """
-        picked = asked.chosen(self.catalogue, asked.sources, known_by(self.config))
-        choices = Choices(
+        selection = asked.chosen(self.catalogue, asked.sources, known_by(self.config))
+        options = Choices(
             asked.mode,
-            frozenset(each.source.name for each in picked.chosen),
+            frozenset(item.source.name for item in selection.chosen),
             only=bool(asked.only),
             parts=asked.parts,
             namespaces=asked.namespaces,
@@ -250,71 +239,67 @@ class Planning:
             switch_off=asked.switch_off,
             expires=to_text(self.now + timedelta(seconds=asked.lifetime)) if asked.lifetime else "",
         )
-        mode = mode_of({each.source.kind for each in picked.chosen}, choices)
-        everything = aligned(asked.beside(self.catalogue), _ANCHORS.get(mode, ""), _TOGETHER)
-        by_name = {each.source.name: each for each in everything.chosen}
-        full = self.full(everything.chosen)
-        sealed = Sealed(
-            full,
-            {name: each.point.id for name, each in by_name.items()},
-            self.topology(full),
+        mode = mode_of({item.source.kind for item in selection.chosen}, options)
+        available = aligned(asked.beside(self.catalogue), _ANCHORS.get(mode, ""), _TOGETHER)
+        by_name = {item.source.name: item for item in available.chosen}
+        detailed = self.full(available.chosen)
+        backup = Sealed(
+            detailed,
+            {name: item.point.id for name, item in by_name.items()},
+            self.topology(detailed),
             self._volumes(by_name),
         )
-        derived = rebuild_wanted.derive(target, self.config, sealed, choices)
-        needed = [by_name[name] for name in derived.draws_on]
+        resolved = rebuild_wanted.derive(target, self.config, backup, options)
+        needed = [by_name[name] for name in resolved.draws_on]
         see_vaults(needed, self.config.vaults)
-        warnings = (*picked.warnings, *derived.warnings)
+        warnings = (*selection.warnings, *resolved.warnings)
         try:
-            made = Plan(
+            restore_plan = Plan(
                 target,
-                rebuild_plan.steps(derived.wanted),
+                rebuild_plan.steps(resolved.wanted),
                 databases.drawn(needed, self.now),
                 warnings,
-                derived.wanted.mode,
+                resolved.wanted.mode,
             )
         except ValueError as error:
-            # A database of the target may be called as one in a pod is.
+            # An external database of the target may have the same name as a CloudNativePG database.
             raise PreflightFailed(
-                f"clusters.{target}: names meet: {error}", "call the target's database otherwise"
-            ) from None
-        return made, needed
+                f"clusters.{target}: name conflict: {error}", "rename the target's database"
+            ) from error
+        return restore_plan, needed
 
     def _volumes(self, by_name: Mapping[str, Chosen]) -> tuple[dict[str, Any], ...]:
-        """Those without a source, as the point says from which the objects come."""
+        """Return the volumes without a backup, according to the recovery point that provides the objects."""
         objects = by_name.get("datastore") or by_name.get("manifests")
         if objects is None:
             return ()
         failed = (
-            each.name.split("/", 2)[1:]
-            for each in objects.point.sources
-            if each.kind == "volumes" and each.name not in by_name
+            source.name.split("/", 2)[1:]
+            for source in objects.point.sources
+            if source.kind == "volumes" and source.name not in by_name
         )
-        unread = ({**_NEVER_READ, "namespace": each[0], "claim": each[-1]} for each in failed)
+        unread = ({**_NEVER_READ, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
         return (*self._descriptor(objects).volumes, *unread)
 
     def as_planned(self, made: Plan) -> list[Chosen]:
-        """The sources of a plan that was made before.
-
-        Raises:
-            NoSuchPoint: one of them is gone.
-        """
-        found = []
-        for drawn in made.draws_on:
-            point = self.catalogue.find(drawn.point)
-            source = next((each for each in point.stored_sources if each.name == drawn.source), None)
+        """Return the sources of an existing plan, or raise ``NoSuchPoint`` if one is no longer available."""
+        sources = []
+        for planned in made.draws_on:
+            point = self.catalogue.find(planned.point)
+            source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
             if source is None:
-                raise NoSuchPoint(f"{drawn.source} is no longer in {point.id}", "start anew without --resume")
-            found.append(Chosen(source, point))
-        see_vaults(found, self.config.vaults)
-        return found
+                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume")
+            sources.append(Chosen(source, point))
+        see_vaults(sources, self.config.vaults)
+        return sources
 
 
 def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
-    """Whether one of these databases was on the server whose roles these are: another one's may have the same names.
+    """Return whether one of the named databases was on the server that these roles come from.
 
-    A cluster of CloudNativePG has its databases below its own name; of other servers older points do not say it.
+    If the descriptor lists no databases, a CloudNativePG cluster is matched by name and any other server matches.
     """
-    if said := roles.details.get("databases"):
-        return any(name in said for name in names)
+    if hosted := roles.details.get("databases"):
+        return any(name in hosted for name in names)
     is_cluster = roles.name.count("/") > 1
     return not is_cluster or any(changes.below(name, roles.name) for name in names)

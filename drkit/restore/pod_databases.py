@@ -23,28 +23,23 @@ if TYPE_CHECKING:
 
 
 class PodDatabases:
-    """Made once for an attempt.
-
-    Args:
-        means: what the functions are made of.
-        new: the cluster's API.
-    """
+    """The actions that restore databases inside the primary pod of a CloudNativePG cluster."""
 
     def __init__(self, means: Means, new: NewCluster) -> None:
         self._means, self._new = means, new
         loads = sum(step.action in {plan.LOAD, f"{IN_POD}{plan.LOAD}"} for step in means.plan.steps)
-        # Two databases side by side keep the processors as busy as one that is dealt to two sessions.
+        # Two databases with one session each use as much CPU as one database with two sessions.
         self._sessions = max(1, SIDE_BY_SIDE // max(1, loads))
 
     def actions(self) -> dict[str, Action]:
-        """The functions, by the names of the plan's actions."""
-        found = {
+        """Return the actions by name."""
+        by_name = {
             plan.ROLES: Action(self._make_roles),
             plan.CREATE: Action(self._create, GROUPS[plan.CREATE]),
             plan.LOAD: Action(self._load, GROUPS[plan.LOAD]),
             **of_loaded(self._place),
         }
-        return {f"{IN_POD}{name}": action for name, action in found.items()}
+        return {f"{IN_POD}{name}": action for name, action in by_name.items()}
 
     def _make_roles(self, call: Call) -> dict[str, Any]:
         source = self._means.sources[call.step.details["source"]]
@@ -52,17 +47,17 @@ class PodDatabases:
         return {"roles_made": databases.make_roles(self._at(call, "postgres"), text, None)}
 
     def _create(self, call: Call) -> None:
-        place = self._place(call)
-        # After an attempt that was refused or cut off too: until it is loaded, a restore has nothing under this name.
-        target.preflight(place, must_be_empty=True)
-        for difference in databases.create(place):
+        database = self._place(call)
+        # This also holds on a retry: the restore puts nothing under the final name before the load step.
+        target.preflight(database, must_be_empty=True)
+        for difference in databases.create(database):
             call.warn(difference)
 
     def _load(self, call: Call) -> None:
-        place = self._place(call)
+        database = self._place(call)
         staging = self._means.config.staging or Path(gettempdir())
-        origin = Origin(self._means.vaults[place.source.vault], None, staging, call.task)
-        databases.loading(place, origin, sessions=self._sessions, resumed=call.begun_before)
+        origin = Origin(self._means.vaults[database.source.vault], None, staging, call.task)
+        databases.loading(database, origin, sessions=self._sessions, resumed=call.begun_before)
 
     def _place(self, call: Call) -> Place:
         details = call.step.details

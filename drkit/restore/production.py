@@ -24,17 +24,14 @@ if TYPE_CHECKING:
 def require_unused(
     config: Config, provider: Provider, restore: str, points: Callable[[], Iterable[Point]] = tuple
 ) -> None:
-    """Return only if the servers of a restore are powered off, or show no sign of being in production.
+    """Check that the servers of a restore are powered off or show no sign of being in production.
 
     Args:
-        config: the configuration.
-        provider: the target's provider.
-        restore: the restore's id.
         points: lists the recovery points; called only if there is no other sign.
 
     Raises:
         TargetNotEmpty: the servers are in production.
-        ProviderFailed: the provider does not answer.
+        ProviderFailed: the provider does not respond.
     """
     servers = provider.running(restore)
     reason = next(_signs_of_use(config, restore, servers, points), "") if servers else ""
@@ -49,8 +46,8 @@ def require_unused(
 def _signs_of_use(
     config: Config, restore: str, servers: Mapping[str, frozenset[str]], points: Callable[[], Iterable[Point]]
 ) -> Iterator[str]:
-    begun = journal.of(restore)
-    history = (journal.read(begun) if begun else None) or journal.History({})
+    restore_journal = journal.of(restore)
+    history = (journal.read(restore_journal) if restore_journal else None) or journal.History({})
     # Health URLs do not matter here: during an outage, production still holds the only copy of its newest data.
     if history.succeeded and not history.expires:
         yield "it finished, and its servers are running"

@@ -1,14 +1,15 @@
-"""What of a cluster's objects is let into a rehearsal, which runs beside the living cluster. Pure.
+"""Isolating a rehearsal from the live cluster, and managing the rehearsal's namespaces.
 
-A rehearsal must not do what only one cluster may: run jobs on a schedule, ask for certificates in the living one's
-name (ACME has limits for each domain, and answers to whoever has the address), write into its backups, or take its
-users. So CronJobs come suspended and stay so; what asks an ACME server stays out; and so do the Secrets of drkit's own
-jobs, among which are the vault's key and passphrase, what CloudNativePG archives to, and, in the living cluster itself,
-what claims a name there. What changes DNS or servers at a provider stays out too, as does what puts back what git
-says, and Hetzner's cloud controller leaves load balancers and routes alone: with the living cluster's token and names,
-it would take its traffic. A volume that somebody made by hand stays with the living cluster, unless it lies on a
-node's own disk: claimed here, it would be attached here. Hetzner's driver labels those that it makes, so that they are
-removed with the rehearsal.
+A rehearsal must not run scheduled jobs, request certificates, write to backups or take traffic. Therefore:
+
+- CronJobs stay suspended.
+- ACME issuers and certificate resolvers are dropped, because ACME rate limits apply per domain.
+- The Secrets of drkit's own jobs, which unlock the vault, and CloudNativePG's backup settings are dropped.
+- Controllers that change DNS or servers, and GitOps controllers, are dropped.
+- Hetzner's cloud controller runs with load balancers and routes disabled.
+- Static volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
+- Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
+- Inside the live cluster, ingresses and routes are dropped, and LoadBalancer Services become ClusterIP.
 """
 
 from __future__ import annotations
@@ -34,60 +35,55 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 RESTORE: Final = "drkit.dev/rehearsal"
-"""On a namespace that a rehearsal made: the restore's id. What carries it is removed when its time is over."""
+"""Holds the restore id. A namespace with this label is deleted when it expires."""
 EXPIRES: Final = "drkit.dev/expires"
-"""Beside it: when that is, as seconds since 1970 in UTC; a label's value has no room for colons."""
+"""Holds the expiry as Unix time, because label values cannot contain colons."""
 
 _ISSUERS: Final = frozenset({"Issuer", "ClusterIssuer"})
 _ACME_GROUP: Final = "acme.cert-manager.io"
 _CNPG: Final = "postgresql.cnpg.io"
 _HELM: Final = "helm.cattle.io"
 _RESOLVER: Final = re.compile(r"--certificatesresolvers\.", re.IGNORECASE)
-"""Where Traefik's static configuration names who gives certificates (Traefik, "Certificate Resolvers", CLI)."""
+"""See Traefik, "Certificate Resolvers"."""
 _RESOLVERS: Final = frozenset({"certificatesresolvers", "certresolvers"})
-"""The same in the values of its chart, in lower case."""
+"""The equivalent keys in the values of Traefik's chart, in lower case."""
 _LEADING: Final = frozenset(
     {"Ingress", "IngressRoute", "IngressRouteTCP", "IngressRouteUDP"}
     | {f"{protocol}Route" for protocol in ("HTTP", "GRPC", "TLS", "TCP", "UDP")}
 )
-"""Kinds that lead users to an application by its name: of Kubernetes, of Traefik, and of the Gateway API."""
+"""The kinds that route host names in Kubernetes, Traefik and the Gateway API."""
 _OF_A_BALANCER: Final = frozenset(
     {"allocateLoadBalancerNodePorts", "loadBalancerClass", "loadBalancerIP", "loadBalancerSourceRanges", "externalIPs"}
     | {"externalTrafficPolicy", "healthCheckNodePort"}
 )
-"""What a Service says of the way in from outside (Kubernetes, core/v1: ServiceSpec)."""
 _WITH_PODS: Final = frozenset({"Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod", "Job"})
 _CLOUD: Final = ("hcloud-cloud-controller-manager", "hetzner-cloud-controller-manager")
-"""Hetzner's cloud controller, by image and chart. Without it nodes get no pods: it comes, with ``_LEFT_ALONE``."""
+"""Image and chart names. The controller has to run, because nodes stay tainted until it initializes them."""
 _LEFT_ALONE: Final = {"HCLOUD_LOAD_BALANCERS_ENABLED": "false", "HCLOUD_NETWORK_ROUTES_ENABLED": "false"}
-"""Else it makes its nodes the only targets of the load balancer that a Service names, and removes others' routes.
+"""Keeps the controller from retargeting the live load balancer and deleting the live cluster's routes.
 
 Source: github.com/hetznercloud/hcloud-cloud-controller-manager, internal/config and hcloud/load_balancers.go.
 """
 _DRIVER: Final = ("hcloud-csi",)
-"""Hetzner's driver for volumes, by image and chart."""
 _LABELS: Final = "HCLOUD_VOLUME_EXTRA_LABELS"
-"""What the driver puts on each volume that it makes, as ``key=value,…``, from version 2.14 on.
+"""Labels that the CSI driver (2.14 or later) adds to new volumes, as ``key=value,…``.
 
 Source: github.com/hetznercloud/csi-driver, docs/kubernetes/explanation/volume-labels.md.
 """
 _ON_A_NODE: Final = frozenset({"local", "hostPath"})
-"""Kinds of volumes that another cluster has for itself (Kubernetes, core/v1: PersistentVolumeSource)."""
 _ARCHIVES: Final = ("backup", "plugins")
-"""Of a Cluster: where CloudNativePG writes its own backups and write-ahead log."""
 
 Name = tuple[str, str]
-"""Namespace and name."""
 
 
 @dataclass(frozen=True)
 class Quarantine:
-    """It, for one rehearsal.
+    """A transform that drops or modifies objects so that a rehearsal cannot affect the live cluster.
 
     Attributes:
-        secrets: those that stay out.
-        beside: whether it is in the living cluster itself, where a name leads to both or to the wrong one.
-        marks: the labels of what the rehearsal makes at a provider.
+        secrets: the Secrets to drop.
+        in_live_cluster: whether the rehearsal runs in namespaces of the live cluster.
+        provider_labels: the labels for the provider resources that the rehearsal creates.
     """
 
     secrets: frozenset[Name] = frozenset()
@@ -95,7 +91,7 @@ class Quarantine:
     marks: tuple[tuple[str, str], ...] = ()
 
     def __call__(self, obj: Object) -> Object | None:
-        """The object as it comes into a rehearsal; nothing where it stays out. What is given is not changed."""
+        """Return the object to apply, or None to skip it. The argument is not modified."""
         group, kind = str(obj.get("apiVersion", "")).rpartition("/")[0], obj.get("kind")
         if self._stays_out(group, kind, obj):
             return None
@@ -110,15 +106,15 @@ class Quarantine:
         return self._tamed(obj) if kind in _WITH_PODS else obj
 
     def _tamed(self, obj: Object) -> Object:
-        """Pods whose containers name no certificate resolver, and leave the living cluster what Hetzner has for it."""
+        """Remove certificate resolver flags and restrict Hetzner's controllers."""
         changed = copy.deepcopy(obj)
         for container in containers(changed):
             if settings := self._settings(container.get("image")):
-                others = [each for each in container.get("env") or () if each.get("name") not in settings]
+                others = [variable for variable in container.get("env") or () if variable.get("name") not in settings]
                 container["env"] = [*others, *({"name": name, "value": value} for name, value in settings.items())]
             for key in ("args", "command"):
                 if isinstance(container.get(key), list):
-                    container[key] = [each for each in container[key] if not _RESOLVER.match(str(each))]
+                    container[key] = [argument for argument in container[key] if not _RESOLVER.match(str(argument))]
         return changed
 
     def _settings(self, image: Any) -> Mapping[str, str]:
@@ -139,58 +135,58 @@ class Quarantine:
             case "postgresql.cnpg.io":
                 return kind in {"ScheduledBackup", "Backup"}
             case "helm.cattle.io":
-                # What it had installed was sealed too, and comes by itself.
+                # The objects that the chart installed are in the backup too, and are filtered individually.
                 return is_one_of(_spec(obj).get("chart"), WAKE_LAST + _CLOUD + _DRIVER)
             case _:
                 return group == _ACME_GROUP
 
 
 def backup_secrets(objects: Iterable[Object]) -> frozenset[Name]:
-    """The Secrets that drkit's own jobs use, wherever they are mounted or read."""
-    found = set()
+    """Return the Secrets that drkit's own jobs mount or read."""
+    secrets = set()
     for obj in objects:
         labels = (obj.get("metadata") or {}).get("labels") or {}
         if obj.get("kind") in {"CronJob", "Job"} and APPLICATION.items() <= labels.items():
-            found |= {(_name(obj)[0], name) for name in _secrets_in(_spec(obj))}
-    return frozenset(found)
+            secrets |= {(_name(obj)[0], name) for name in _secrets_in(_spec(obj))}
+    return frozenset(secrets)
 
 
 def _secrets_in(value: Any) -> Iterator[str]:
-    """Names of Secrets anywhere in a pod's spec (Kubernetes, core/v1: volumes, ``projected``, ``env``, ``envFrom``)."""
+    """Yield the Secret names in a pod spec: volumes, projected volumes, ``env`` and ``envFrom``."""
     if isinstance(value, dict):
         if isinstance(value.get("secretName"), str):
             yield value["secretName"]
         for key in ("secret", "secretRef", "secretKeyRef"):
-            below = value.get(key)
-            if isinstance(below, dict) and isinstance(below.get("name"), str):
-                yield below["name"]
-        for below in value.values():
-            yield from _secrets_in(below)
+            child = value.get(key)
+            if isinstance(child, dict) and isinstance(child.get("name"), str):
+                yield child["name"]
+        for child in value.values():
+            yield from _secrets_in(child)
     elif isinstance(value, list):
-        for below in value:
-            yield from _secrets_in(below)
+        for child in value:
+            yield from _secrets_in(child)
 
 
 def labels(restore: str, expires: datetime) -> dict[str, str]:
-    """What a namespace of a rehearsal carries."""
+    """Return the labels of a rehearsal's namespaces."""
     return {RESTORE: restore, EXPIRES: f"{expires.timestamp():.0f}"}
 
 
 def outlived(namespaces: Iterable[Object], now: datetime) -> tuple[Object, ...]:
-    """Of these namespaces those of rehearsals whose time is over, and that are not on their way out already."""
-    return tuple(each for each in namespaces if _is_over(each, now))
+    """Return the expired rehearsal namespaces that are not already terminating."""
+    return tuple(namespace for namespace in namespaces if _is_over(namespace, now))
 
 
 def _is_over(namespace: Object, now: datetime) -> bool:
     metadata = namespace["metadata"]
-    said = metadata.get("labels") or {}
-    until = said.get(EXPIRES, "")
-    known = bool(said.get(RESTORE)) and until.isascii() and until.isdigit()
-    return known and int(until) <= now.timestamp() and "deletionTimestamp" not in metadata
+    values = metadata.get("labels") or {}
+    expires = values.get(EXPIRES, "")
+    is_rehearsal = bool(values.get(RESTORE)) and expires.isascii() and expires.isdigit()
+    return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
 
 
 def expiry(details: Mapping[str, Any]) -> datetime | None:
-    """When what a step makes is over, as its details say; nothing where it is no rehearsal."""
+    """Return the expiry time in a step's details, or None if the restore is not a rehearsal."""
     text = details.get("expires")
     return from_text(text) if text else None
 
@@ -201,8 +197,8 @@ def _name(obj: Object) -> Name:
 
 
 def _spec(obj: Object) -> Object:
-    found = obj.get("spec")
-    return found if isinstance(found, dict) else {}
+    spec = obj.get("spec")
+    return spec if isinstance(spec, dict) else {}
 
 
 def _with_spec(obj: Object, spec: Object) -> Object:
@@ -210,14 +206,14 @@ def _with_spec(obj: Object, spec: Object) -> Object:
 
 
 def _inside(spec: Object) -> Object:
-    """A Service that is reached from inside alone: by its annotations it might share the living one's load balancer."""
-    kept = {key: value for key, value in spec.items() if key not in _OF_A_BALANCER}
+    """Make a Service internal, because its annotations could select the live cluster's load balancer."""
+    internal = {key: value for key, value in spec.items() if key not in _OF_A_BALANCER}
     ports = [{key: value for key, value in port.items() if key != "nodePort"} for port in spec.get("ports") or ()]
-    return {**kept, "type": "ClusterIP", "ports": ports}
+    return {**internal, "type": "ClusterIP", "ports": ports}
 
 
 def _without_resolvers(obj: Object) -> Object | None:
-    """A chart's values without certificate resolvers; nothing where they cannot be read: they might have some."""
+    """Remove certificate resolvers from a chart's values, or return None if the values cannot be parsed."""
     spec = dict(_spec(obj))
     text = spec.get("valuesContent")
     if isinstance(text, str):
@@ -230,9 +226,9 @@ def _without_resolvers(obj: Object) -> Object | None:
             out = io.StringIO()
             loader.dump(values, out)
             spec["valuesContent"] = out.getvalue()
-    given = spec.get("set")
-    if isinstance(given, dict):
-        spec["set"] = {key: value for key, value in given.items() if not _names_resolver(key, value)}
+    overrides = spec.get("set")
+    if isinstance(overrides, dict):
+        spec["set"] = {key: value for key, value in overrides.items() if not _names_resolver(key, value)}
     return _with_spec(obj, spec)
 
 
@@ -242,16 +238,16 @@ def _names_resolver(key: Any, value: Any) -> bool:
 
 
 def _clean(values: Any) -> bool:
-    """Take resolvers out of values, and say whether there were any."""
+    """Remove certificate resolvers in place and return whether there were any."""
     if not isinstance(values, dict):
         return False
-    there = [key for key in values if str(key).lower() in _RESOLVERS]
-    for key in there:
+    changed = [key for key in values if str(key).lower() in _RESOLVERS]
+    for key in changed:
         del values[key]
     for key in ("additionalArguments", "globalArguments"):
-        listed = values.get(key)
-        if isinstance(listed, list):
-            kept = [each for each in listed if not _RESOLVER.match(str(each))]
-            there += [key] if len(kept) < len(listed) else []
-            values[key] = kept
-    return bool(there)
+        arguments = values.get(key)
+        if isinstance(arguments, list):
+            remaining = [argument for argument in arguments if not _RESOLVER.match(str(argument))]
+            changed += [key] if len(remaining) < len(arguments) else []
+            values[key] = remaining
+    return bool(changed)

@@ -1,4 +1,8 @@
-"""The reaper: what rehearsals made and has outlived its time is removed, on each kind of target."""
+"""Deleting what a restore created: ``--destroy`` for one restore, ``--reap`` for expired rehearsals.
+
+Running servers that are in production are never deleted, and no option overrides that. The user has to power them off
+first, which shows the effect and can be reverted.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Reaped:
-    """What came of it, by target.
+    """The outcome of deleting expired rehearsals, by target.
 
     Attributes:
-        removed: what was removed; nothing where nothing had outlived its time.
-        failed: why nothing, or not all, was removed.
-        quiet: why a target could not be looked at where this machine knows of nothing to be removed.
+        failed: errors on targets that are known to have an expired rehearsal.
+        skipped: errors on all other targets.
     """
 
     removed: Mapping[str, tuple[Thing, ...]]
@@ -46,95 +49,82 @@ class Reaped:
 
 
 def reap_all(config: Config, now: datetime, reporter: Reporter) -> Reaped:
-    """Remove from every target what has outlived its time; one that cannot be asked keeps no other from it.
+    """Delete expired rehearsals from all targets, continuing past errors.
 
-    A target that cannot be asked is a failure where a rehearsal that began on this machine may have outlived its time
-    there. Else it may be one that nobody has made yet: whoever began a rehearsal there sees to it.
-
-    Args:
-        config: the configuration.
-        now: the time.
-        reporter: told what takes long.
+    An error counts as a failure only if this machine started a rehearsal there that has expired. Otherwise the target
+    may simply not exist yet.
     """
     removed: dict[str, tuple[Thing, ...]] = {}
     failed: dict[str, DrkitError] = {}
-    quiet: dict[str, DrkitError] = {}
+    skipped: dict[str, DrkitError] = {}
     for target in config.clusters:
         try:
             removed[target] = reap(config, target, now, reporter)
         except DrkitError as error:
-            (failed if _outlived(target, now) else quiet)[target] = error
-    return Reaped(removed, failed, quiet)
+            (failed if _outlived(target, now) else skipped)[target] = error
+    return Reaped(removed, failed, skipped)
 
 
 def reap(config: Config, target: str, now: datetime, reporter: Reporter) -> tuple[Thing, ...]:
-    """Remove from a target all that rehearsals made there and that has outlived its time; nothing else.
-
-    It can be cut off and called again. What is reaped cannot be resumed any more.
-
-    Args:
-        config: the configuration.
-        target: one of its clusters.
-        now: the time.
-        reporter: told what takes long.
+    """Delete the expired rehearsals of one target, which can then no longer be resumed. Idempotent.
 
     Raises:
-        TargetNotEmpty: a restore is at work on the target.
-        ProviderFailed: the provider refuses, or does not answer; likewise the cluster's API with errors of its own.
+        TargetNotEmpty: a restore to the target is running.
+        DrkitError: a request to the provider or the API server failed.
     """
     if not config.clusters[target].may_hold_rehearsals:
         return ()
     with hold(target):
         removed = _reap(config, target, now, reporter)
-        for begun in _outlived(target, now):
-            begun.write(status=journal.REMOVED)  # whoever removed it: nothing that is over is there any more
+        for restore_journal in _outlived(target, now):
+            restore_journal.write(status=journal.REMOVED)  # even if another machine deleted it
         return removed
 
 
 def _reap(config: Config, target: str, now: datetime, reporter: Reporter) -> tuple[Thing, ...]:
-    chosen = config.clusters[target]
-    if chosen.makes_machines:
+    settings = config.clusters[target]
+    if settings.makes_machines:
         return tuple(reap_restores(config, find.provider(config, target, reporter), now))
     with ExitStack() as stack:
-        ssh = way(chosen.ssh, config.cluster.ssh, makes=False)
+        ssh = way(settings.ssh, config.cluster.ssh, makes=False)
         access, _ = reached(to_standing(config, target, ssh, stack), stack)
         return tuple(reap_namespaces(connect(access, ALONE), now))
 
 
 def _outlived(target: str, now: datetime) -> list[Journal]:
-    """The rehearsals of this machine there whose time is over, and of which it does not know that they are gone."""
-    found = []
-    for begun in journal.every(names.slug(target)):
-        known = journal.read(begun)
-        if known is not None and known.expires and not known.destroyed and from_text(known.expires) <= now:
-            found.append(begun)
-    return found
+    """Return the journals of expired rehearsals that are not yet recorded as deleted."""
+    expired = []
+    for restore_journal in journal.every(names.slug(target)):
+        history = journal.read(restore_journal)
+        if history is not None and history.expires and not history.destroyed and from_text(history.expires) <= now:
+            expired.append(restore_journal)
+    return expired
 
 
 def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator[Thing]:
-    """Remove from a provider what rehearsals made, whichever machine began them, and nothing else.
+    """Delete the provider resources of expired rehearsals, whichever machine started them.
 
     Raises:
-        TargetNotEmpty: a rehearsal is in production and was kept; the others were removed.
+        TargetNotEmpty: a rehearsal is in production and was kept. The others were deleted.
     """
     refusals = []
     failures: list[ProviderFailed] = []
-    for restore in provider.outlived(now):
+    for restore_id in provider.outlived(now):
         try:
-            production.require_unused(config, provider, restore)
+            production.require_unused(config, provider, restore_id)
         except TargetNotEmpty as error:
             refusals.append(error)
             continue
-        begun = journal.of(restore)
-        if begun is not None:
-            begun.write(status=journal.DESTROYED)
+        restore_journal = journal.of(restore_id)
+        if restore_journal is not None:
+            restore_journal.write(status=journal.DESTROYED)
         try:
-            yield from provider.destroy(restore)
+            yield from provider.destroy(restore_id)
         except ProviderFailed as error:
             failures.append(error)  # the other rehearsals cost money too
             continue
-        if begun is not None:
-            begun.write(status=journal.REMOVED)
+        if restore_journal is not None:
+            restore_journal.write(status=journal.REMOVED)
     if failures:
         first = failures[0]
         raise ProviderFailed("\n".join(failure.message for failure in failures), first.hint, code=first.code) from first

@@ -1,4 +1,4 @@
-"""A cluster's rebuild, as the engine carries it out: the one place where the plan's actions meet their functions."""
+"""Restoring a cluster: runs the preflight checks and maps each action of the plan to its implementation."""
 
 from __future__ import annotations
 
@@ -35,19 +35,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Means:
-    """What the functions are made of.
+    """The inputs shared by all steps of a cluster restore.
 
     Attributes:
-        plan: what is carried out; a step's details say what concerns it alone.
-        config: the configuration; the target is ``config.clusters[plan.target]``.
-        vaults: by name.
-        sources: those that the plan draws on, with their details, by name.
-        dsns: the target's databases that are reached by connection strings, by name.
-        old_is_dead: the user vouches for it now; the plan says whether that was so when it was made.
-        switch_off: the user gives up what is left of the old cluster.
-        clock: the time.
-        reporter: told what is not one step's alone.
-        accept_incomplete: the user does without what cannot be had, such as images.
+        sources: the sources that the plan reads, with full details, by name.
+        dsns: the connection strings of the target's external databases, by name.
+        old_is_dead: ``--old-is-dead`` was given for this attempt. The plan records it for the first attempt.
+        accept_incomplete: continue even if something, such as an image, is unavailable.
+        switch_off: the remaining servers of the old cluster may be powered off.
     """
 
     plan: Plan
@@ -63,56 +58,44 @@ class Means:
 
 
 class Rebuild:
-    """The rebuild of a cluster; see ``drkit.restore.engine.action.Work``."""
+    """The ``RestoreWork`` that restores a cluster, or selected data into an existing one."""
 
     def __init__(self, means: Means) -> None:
         self._means = means
 
     @contextmanager
     def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:
-        """Preflight, and a function for each action that this version can carry out.
-
-        Raises:
-            TargetNotEmpty: nothing was touched.
-            PreflightFailed: nothing was touched.
-        """
-        means = self._means
-        own = DatabaseRestore(means.config, means.vaults, means.plan, means.sources, means.dsns)
-        with own.prepared(restore, history) as by_dsn, Machines(means.plan, means.config) as machines:
-            leading = _for_machines(ground(means, machines, restore), restore, history) if machines.steps else {}
-            with working(means, machines, resumed=bool(history.records)) as of_the_cluster:
-                yield {**by_dsn, **leading, **of_the_cluster}
+        context = self._means
+        external = DatabaseRestore(context.config, context.vaults, context.plan, context.sources, context.dsns)
+        with external.prepared(restore, history) as database_actions, Machines(context.plan, context.config) as machines:
+            provider_actions = _for_machines(ground(context, machines, restore), restore, history) if machines.steps else {}
+            with working(context, machines, resumed=bool(history.records)) as cluster_actions:
+                yield {**database_actions, **provider_actions, **cluster_actions}
 
 
 def _for_machines(shared: Ground, restore: str, history: History) -> Mapping[str, Action]:
-    """The functions of what concerns machines and traffic, after a look at both that changes nothing."""
+    """Run the provider's preflight checks and return the provisioning and cutover actions."""
     shared = replace(shared, begun=frozenset(history.steps))
-    making, leading = Making(shared), Leading(shared)
+    provisioning, cutover = Making(shared), Leading(shared)
     shared.see_made(history.results)
-    making.preflight(restore, vouched=shared.confirmed_dead, results=history.results)
-    return {**making.actions(), **leading.actions()}
+    provisioning.preflight(restore, vouched=shared.confirmed_dead, results=history.results)
+    return {**provisioning.actions(), **cutover.actions()}
 
 
 def destroy(config: Config, journal_of: journal.Journal, target: str, reporter: Reporter) -> tuple[Thing, ...]:
-    """Remove what a restore made at its provider, and nothing else; what it changed of other things is put back.
+    """Delete the provider resources that a restore created, and revert its changes to others.
 
-    It can be cut off and called again. From its beginning the restore cannot be resumed any more.
-
-    Args:
-        config: the configuration.
-        journal_of: the restore's journal.
-        target: whose provider.
-        reporter: told what takes long.
+    The call is idempotent. Once it has started, the restore can no longer be resumed.
 
     Raises:
-        TargetNotEmpty: a restore is at work on the target, or this one is in production.
-        ProviderFailed: the provider refuses, or does not answer.
+        TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
+        ProviderFailed: a request to the provider failed.
     """
     with hold(target):
         provider = find.provider(config, target, reporter)
         # Checked under the lock: the restore may have finished while the user was at the prompt.
         production.require_unused(config, provider, journal_of.restore)
         journal_of.write(status=journal.DESTROYED)
-        things = provider.destroy(journal_of.restore)
+        removed = provider.destroy(journal_of.restore)
         journal_of.write(status=journal.REMOVED)
-        return things
+        return removed

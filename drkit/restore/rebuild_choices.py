@@ -19,15 +19,15 @@ _IN_PARTS = frozenset({"database", "globals", "manifests"})
 
 @dataclass(frozen=True)
 class Choices:
-    """What the user asks for.
+    """The user's options for a cluster restore, with source names resolved.
 
     Attributes:
-        mode: ``etcd`` or ``manifests``; empty for whichever the recovery set can do, etcd first.
-        picked: the names of the sources that ``--only`` means; all where it is not given.
-        only: whether it is given.
-        parts: of the manifests those to apply, as ``NAMESPACE/KIND/NAME``.
-        namespaces: old and new names.
-        expires: when a rehearsal is over (RFC 3339, UTC); empty where the cluster is to live.
+        mode: ``etcd``, ``manifests``, or empty for the first of these that the backup supports.
+        selected: the names of the sources that ``--only`` matches; all sources without it.
+        only: whether ``--only`` was given.
+        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``.
+        namespaces: pairs of old and new namespace names.
+        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
     """
 
     mode: str
@@ -43,13 +43,13 @@ class Choices:
 
 @dataclass(frozen=True)
 class Sealed:
-    """What there is to draw on.
+    """The backed-up data that is available to a restore.
 
     Attributes:
-        sources: with their details, by name.
-        points: the point of each.
-        topology: the document of the source ``topology``; empty where there is none.
-        volumes: those that no source covers; see ``Descriptor.volumes``.
+        sources: the sources with full details, by name.
+        points: the recovery point id of each source.
+        topology: the backed-up topology; empty if there is none.
+        volumes: the volumes that no source covers.
     """
 
     sources: Mapping[str, SourceEntry]
@@ -58,39 +58,35 @@ class Sealed:
     volumes: Sequence[Mapping[str, Any]] = ()
 
     def of_kind(self, kind: str) -> list[SourceEntry]:
-        """The sources of a kind, by name."""
-        return sorted((each for each in self.sources.values() if each.kind == kind), key=lambda each: each.name)
+        """Return the sources of one kind, sorted by name."""
+        return sorted((source for source in self.sources.values() if source.kind == kind), key=lambda source: source.name)
 
 
 def mode_of(kinds: set[str], choices: Choices) -> str:
-    """The mode of a restore.
-
-    Args:
-        kinds: of the sources that are picked.
-        choices: what else the user asks for.
+    """Return the restore mode for the selected source kinds and the user's options.
 
     Raises:
-        UsageError: what is asked for contradicts itself.
-        NoSuchPoint: what the mode needs was not backed up.
+        UsageError: the options contradict each other.
+        NoSuchPoint: the source that the mode needs was not backed up.
     """
-    whole = [mode for mode, kind in ((ETCD, "datastore"), (MANIFESTS, "manifests")) if kind in kinds]
-    if choices.parts and MANIFESTS in whole:
-        whole.remove(MANIFESTS)
-    if choices.expires and ETCD in whole:
+    possible = [mode for mode, kind in ((ETCD, "datastore"), (MANIFESTS, "manifests")) if kind in kinds]
+    if choices.parts and MANIFESTS in possible:
+        possible.remove(MANIFESTS)
+    if choices.expires and ETCD in possible:
         _see_rehearsal(choices)
-        whole.remove(ETCD)
-    if choices.only and not whole:
+        possible.remove(ETCD)
+    if choices.only and not possible:
         _see_parts(kinds, choices)
         return PARTS
-    mode = choices.mode or next(iter(whole), "")
-    if mode not in whole:
-        what = {ETCD: "a datastore", MANIFESTS: "manifests"}.get(mode, "a datastore or manifests")
+    mode = choices.mode or next(iter(possible), "")
+    if mode not in possible:
+        required = {ETCD: "a datastore", MANIFESTS: "manifests"}.get(mode, "a datastore or manifests")
         if choices.only:
-            raise UsageError(f"--mode {mode} needs {what}, which --only leaves out")
-        other = f"restore with --mode {whole[0]}" if whole else "see what there is: drkit points show"
-        raise NoSuchPoint(f"{f'mode {mode}' if mode else 'a cluster'} needs {what}, and none was backed up", other)
+            raise UsageError(f"--mode {mode} needs {required}, which --only excludes")
+        hint = f"restore with --mode {possible[0]}" if possible else "list the sources: drkit points show"
+        raise NoSuchPoint(f"{f'mode {mode}' if mode else 'a cluster'} needs {required}, and none was backed up", hint)
     if choices.parts:
-        raise UsageError("--only: parts of the manifests and a whole cluster exclude each other")
+        raise UsageError("--only: individual objects cannot be combined with a full cluster restore")
     if choices.namespaces and mode == ETCD:
         raise UsageError("--namespace: in mode etcd every object keeps its name; use --mode manifests")
     return mode
@@ -99,41 +95,41 @@ def mode_of(kinds: set[str], choices: Choices) -> str:
 def _see_rehearsal(choices: Choices) -> None:
     if choices.mode == ETCD:
         raise UsageError(
-            "--rehearsal: mode etcd brings back the living cluster's own identity, its tokens, and every Secret in its"
-            " datastore; rehearse it in a lab: drkit lab rehearse --mode etcd; or here with --mode manifests"
+            "--rehearsal: mode etcd would duplicate the live cluster's identity, tokens and Secrets;"
+            " use --mode manifests, or rehearse in a lab: drkit lab rehearse --mode etcd"
         )
 
 
 def _see_parts(kinds: set[str], choices: Choices) -> None:
     if choices.mode:
-        raise UsageError(f"--mode {choices.mode} is for a whole cluster, and --only asks for parts alone")
-    into = sorted(kinds - _IN_PARTS)
-    if into:
-        raise UsageError(f"--only {into[0]}: that alone is written out with --into DIR")
+        raise UsageError(f"--mode {choices.mode} restores a full cluster, but --only selects a subset")
+    unsupported = sorted(kinds - _IN_PARTS)
+    if unsupported:
+        raise UsageError(f"--only {unsupported[0]}: on its own, this source can only be extracted with --into DIR")
 
 
 def cluster_of(source: SourceEntry) -> str | None:
-    """The CloudNativePG cluster, ``NAMESPACE/NAME``, that a database was in."""
-    # Only of such a cluster is said which instance was read.
+    """Return the ``NAMESPACE/NAME`` of a database's CloudNativePG cluster, or None for an external database."""
+    # Only CloudNativePG sources record which instance was dumped.
     return "/".join(source.name.split("/")[1:3]) if "instance" in source.details else None
 
 
 def old_nodes(sealed: Sealed) -> tuple[list[str], list[str]]:
-    """The servers and the agents that there were, by name.
+    """Return the names of the old servers and the old agents.
 
-    Where no topology says it, those whose files were backed up, the one that gave the datastore's copy being a server.
+    Without a topology, the nodes are those with backed-up files, and only the datastore's node counts as a server.
     """
     nodes = sealed.topology.get("nodes") or ()
     if nodes:
         servers = sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE in node["labels"])
         return servers, sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE not in node["labels"])
     names = [source.name.partition("/")[2] for source in sealed.of_kind("server-files")]
-    kept = sealed.sources.get("datastore")
-    server = str(kept.details["server"]) if kept is not None else ""
+    datastore = sealed.sources.get("datastore")
+    server = str(datastore.details["server"]) if datastore is not None else ""
     return [server] if server in names else [], [name for name in names if name != server]
 
 
 def take_over(names: Sequence[str], old: Sequence[str]) -> list[tuple[str, str]]:
-    """Which old node each new machine stands for: the one of its name, else the next one that is left; or none."""
-    left = iter(node for node in old if node not in names)
-    return [(name, name if name in old else next(left, "")) for name in names]
+    """Assign each new machine the old node with the same name, else the next unassigned one, else none."""
+    unassigned = iter(node for node in old if node not in names)
+    return [(name, name if name in old else next(unassigned, "")) for name in names]

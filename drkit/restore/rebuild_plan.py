@@ -1,6 +1,6 @@
-"""The plan of a cluster's rebuild: made without any I/O, always the same for what is wanted.
+"""The actions of a cluster restore, and the pure function that arranges them into steps.
 
-A step's needs say all that must be there before it; the order in the list is only the one in which people read it.
+Only a step's ``needs`` determine when it runs. The order of the list is for display.
 """
 
 from __future__ import annotations
@@ -17,45 +17,64 @@ if TYPE_CHECKING:
 
     from drkit.restore.wanted import Machine, PostgresCluster, Wanted
 
-NETWORK, MAKE, MARK, K3S, FILES = "network", "server", "mark", "k3s", "files"
-DATASTORE, WAKE, SCRUB, START, JOIN, LABELS = "datastore", "wake", "scrub", "start", "join", "labels"
-REACH, APPLY, POSTGRES, FENCE, RELEASE = "reach", "apply", "postgres", "fence", "release"
-FILL, FILLED, OWNERS = "fill", "see-filled", "owners"
-PATCHES, OBJECTS, BALANCER, HEALTH, DNS = "patches", "objects", "balancer", "health", "dns"
+NETWORK = "network"
+MAKE = "server"
+MARK = "mark"
+K3S = "k3s"
+FILES = "files"
+DATASTORE = "datastore"
+WAKE = "first-start"
+SCRUB = "remove-stale-objects"
+START = "start"
+JOIN = "join"
+LABELS = "labels"
+REACH = "check-api"
+APPLY = "apply"
+POSTGRES = "postgres"
+FILL = "load-volume"
+FILLED = "verify-volume"
+OWNERS = "owners"
+FENCE = "fence"
+RELEASE = "resume-workloads"
+PATCHES = "patches"
+OBJECTS = "objects"
+BALANCER = "balancer"
+HEALTH = "health"
+DNS = "dns"
 IN_POD = "pod-"
-"""Before the names of a database's actions where it is in a CloudNativePG cluster: another function does the same."""
+"""The prefix of database actions that run inside a CloudNativePG pod."""
 
 
 def steps(wanted: Wanted) -> tuple[Step, ...]:
-    """The steps that bring it back."""
+    """Return the steps of a cluster restore."""
     return _Making(wanted).all()
 
 
 class _Making:
-    """Adds steps in the order in which they are read; each group returns the ids that what follows has to wait for."""
+    """Adds steps in display order. Each method returns the ids that later steps depend on."""
 
     def __init__(self, wanted: Wanted) -> None:
         self._wanted = wanted
         self._steps: list[Step] = []
 
     def all(self) -> tuple[Step, ...]:
-        wanted = self._wanted
-        # Names are free only when those who have them are off.
-        fenced = self._fence(()) if wanted.replace else ()
+        spec = self._wanted
+        # The old servers' names can be reused only once those servers are off.
+        fenced = self._fence(()) if spec.replace else ()
         ready: tuple[str, ...] = ()
-        if wanted.mode != PARTS:
+        if spec.mode != PARTS:
             ready = self._cluster(fenced)
-        elif wanted.manifests is not None or wanted.clusters or wanted.volumes:
-            ready = (self._add(REACH, "see that the cluster answers"),)
-        applies = wanted.mode != ETCD and wanted.manifests is not None
+        elif spec.manifests is not None or spec.clusters or spec.volumes:
+            ready = (self._add(REACH, "check that the API server responds"),)
+        applies = spec.mode != ETCD and spec.manifests is not None
         if applies:
             ready = (self._apply(ready),)
-        proven = (*self._databases(ready), *self._volumes(ready))
-        if applies or (wanted.mode == ETCD and wanted.clusters):
-            title = "restore owner references, so that operators recognise their objects"
-            proven = (self._add(OWNERS, title, (*ready, *proven)),)
-        if wanted.mode != PARTS:
-            self._traffic(ready, proven, fenced)
+        verified = (*self._databases(ready), *self._volumes(ready))
+        if applies or (spec.mode == ETCD and spec.clusters):
+            title = "restore owner references, so that operators recognize their objects"
+            verified = (self._add(OWNERS, title, (*ready, *verified)),)
+        if spec.mode != PARTS:
+            self._traffic(ready, verified, fenced)
         return tuple(self._steps)
 
     def _add(
@@ -71,194 +90,187 @@ class _Making:
         return step.id
 
     def _cluster(self, fenced: tuple[str, ...]) -> tuple[str, ...]:
-        """Machines with k3s on them, joined; ends with the labels that only the API can set."""
-        wanted = self._wanted
-        made = self._machines(fenced)
-        first = self._first(wanted.servers[0].name, made)
-        last = self._joined(wanted.servers[1:], SERVER, (first,), made)
-        joined = self._joined(wanted.agents, AGENT, last, made)
-        title = "put back labels and taints that only the API can set"
+        spec = self._wanted
+        prepared = self._machines(fenced)
+        first = self._first(spec.servers[0].name, prepared)
+        last = self._joined(spec.servers[1:], SERVER, (first,), prepared)
+        joined = self._joined(spec.agents, AGENT, last, prepared)
+        title = "restore labels and taints that only the API can set"
         return (self._add(LABELS, title, joined),)
 
     def _machines(self, fenced: tuple[str, ...]) -> Mapping[str, tuple[str, ...]]:
-        """For each machine what it must have been through before k3s is started on it."""
-        wanted, before = self._wanted, fenced
-        title = "answers over SSH; its host key is pinned"
-        if wanted.provider != SSH:
-            around = "make or adopt network, subnet, firewall, SSH key and placement group"
-            before = (self._add(NETWORK, around, fenced, details={"provider": wanted.provider}),)
-            title = f"make or adopt it; {title}"
-        whole = {each.name: {"name": each.name, "role": role, "node": each.node} for role, each in wanted.machines}
-        for name, details in whole.items():
-            self._add(MAKE, title, before, name, {**details, "replace": wanted.replace, **wanted.rehearsal})
-        for name, details in whole.items():
-            title = "leave the restore's id there; refused where k3s has run before"
+        """Return, for each machine, the steps that must finish before k3s starts on it."""
+        spec, before = self._wanted, fenced
+        title = "wait for SSH and pin the host key"
+        if spec.provider != SSH:
+            network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
+            before = (self._add(NETWORK, network_title, fenced, details={"provider": spec.provider}),)
+            title = f"create or adopt the server; {title}"
+        details_by_name = {machine.name: {"name": machine.name, "role": role, "node": machine.node} for role, machine in spec.machines}
+        for name, details in details_by_name.items():
+            self._add(MAKE, title, before, name, {**details, "replace": spec.replace, **spec.rehearsal})
+        for name, details in details_by_name.items():
+            title = "claim the machine for this restore; fails if k3s has run on it"
             self._add(MARK, title, (f"{MAKE} {name}",), name, details)
-        for name, details in whole.items():
-            title = f"install k3s {wanted.version or 'of the same version'}, not started"
-            self._add(K3S, title, (f"{MARK} {name}",), name, {**details, "version": wanted.version})
-        for _, each in wanted.machines:
-            self._files(each, whole[each.name])
-        return {name: (f"{FILES} {name}",) for name in whole}
+        for name, details in details_by_name.items():
+            title = f"install k3s {spec.version or 'of the same version'} without starting it"
+            self._add(K3S, title, (f"{MARK} {name}",), name, {**details, "version": spec.version})
+        for _, machine in spec.machines:
+            self._files(machine, details_by_name[machine.name])
+        return {name: (f"{FILES} {name}",) for name in details_by_name}
 
     def _files(self, machine: Machine, details: Mapping[str, Any]) -> None:
         fresh = self._wanted.mode == MANIFESTS
         token = "rewritten" if fresh else "token, rewritten"
-        title = f"{token} configuration, registries, environment files, the user's own manifests"
-        # Whoever joins is told where the first server is, and all of them the addresses that took the old ones' place.
-        marked = (f"{MARK} {each.name}" for _, each in self._wanted.machines)
+        title = f"copy {token} configuration, registries, environment files and custom manifests"
+        # Every node's configuration may refer to the new address of any other node.
+        marked = (f"{MARK} {other.name}" for _, other in self._wanted.machines)
         # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
         needs = (*marked, f"{K3S} {machine.name}")
         archive = machine.files.details if machine.files else {}
         self._add(FILES, title, needs, machine.name, {**details, **archive, "fresh_identity": fresh})
 
     def _first(self, name: str, made: Mapping[str, tuple[str, ...]]) -> str:
-        """The first server, started for good."""
-        wanted, here = self._wanted, {"name": name}
-        if wanted.mode == MANIFESTS:
-            return self._add(START, "start k3s with a fresh identity", made[name], name, here)
-        datastore = wanted.datastore
+        spec, common = self._wanted, {"name": name}
+        if spec.mode == MANIFESTS:
+            return self._add(START, "start k3s with a fresh identity", made[name], name, common)
+        datastore = spec.datastore
         if datastore is None:
             raise ValueError("mode etcd without a datastore")
-        details = {**here, **datastore.archive.details, "datastore": datastore.kind.value}
-        put = self._add(DATASTORE, _DATASTORES[datastore.kind], made[name], name, details)
-        title = "start it without scheduler, controller manager and kubelet: only the API"
-        woken = self._add(WAKE, title, (put,), name, here)
-        title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; hold what must not wake"
-        held = {
-            "clusters": [each.name for each in wanted.clusters],
-            "volumes": [each.claim for each in wanted.volumes],
+        details = {**common, **datastore.archive.details, "datastore": datastore.kind.value}
+        restored = self._add(DATASTORE, _DATASTORES[datastore.kind], made[name], name, details)
+        title = "start only the API server, without scheduler, controller manager and kubelet"
+        api_started = self._add(WAKE, title, (restored,), name, common)
+        title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
+        cleanup = {
+            "clusters": [cluster.name for cluster in spec.clusters],
+            "volumes": [volume.claim for volume in spec.volumes],
         }
-        scrubbed = self._add(SCRUB, title, (woken,), details=held)
-        return self._add(START, "start it whole", (scrubbed,), name, here)
+        cleaned = self._add(SCRUB, title, (api_started,), details=cleanup)
+        return self._add(START, "restart k3s with all components", (cleaned,), name, common)
 
     def _joined(
         self, machines: Iterable[Machine], role: str, after: tuple[str, ...], made: Mapping[str, tuple[str, ...]]
     ) -> tuple[str, ...]:
-        """Servers that keep an etcd join one after another; all others side by side."""
-        wanted = self._wanted
-        in_turn = role == SERVER and (wanted.datastore is None or wanted.datastore.kind is Kind.EMBEDDED_ETCD)
+        """Add the join steps. Servers with embedded etcd join one at a time, all other nodes in parallel."""
+        spec = self._wanted
+        sequential = role == SERVER and (spec.datastore is None or spec.datastore.kind is Kind.EMBEDDED_ETCD)
         joined: tuple[str, ...] = ()
         for machine in machines:
-            needs = (*(joined[-1:] if in_turn and joined else after), *made[machine.name])
-            title = "join, with taints and labels already in its configuration; Ready"
+            needs = (*(joined[-1:] if sequential and joined else after), *made[machine.name])
+            title = "join the cluster with the node's labels and taints; wait until Ready"
             joined += (self._add(JOIN, title, needs, machine.name, {"name": machine.name, "role": role}),)
         return joined or after
 
     def _apply(self, ready: tuple[str, ...]) -> str:
-        wanted = self._wanted
-        assert wanted.manifests is not None  # noqa: S101 - its caller saw that
+        spec = self._wanted
+        assert spec.manifests is not None  # noqa: S101 - checked by the caller
         details = {
-            "parts": list(wanted.parts),
-            "namespaces": dict(wanted.namespaces),
-            "volumes": [each.claim for each in wanted.volumes],
-            **wanted.rehearsal,
+            "parts": list(spec.parts),
+            "namespaces": dict(spec.namespaces),
+            "volumes": [volume.claim for volume in spec.volumes],
+            **spec.rehearsal,
         }
-        title = "apply them in order, held" if wanted.mode == MANIFESTS else f"apply {', '.join(wanted.parts)}"
-        # "objects" alone is the comparison at the end.
-        self._steps.append(Step("objects apply", APPLY, title, ready, {**wanted.manifests.details, **details}))
+        title = "apply the manifests, workloads suspended" if spec.mode == MANIFESTS else f"apply {', '.join(spec.parts)}"
+        # The id "objects" is taken by the final verification.
+        self._steps.append(Step("objects apply", APPLY, title, ready, {**spec.manifests.details, **details}))
         return "objects apply"
 
     def _databases(self, ready: tuple[str, ...]) -> tuple[str, ...]:
-        """All databases; ends with the last step of each, which all its proofs come before."""
-        wanted = self._wanted
-        ends: list[str] = []
-        for cluster in wanted.clusters:
+        spec = self._wanted
+        last_ids: list[str] = []
+        for cluster in spec.clusters:
             before = ready
-            if wanted.mode != PARTS:
-                title = "make the CloudNativePG cluster anew; its primary is ready"
-                details = {"cluster": cluster.name, **wanted.rehearsal}
+            if spec.mode != PARTS:
+                title = "recreate the CloudNativePG cluster and wait for its primary"
+                details = {"cluster": cluster.name, **spec.rehearsal}
                 before = (self._add(POSTGRES, title, ready, cluster.name, details),)
-            ends += self._of_cluster(cluster, before) or before
-        roles = [databases.roles_step(source, all_roles=wanted.all_roles) for source in wanted.dsn_roles]
+            last_ids += self._of_cluster(cluster, before) or before
+        roles = [databases.roles_step(source, all_roles=spec.all_roles) for source in spec.dsn_roles]
         self._steps += roles
         after = tuple(step.id for step in roles)
-        for each in wanted.databases:
-            made = databases.database_steps(each.archive.source, each.name, each.archive.size, after)
-            self._steps += made
-            ends.append(made[-1].id)
-        return tuple(ends)
+        for database in spec.databases:
+            added = databases.database_steps(database.archive.source, database.name, database.archive.size, after)
+            self._steps += added
+            last_ids.append(added[-1].id)
+        return tuple(last_ids)
 
     def _volumes(self, ready: tuple[str, ...]) -> tuple[str, ...]:
-        """The files of all volumes; ends with the proof of each."""
-        ends = []
-        for each in self._wanted.volumes:
-            details = {"claim": each.claim, "node": each.node, **each.archive.details}
-            title = "give it a volume on the node that takes the old one's place; unpack its files there"
-            filled = self._add(FILL, title, ready, each.claim, details)
-            title = "read its files back; compare names, contents, owners, modes, times and attributes"
-            ends.append(self._add(FILLED, title, (filled,), each.claim, details))
-        return tuple(ends)
+        last_ids = []
+        for volume in self._wanted.volumes:
+            details = {"claim": volume.claim, "node": volume.node, **volume.archive.details}
+            title = "provision the volume on the replacement node and unpack its files"
+            loaded = self._add(FILL, title, ready, volume.claim, details)
+            title = "read the files back; compare names, contents, owners, modes, times and attributes"
+            last_ids.append(self._add(FILLED, title, (loaded,), volume.claim, details))
+        return tuple(last_ids)
 
     def _of_cluster(self, cluster: PostgresCluster, before: tuple[str, ...]) -> tuple[str, ...]:
-        """The databases of one cluster, the steps named as those of any other database, done in its primary's pod."""
-        here = {"cluster": cluster.name}
+        common = {"cluster": cluster.name}
         if cluster.roles is not None:
-            details = {**here, **cluster.roles.details, "all": True}
+            details = {**common, **cluster.roles.details, "all": True}
             roles = Step(
                 f"{databases.ROLES} {cluster.name}",
                 f"{IN_POD}{databases.ROLES}",
-                "make the roles that are missing",
+                "create missing roles",
                 before,
                 details,
             )
             self._steps.append(roles)
             before = (roles.id,)
-        ends = []
-        for each in cluster.databases:
-            archive = each.archive
-            for step in databases.database_steps(archive.source, f"{cluster.name}/{each.name}", archive.size, before):
-                details = {**step.details, **here, "database": each.name}
+        last_ids = []
+        for database in cluster.databases:
+            archive = database.archive
+            for step in databases.database_steps(archive.source, f"{cluster.name}/{database.name}", archive.size, before):
+                details = {**step.details, **common, "database": database.name}
                 self._steps.append(Step(step.id, f"{IN_POD}{step.action}", step.title, step.needs, details))
-            ends.append(self._steps[-1].id)
-        return tuple(ends)
+            last_ids.append(self._steps[-1].id)
+        return tuple(last_ids)
 
     def _fence(self, needs: tuple[str, ...]) -> tuple[str, ...]:
-        vouched = self._wanted.old_is_dead
-        seen, said = "see that the old cluster is dead, or switch it off", "the user says that the old cluster is dead"
-        details = {"vouched": vouched, "switch_off": self._wanted.switch_off}
-        return (self._add(FENCE, said if vouched else seen, needs, details=details),)
+        confirmed = self._wanted.old_is_dead
+        check_title, skip_title = "check that the old cluster is dead, or power it off", "skip fencing (--old-is-dead)"
+        details = {"vouched": confirmed, "switch_off": self._wanted.switch_off}
+        return (self._add(FENCE, skip_title if confirmed else check_title, needs, details=details),)
 
     def _traffic(self, ready: tuple[str, ...], proven: tuple[str, ...], fenced: tuple[str, ...]) -> None:
-        """What wakes, and what lets traffic in: after all proofs, names last of all."""
-        wanted = self._wanted
+        """Add the steps that resume workloads and admit traffic: after all verification, and DNS last."""
+        spec = self._wanted
         before = (*ready, *proven)
-        if not wanted.expires:
-            # A rehearsal lives beside the cluster, and nothing leads to it.
+        if not spec.expires:
+            # A rehearsal runs next to the live cluster and must not fence it.
             before = (*before, *fenced) if fenced else self._fence(before)
-        title = "give held applications, poolers and CronJobs their state back"
-        if wanted.expires:
-            title = (
-                f"give held applications and poolers their state back, CronJobs never; it is over at {wanted.expires}"
-            )
-        volumes = {"empty_volumes": list(wanted.empty_volumes), **wanted.rehearsal}
-        released = self._add(RELEASE, title, before, details=volumes)
-        if wanted.patches:
-            self._add(PATCHES, "apply the declared patches again", (released,))
-        if wanted.manifests is not None:
-            title = "compare the counts of objects with what was sealed; nodes are Ready, operators run"
-            details = {**wanted.manifests.details, "namespaces": dict(wanted.namespaces), **wanted.rehearsal}
-            self._add(OBJECTS, title, (released,), details=details)
-        answers, behind = (released,), ""
-        if wanted.balancer:
-            answers = (
+        title = "resume suspended applications, poolers and CronJobs"
+        if spec.expires:
+            title = f"resume applications and poolers, but not CronJobs; the rehearsal expires at {spec.expires}"
+        volumes = {"empty_volumes": list(spec.empty_volumes), **spec.rehearsal}
+        resumed = self._add(RELEASE, title, before, details=volumes)
+        if spec.patches:
+            self._add(PATCHES, "apply the declared patches again", (resumed,))
+        if spec.manifests is not None:
+            title = "compare object counts with the backup; check that nodes and operators are ready"
+            details = {**spec.manifests.details, "namespaces": dict(spec.namespaces), **spec.rehearsal}
+            self._add(OBJECTS, title, (resumed,), details=details)
+        serving, via = (resumed,), ""
+        if spec.balancer:
+            serving = (
                 self._add(
-                    BALANCER, "floating addresses lead here; every target of the load balancer is healthy", answers
+                    BALANCER, "move floating IPs; wait for healthy load balancer targets", serving
                 ),
             )
-            behind = " through the new load balancer"
-        if wanted.health:
-            self._add(HEALTH, f"every health endpoint answers{behind}", answers)
-        if wanted.dns:
+            via = " through the new load balancer"
+        if spec.health:
+            self._add(HEALTH, f"check every health endpoint{via}", serving)
+        if spec.dns:
             needed = {need for step in self._steps for need in step.needs}
             last = [step.id for step in self._steps if step.id not in needed]
-            title = "change the records; the old ones are kept in the report"
-            self._add(DNS, title, last, details={"names": list(wanted.dns)})
+            title = "update DNS records; the report keeps the old values"
+            self._add(DNS, title, last, details={"names": list(spec.dns)})
 
 
 _DATASTORES = {
-    Kind.EMBEDDED_ETCD: "stream the snapshot there, check it, reset etcd to it",
-    Kind.SQLITE: "stream the SQLite database there, check it, put it in place",
+    Kind.EMBEDDED_ETCD: "upload and verify the snapshot, then reset etcd to it",
+    Kind.SQLITE: "upload and verify the SQLite database",
     Kind.POSTGRESQL: "load the dump into the external PostgreSQL",
-    Kind.EXTERNAL_ETCD: "stream the snapshot to the external etcd, check it, restore it there",
+    Kind.EXTERNAL_ETCD: "stop and show how to restore the external etcd manually",
 }

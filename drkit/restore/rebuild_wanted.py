@@ -1,4 +1,4 @@
-"""What a cluster's rebuild is to bring back: told from what was sealed, the target and what the user asks for. Pure."""
+"""Resolving the backup, the target's configuration and the user's options into a ``RebuildSpec``."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
 
 @dataclass(frozen=True)
 class Derived:
-    """What is wanted, the sources that it draws on by name, and what the user has to be told."""
+    """A rebuild specification, the names of the sources that it reads, and warnings for the user."""
 
     wanted: Wanted
     draws_on: tuple[str, ...]
@@ -48,19 +48,13 @@ class Derived:
 
 
 def derive(name: str, config: Config, sealed: Sealed, choices: Choices) -> Derived:
-    """What the rebuild of a target is to bring back.
-
-    Args:
-        name: the target's, in the configuration.
-        config: the configuration.
-        sealed: what there is to draw on.
-        choices: what the user asks for.
+    """Decide what to restore to the target called ``name``.
 
     Raises:
-        UsageError: what is asked for contradicts itself.
-        ConfigurationError: the target does not say what to make.
+        UsageError: the options contradict each other.
+        ConfigurationError: the target's servers or provider are not configured.
         NoSuchPoint: a source that the mode needs was not backed up.
-        PreflightFailed: the target has no place for what was asked for.
+        PreflightFailed: the target cannot accept a requested source.
     """
     return _Deriving(name, config, sealed, choices).all()
 
@@ -69,75 +63,76 @@ class _Deriving:
     def __init__(self, name: str, config: Config, sealed: Sealed, choices: Choices) -> None:
         self._name, self._config, self._sealed, self._choices = name, config, sealed, choices
         self._target: Target = config.clusters[name]
-        self._mode = mode_of({sealed.sources[each].kind for each in choices.picked}, choices)
+        self._mode = mode_of({sealed.sources[source].kind for source in choices.picked}, choices)
         self._warnings: list[str] = []
         self._used: list[str] = []
 
     def all(self) -> Derived:
-        choices, target, whole = self._choices, self._target, self._mode != PARTS
-        # Nothing leads to a rehearsal, and nothing of the living cluster's is changed for it.
-        lives = whole and not choices.expires
-        if choices.expires:
+        options, target, is_full = self._choices, self._target, self._mode != PARTS
+        # A rehearsal gets no traffic and changes nothing that belongs to the live cluster.
+        takes_traffic = is_full and not options.expires
+        if options.expires:
             self._see_apart()
         datastore = self._datastore() if self._mode == ETCD else None
-        servers, agents = self._machines() if whole else ((), ())
-        if whole:
+        servers, agents = self._machines() if is_full else ((), ())
+        if is_full:
             self._check_firewall()
         manifests = self._manifests()
-        if whole and "topology" in self._sealed.sources:
+        if is_full and "topology" in self._sealed.sources:
             self._archive("topology")
         clusters = self._clusters()
-        own, roles = self._by_dsn()
-        if not (whole or manifests or clusters or own):
-            raise UsageError("--only: roles alone go into no cluster: they are made for its databases", "name these")
-        wanted = Wanted(
+        external, roles = self._by_dsn()
+        if not (is_full or manifests or clusters or external):
+            raise UsageError("--only: roles cannot be restored into a cluster on their own", "also select its databases")
+        spec = Wanted(
             target=self._name,
             mode=self._mode,
-            provider=_provider(self._name, target) if whole else SSH,
+            provider=_provider(self._name, target) if is_full else SSH,
             servers=servers,
             agents=agents,
             version=self._version(),
             datastore=datastore,
             manifests=manifests,
-            parts=choices.parts,
-            namespaces=choices.namespaces,
+            parts=options.parts,
+            namespaces=options.namespaces,
             clusters=clusters,
-            databases=own,
+            databases=external,
             dsn_roles=roles,
-            all_roles=bool(choices.picked & set(roles)),
-            replace=choices.replace,
-            old_is_dead=choices.old_is_dead,
-            switch_off=choices.switch_off,
-            volumes=self._volumes() if whole else (),
-            empty_volumes=(*self._empty_volumes(), *self._empty_databases(clusters)) if whole else (),
-            expires=choices.expires,
-            balancer=lives and self._has_balancer(),
-            dns=tuple(each if isinstance(each, str) else each.name for each in target.dns) if lives else (),
-            health=lives and bool(self._config.health),
-            patches=whole and bool(self._config.patches),
+            all_roles=bool(options.picked & set(roles)),
+            replace=options.replace,
+            old_is_dead=options.old_is_dead,
+            switch_off=options.switch_off,
+            volumes=self._volumes() if is_full else (),
+            empty_volumes=(*self._empty_volumes(), *self._empty_databases(clusters)) if is_full else (),
+            expires=options.expires,
+            balancer=takes_traffic and self._has_balancer(),
+            dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
+            health=takes_traffic and bool(self._config.health),
+            patches=is_full and bool(self._config.patches),
         )
-        return Derived(wanted, tuple(dict.fromkeys(self._used)), tuple(self._warnings))
+        return Derived(spec, tuple(dict.fromkeys(self._used)), tuple(self._warnings))
 
     def _see_apart(self) -> None:
-        """See that a rehearsal takes nothing from the living cluster."""
-        choices, new = self._choices, dict(self._choices.namespaces)
-        if choices.replace:
-            raise UsageError("--rehearsal: --replace would take the names of the living cluster's servers")
+        """Check that a rehearsal cannot interfere with the live cluster."""
+        options, renamed = self._choices, dict(self._choices.namespaces)
+        if options.replace:
+            raise UsageError("--rehearsal: --replace would take the names of the live cluster's servers")
         if self._mode != PARTS:
             if _provider(self._name, self._target) == HETZNER and self._target.network is None:
                 self._warnings.append(
-                    "the rehearsal is in the private network that the backup knows, beside the living cluster where"
-                    f" that is there still; another one: clusters.{self._name}.network"
+                    "the rehearsal uses the private network from the backup, which the live cluster may share;"
+                    f" to use another one, set clusters.{self._name}.network"
                 )
             return
-        used = {each.partition("/")[0] for each in choices.parts}
-        there = self._sealed.sources
-        of_clusters = (cluster_of(there[each]) for each in choices.picked if each in there)
-        used |= {each.partition("/")[0] for each in of_clusters if each}
-        kept = sorted(used - new.keys())
-        if kept:
+        used = {name.partition("/")[0] for name in options.parts}
+        sources = self._sealed.sources
+        clusters = (cluster_of(sources[name]) for name in options.picked if name in sources)
+        used |= {name.partition("/")[0] for name in clusters if name}
+        not_renamed = sorted(used - renamed.keys())
+        if not_renamed:
             raise UsageError(
-                f"--rehearsal of parts goes beside what lives: give namespaces other names: --namespace {kept[0]}=NEW"
+                "a partial --rehearsal runs in the live cluster and needs new namespaces: "
+                f"--namespace {not_renamed[0]}=NEW"
             )
 
     def _check_firewall(self) -> None:
@@ -149,12 +144,12 @@ class _Deriving:
             )
 
     def _has_balancer(self) -> bool:
-        """Whether one is named; or the old cluster had one, or a floating address: the provider leads them here."""
-        provider, known = _provider(self._name, self._target), self._sealed.topology.get("hetzner") or {}
-        there = provider == LAB or (
-            provider == HETZNER and bool(known.get("load_balancers") or known.get("floating_ips"))
+        """Return whether a load balancer is configured, or the old cluster had one or a floating IP."""
+        provider, project = _provider(self._name, self._target), self._sealed.topology.get("hetzner") or {}
+        inherited = provider == LAB or (
+            provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
         )
-        return bool(self._target.load_balancer) or there
+        return bool(self._target.load_balancer) or inherited
 
     def _archive(self, source: str) -> Archive:
         self._used.append(source)
@@ -165,56 +160,56 @@ class _Deriving:
         return Datastore(kind, self._archive("datastore"))
 
     def _manifests(self) -> Archive | None:
-        there = "manifests" in self._sealed.sources
+        available = "manifests" in self._sealed.sources
         if self._mode == ETCD:
-            if not there:
-                self._warnings.append("no manifests were backed up: the counts of objects are not compared")
-            return self._archive("manifests") if there else None
+            if not available:
+                self._warnings.append("no manifests were backed up: object counts are not compared")
+            return self._archive("manifests") if available else None
         return self._archive("manifests") if "manifests" in self._choices.picked else None
 
     def _machines(self) -> tuple[tuple[Machine, ...], tuple[Machine, ...]]:
         old_servers, old_agents = old_nodes(self._sealed)
-        named, agents = _named(self._target.servers), _named(self._target.agents)
-        if not named and _provider(self._name, self._target) != SSH:
-            named, agents = old_servers, agents or old_agents
-        if not named:
+        servers, agents = _named(self._target.servers), _named(self._target.agents)
+        if not servers and _provider(self._name, self._target) != SSH:
+            servers, agents = old_servers, agents or old_agents
+        if not servers:
             raise ConfigurationError(
-                f"clusters.{self._name}.servers: expected the names of the machines that shall run k3s server",
+                f"clusters.{self._name}.servers: expected the names of the machines that will run k3s server",
                 f"add it: clusters: {{{self._name}: {{servers: [k3s-1]}}}}",
             )
-        twice = sorted({each for each in (*named, *agents) if (*named, *agents).count(each) > 1})
-        if twice:
-            raise ConfigurationError(f"clusters.{self._name}: {', '.join(twice)} is named twice")
-        self._see_datastore(len(named))
-        as_servers = [self._machine(each, node, old_servers) for each, node in take_over(named, old_servers)]
-        as_agents = [self._machine(each, node, ()) for each, node in take_over(agents, old_agents)]
-        self._see_token(as_servers[0])
-        return tuple(as_servers), tuple(as_agents)
+        duplicates = sorted({name for name in (*servers, *agents) if (*servers, *agents).count(name) > 1})
+        if duplicates:
+            raise ConfigurationError(f"clusters.{self._name}: {', '.join(duplicates)} is listed twice")
+        self._see_datastore(len(servers))
+        server_specs = [self._machine(name, node, old_servers) for name, node in take_over(servers, old_servers)]
+        agent_specs = [self._machine(name, node, ()) for name, node in take_over(agents, old_agents)]
+        self._see_token(server_specs[0])
+        return tuple(server_specs), tuple(agent_specs)
 
     def _see_datastore(self, servers: int) -> None:
-        kept = self._sealed.sources.get("datastore") if self._mode == ETCD else None
-        if kept is not None and kept.details["datastore"] == Kind.SQLITE and servers > 1:
+        datastore = self._sealed.sources.get("datastore") if self._mode == ETCD else None
+        if datastore is not None and datastore.details["datastore"] == Kind.SQLITE and servers > 1:
             raise PreflightFailed(
-                f"the datastore is SQLite, which one server alone can have, and target {self._name} has {servers}",
-                "name one server, or restore with --mode manifests",
+                f"the datastore is SQLite, which supports only one server, but target {self._name} has {servers}",
+                "configure one server, or restore with --mode manifests",
             )
 
     def _machine(self, name: str, node: str, like: Iterable[str]) -> Machine:
-        """A machine with the files of the node that it stands for; or, a server, with another one's."""
-        own = f"server-files/{node}"
-        if own in self._sealed.sources:
-            not_archived = self._sealed.sources[own].details.get("not_archived", ())
+        """Return a machine with its old node's files or, failing that, those of the first available template."""
+        source = f"server-files/{node}"
+        if source in self._sealed.sources:
+            not_archived = self._sealed.sources[source].details.get("not_archived", ())
             self._warnings += [missing_message(node, path) for path in not_archived]
-            return Machine(name, node, self._archive(own))
-        pattern = next((f"server-files/{each}" for each in like if f"server-files/{each}" in self._sealed.sources), "")
-        if pattern:
-            why = f"no files of {node} were backed up" if node else "it is one more server than there were"
-            self._warnings.append(f"{name}: {why}; it is set up like {pattern.partition('/')[2]}")
-            return Machine(name, node, self._archive(pattern))
+            return Machine(name, node, self._archive(source))
+        template = next((f"server-files/{other}" for other in like if f"server-files/{other}" in self._sealed.sources), "")
+        if template:
+            reason = f"no files of {node} were backed up" if node else "the old cluster had fewer servers"
+            self._warnings.append(f"{name}: {reason}; it is set up like {template.partition('/')[2]}")
+            return Machine(name, node, self._archive(template))
         return Machine(name, node)
 
     def _see_token(self, first: Machine) -> None:
-        """The snapshot is opened by the token that was in force when it was taken."""
+        """Check that the backup has the token that was valid when the snapshot was taken."""
         if self._mode != ETCD:
             return
         if first.files is None:
@@ -222,15 +217,16 @@ class _Deriving:
                 "mode etcd needs the cluster's token, and no server's files were backed up",
                 "restore with --mode manifests, or choose another point: drkit points",
             )
-        files, kept = self._sealed.points[first.files.source], self._sealed.points["datastore"]
-        if files != kept:
+        files_point, datastore_point = self._sealed.points[first.files.source], self._sealed.points["datastore"]
+        if files_point != datastore_point:
             self._warnings.append(
-                f"the datastore is from {kept} and its token from {files}: it fits if it was not changed between them"
+                f"the datastore is from {datastore_point} and its token from {files_point}: "
+                "the restore will fail if the token changed in between"
             )
 
     def _clusters(self) -> tuple[PostgresCluster, ...]:
         renamed = dict(self._choices.namespaces)
-        found: dict[str, list[Database]] = {}
+        by_cluster: dict[str, list[Database]] = {}
         for source in self._sealed.of_kind("database"):
             cluster = cluster_of(source)
             if cluster is None:
@@ -238,61 +234,60 @@ class _Deriving:
             if source.name not in self._choices.picked:
                 self._leave_out(source.name)
                 continue
-            its = found.setdefault(cluster, [])
+            members = by_cluster.setdefault(cluster, [])
             if self._choices.only or not _is_empty_maintenance(source):
-                its.append(Database(source.name.split("/", 3)[3], self._archive(source.name)))
-        made = []
-        for cluster, its in found.items():
+                members.append(Database(source.name.split("/", 3)[3], self._archive(source.name)))
+        specs = []
+        for cluster, members in by_cluster.items():
             namespace, _, name = cluster.partition("/")
             roles = f"globals/{cluster}"
-            there = self._archive(roles) if roles in self._sealed.sources else None
-            made.append(PostgresCluster(f"{renamed.get(namespace, namespace)}/{name}", tuple(its), there))
-        return tuple(made)
+            roles_archive = self._archive(roles) if roles in self._sealed.sources else None
+            specs.append(PostgresCluster(f"{renamed.get(namespace, namespace)}/{name}", tuple(members), roles_archive))
+        return tuple(specs)
 
     def _leave_out(self, source: str) -> None:
         if self._mode != PARTS:
-            self._warnings.append(f"{source} is left out, and its cluster is not made anew for it")
+            self._warnings.append(f"{source} is skipped, and its cluster is not recreated for it")
 
     def _volumes(self) -> tuple[Volume, ...]:
-        """The claims whose files were backed up."""
         renamed = dict(self._choices.namespaces)
-        made = []
+        specs = []
         for source in self._sealed.of_kind("volumes"):
             if source.name not in self._choices.picked:
-                self._warnings.append(f"{source.name} is left out: its volume comes back empty")
+                self._warnings.append(f"{source.name} is skipped: its volume will be empty")
                 continue
             _, namespace, claim = source.name.split("/", 2)
-            where = f"{renamed.get(namespace, namespace)}/{claim}"
-            made.append(Volume(where, self._archive(source.name), str(source.details.get("node", ""))))
-        return tuple(made)
+            new_claim = f"{renamed.get(namespace, namespace)}/{claim}"
+            specs.append(Volume(new_claim, self._archive(source.name), str(source.details.get("node", ""))))
+        return tuple(specs)
 
     def _by_dsn(self) -> tuple[tuple[Database, ...], tuple[str, ...]]:
-        """The databases that the target names itself, and the roles for them."""
-        places = [each.name for each in self._target.databases]
-        found: dict[str, Database] = {}
+        """Return the databases that are reached through connection strings, and the sources of their roles."""
+        names = [database.name for database in self._target.databases]
+        matched: dict[str, Database] = {}
         for source in self._sealed.of_kind("database"):
             if cluster_of(source) is not None or source.name not in self._choices.picked:
                 continue
-            place = databases.bind(source.name, places)
-            if place in found:
-                raise PreflightFailed(f"more than one source would go to {place} of target {self._name}")
-            if place is not None:
-                found[place] = Database(place, self._archive(source.name))
+            match = databases.bind(source.name, names)
+            if match in matched:
+                raise PreflightFailed(f"more than one source would go to {match} of target {self._name}")
+            if match is not None:
+                matched[match] = Database(match, self._archive(source.name))
             elif self._choices.only:
                 raise PreflightFailed(
-                    f"target {self._name} has no database for {source.name} (it has: {', '.join(places) or 'none'})",
+                    f"target {self._name} has no database for {source.name} (it has: {', '.join(names) or 'none'})",
                     f"add it to clusters.{self._name}.databases, or choose what to restore with --only",
                 )
             else:
-                self._warnings.append(f"{source.name} is left out: target {self._name} has no database for it")
-        points = {self._sealed.points[each.archive.source] for each in found.values()}
-        of_clusters = {f"globals/{cluster_of(each)}" for each in self._sealed.of_kind("database")}
+                self._warnings.append(f"{source.name} is skipped: target {self._name} has no database for it")
+        points = {self._sealed.points[database.archive.source] for database in matched.values()}
+        cnpg_roles = {f"globals/{cluster_of(entry)}" for entry in self._sealed.of_kind("database")}
         roles = [
-            each.name
-            for each in self._sealed.of_kind("globals")
-            if each.name not in of_clusters and self._sealed.points[each.name] in points
+            entry.name
+            for entry in self._sealed.of_kind("globals")
+            if entry.name not in cnpg_roles and self._sealed.points[entry.name] in points
         ]
-        return tuple(found.values()), tuple(self._archive(each).source for each in roles)
+        return tuple(matched.values()), tuple(self._archive(name).source for name in roles)
 
     def _version(self) -> str:
         for source, keys in (("datastore", ("k3s",)), ("manifests", ("versions", "kubernetes"))):
@@ -304,35 +299,35 @@ class _Deriving:
         return ""
 
     def _empty_volumes(self) -> tuple[str, ...]:
-        found = []
+        in_use = []
         for volume in self._sealed.volumes:
             name = f"{volume['namespace']}/{volume['claim']}"
-            used = f", used by {', '.join(volume['used_by'])}" if volume["used_by"] else ""
-            self._warnings.append(f"the volume {name} is in no source: it comes back empty{used}")
+            users = f", used by {', '.join(volume['used_by'])}" if volume["used_by"] else ""
+            self._warnings.append(f"the volume {name} has no backup and will be empty{users}")
             if volume["used_by"]:
-                found.append(name)
-        return tuple(found)
+                in_use.append(name)
+        return tuple(in_use)
 
     def _empty_databases(self, found: Collection[PostgresCluster]) -> tuple[str, ...]:
-        """What to say of clusters of CloudNativePG that were counted, and that no source has; they come back empty."""
+        """Warn about CloudNativePG clusters that are in the manifests but have no database backup."""
         if self._choices.only or "manifests" not in self._sealed.sources:
             return ()
         kinds = self._sealed.sources["manifests"].details.get("kinds", {}).values()
-        counted = sum(each["objects"] for each in kinds if (each["group"], each["plural"]) == _CNPG_CLUSTERS)
-        if counted <= len(found):
+        total = sum(kind["objects"] for kind in kinds if (kind["group"], kind["plural"]) == _CNPG_CLUSTERS)
+        if total <= len(found):
             return ()
-        said = f"{counted - len(found)} of {counted} PostgreSQL clusters of CloudNativePG"
+        summary = f"{total - len(found)} of {total} CloudNativePG clusters"
         self._warnings.append(
-            f"{said}: no backup of their databases is in what was chosen; drkit points shows what there is, and without"
-            " --point the newest of each source is taken"
+            f"{summary}: the selection has no backup of their databases; check drkit points show, or omit"
+            " --point to use the newest backup of each source"
         )
-        return (said,)
+        return (summary,)
 
 
 def _provider(name: str, target: Target) -> str:
     if target.provider is not None:
         return target.provider
-    if all(isinstance(each, Server) and each.address for each in (*target.servers, *target.agents)):
+    if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
         return SSH
     raise ConfigurationError(
         f"clusters.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
@@ -341,11 +336,11 @@ def _provider(name: str, target: Target) -> str:
 
 
 def _is_empty_maintenance(source: SourceEntry) -> bool:
-    """A server's own database ``postgres`` comes with every cluster; it is restored where somebody used it."""
-    proof = source.details["proof"]
-    used = proof.get("tables") or proof.get("sequences") or proof.get("large_objects")
+    """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
+    fingerprint = source.details["proof"]
+    used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
     return databases.is_maintenance(source.name) and not used
 
 
 def _named(machines: Iterable[str | Server]) -> list[str]:
-    return [each if isinstance(each, str) else each.name for each in machines]
+    return [machine if isinstance(machine, str) else machine.name for machine in machines]

@@ -20,30 +20,30 @@ _NAMESPACES = "/api/v1/namespaces"
 
 
 def make_namespaces(api: Api, names: Iterable[str], labels: Mapping[str, str]) -> None:
-    """Make a rehearsal's namespaces, or find those that an earlier attempt made.
+    """Create a rehearsal's namespaces, reusing those of an earlier attempt.
 
     Raises:
-        TargetNotEmpty: there is one of that name, and this rehearsal did not make it.
+        TargetNotEmpty: a namespace exists and was not created by this rehearsal.
     """
     for name in names:
         path = f"{_NAMESPACES}/{name}"
-        there = get_if_there(api, path)
+        existing = get_if_there(api, path)
         if (
-            there is not None
-            and fields.text(there, "metadata", "labels", quarantine.RESTORE) != labels[quarantine.RESTORE]
+            existing is not None
+            and fields.text(existing, "metadata", "labels", quarantine.RESTORE) != labels[quarantine.RESTORE]
         ):
             raise TargetNotEmpty(
-                f"there is a namespace {name} that this rehearsal did not make", "give others: --namespace OLD=NEW"
+                f"namespace {name} exists and was not created by this rehearsal", "choose another name: --namespace OLD=NEW"
             )
         obj = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": dict(labels)}}
         api.apply(path, obj, dry_run=False)
 
 
 def reap_namespaces(api: Api, now: datetime) -> Iterator[Thing]:
-    """Remove the namespaces of rehearsals whose time is over, each with all that is in it, and no others."""
-    there = [each for page in api.pages(_NAMESPACES, selector=quarantine.RESTORE) for each in page["items"]]
-    for each in quarantine.outlived(there, now):
-        name = each["metadata"]["name"]
-        # With its uid: another one may have the name by now.
-        if api.delete(f"{_NAMESPACES}/{name}", uid=each["metadata"]["uid"]):
+    """Delete the expired rehearsal namespaces with all their contents."""
+    namespaces = [namespace for page in api.pages(_NAMESPACES, selector=quarantine.RESTORE) for namespace in page["items"]]
+    for namespace in quarantine.outlived(namespaces, now):
+        name = namespace["metadata"]["name"]
+        # The uid protects a newer namespace with the same name.
+        if api.delete(f"{_NAMESPACES}/{name}", uid=namespace["metadata"]["uid"]):
             yield Thing("namespace", name, REMOVED)

@@ -13,53 +13,35 @@ if TYPE_CHECKING:
 
 
 def of_machine(node: str, before: Sequence[str], now: Sequence[str]) -> Iterator[str]:
-    """What names one machine's addresses.
-
-    Args:
-        node: the old node whose place it takes; empty where there was none.
-        before: that one's addresses.
-        now: its own.
-    """
-    gone = [each for each in before if each not in now]
-    if gone:
+    """Yield a reminder to update external references if a node's addresses have changed."""
+    obsolete = [address for address in before if address not in now]
+    if obsolete:
         new = ", ".join(now)
-        yield f"firewall entries, allow-lists and known_hosts that name {node} ({', '.join(gone)}): it is {new} now"
+        yield f"firewall entries, allow-lists and known_hosts for {node} ({', '.join(obsolete)}): now at {new}"
 
 
 def of_firewalls(
     firewalls: Iterable[WantedFirewall], node: str, before: Collection[str], now: Sequence[str]
 ) -> Iterator[str]:
-    """What of the provider's own firewalls names a machine's old addresses.
+    """Yield a warning for each provider firewall whose rules list a node's old addresses.
 
-    Until they let in the new ones as well, the machines may not reach each other: a cluster without a private network
-    lets its nodes in by their public addresses.
-
-    Args:
-        firewalls: those that are adopted, or made again as they were.
-        node: the old node whose place the machine takes.
-        before: that one's addresses.
-        now: the machine's own.
+    Without a private network, nodes cannot reach each other until the rules allow the new public addresses.
     """
-    gone = set(before) - set(now)
-    for each in firewalls:
-        ranges = {one for rule in each.rules for one in (*rule.source_ips, *rule.destination_ips)}
-        named = sorted(one for one in ranges if one.removesuffix("/32").removesuffix("/128") in gone)
-        if named:
+    obsolete = set(before) - set(now)
+    for firewall in firewalls:
+        ranges = {cidr for rule in firewall.rules for cidr in (*rule.source_ips, *rule.destination_ips)}
+        stale = sorted(cidr for cidr in ranges if cidr.removesuffix("/32").removesuffix("/128") in obsolete)
+        if stale:
             new = ", ".join(now)
-            yield f"the firewall {each.name} names {', '.join(named)}, which was {node}'s: let in {new} as well"
+            yield f"the firewall {firewall.name} lists {', '.join(stale)} of the old {node}: also allow {new}"
 
 
 def of_cluster(mode: str, first: Sequence[str]) -> Iterator[str]:
-    """What names the cluster's API.
-
-    Args:
-        mode: of the restore.
-        first: the first server's addresses.
-    """
+    """Yield reminders to update the clients of the API, given the first server's addresses."""
     api = ", ".join(first)
     if mode == MANIFESTS:
         yield f"every kubeconfig, such as CI's: the cluster has new certificates, and its API is at {api}"
-        yield "tokens of service accounts that were copied out of the cluster: none of them is valid any more"
+        yield "service account tokens used outside the cluster: they are no longer valid"
     else:
-        yield f"every kubeconfig, such as CI's, that names a server's address: the API is at {api}"
-    yield "drkit.yaml: cluster (servers, kubeconfig), where it names the old machines"
+        yield f"every kubeconfig, such as CI's, that contains an old server address: the API is at {api}"
+    yield "drkit.yaml: cluster (servers, kubeconfig), if it refers to the old machines"

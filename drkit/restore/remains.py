@@ -22,43 +22,39 @@ _SHOWN = 3
 
 
 def application(restore: str) -> str:
-    """What a restore's sessions are called.
+    """Return the ``application_name`` of a restore's sessions.
 
-    Args:
-        restore: its id, of less than 50 characters: PostgreSQL keeps 63 of the whole.
+    The id must be shorter than 50 characters, because PostgreSQL truncates the name at 63.
     """
     return f"{APPLICATION} {restore}"
 
 
 def end(session: Session, server: Server) -> int:
-    """Tell those that are left of this restore in a database to end, which takes them a moment.
+    """Signal this restore's other sessions in the database to terminate, and return their number.
 
-    Args:
-        session: with the server.
-        server: it, and the database; nothing else of this restore is at work there.
-
-    Returns:
-        How many there were; none where the sessions have no restore's name.
+    The sessions exit asynchronously. No other step of the restore may be using the database. Nothing is terminated if
+    the server's application name carries no restore id.
     """
     if server.application == APPLICATION:
         return 0
-    theirs = f"{_SESSIONS}{literal(server.database)} and application_name = {literal(server.application)}"
-    return len(session.execute(f"select pg_catalog.pg_terminate_backend(pid) {theirs}").fetchall())
+    clause = f"{_SESSIONS}{literal(server.database)} and application_name = {literal(server.application)}"
+    return len(session.execute(f"select pg_catalog.pg_terminate_backend(pid) {clause}").fetchall())
 
 
 def others(session: Session, server: Server) -> str:
-    """Who is connected to a database, as far as the server lets us see it, for messages."""
-    asked = f"select pid, coalesce(application_name, ''), count(*) over () {_SESSIONS}{literal(server.database)}"
-    rows = session.execute(f"{asked} order by pid limit {_SHOWN}").fetchall()
-    shown = [f"{pid} ({name})" if name else str(pid) for pid, name, _ in rows]
+    """List the other visible sessions in the database, for messages."""
+    query = f"select pid, coalesce(application_name, ''), count(*) over () {_SESSIONS}{literal(server.database)}"
+    rows = session.execute(f"{query} order by pid limit {_SHOWN}").fetchall()
+    listed = [f"{pid} ({name})" if name else str(pid) for pid, name, _ in rows]
     more = rows[0][2] - len(rows) if rows else 0
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+    return ", ".join(listed) + (f" and {more} more" if more else "")
 
 
 def hint(session: Session, server: Server) -> str:
-    """What to do where others hold a database that is being restored."""
+    """Return the hint for a database that another restore is using."""
     return (
-        f"wait for that one to end; its sessions in {server.database} are {others(session, server) or 'out of sight'}. "
-        "Of one that was cut short they end by themselves, at once by: select pg_terminate_backend(…). "
+        f"wait for the other restore to finish; its sessions in {server.database} are "
+        f"{others(session, server) or 'not visible'}. "
+        "If it was interrupted, wait for them to time out or run: select pg_terminate_backend(…). "
         "Then: drkit restore … --resume"
     )

@@ -18,19 +18,15 @@ if TYPE_CHECKING:
 
 
 def place(report: Report) -> Path:
-    """Where the page of a restore's report is; the others are beside it, as ``.json`` and ``.txt``."""
+    """Return the path of the HTML report. The ``.json`` and ``.txt`` versions are next to it."""
     return state.state_dir() / "reports" / names.slug(report.plan.target) / f"{report.restore}.html"
 
 
 def keep(report: Report) -> Path:
-    """Write a report in its three forms, readable by their owner alone.
-
-    Returns:
-        Where the page is.
-    """
+    """Write or replace the report in all three formats, readable only by the owner. Return the HTML path."""
     path = place(report)
-    document = json.dumps(report.as_json(), indent=2, ensure_ascii=False)
-    state.write_durably(path.with_suffix(".json"), mask(document) + "\n")
+    serialized = json.dumps(report.as_json(), indent=2, ensure_ascii=False)
+    state.write_durably(path.with_suffix(".json"), mask(serialized) + "\n")
     state.write_durably(path.with_suffix(".txt"), mask("\n".join(text.of_report(report))) + "\n")
     state.write_durably(path, mask(page.html(report, KINDS)))
     return path

@@ -1,4 +1,4 @@
-"""The restore of databases: what it brings to the engine, preflight first."""
+"""The plan actions that restore databases, through a connection string or inside a CloudNativePG pod."""
 
 from __future__ import annotations
 
@@ -33,14 +33,12 @@ if TYPE_CHECKING:
 
 
 class DatabaseRestore:
-    """The restore of a plan's databases, each into one that a connection string names.
+    """The ``RestoreWork`` that restores databases through connection strings.
 
     Args:
-        config: where unpacked dumps and programs are.
-        vaults: by name.
-        this: the plan; steps of other restores in it are passed over.
-        sources: with their details, by name.
-        dsns: the target's databases, by name.
+        restore_plan: the plan. Steps with other actions are ignored.
+        sources: the sources with full details, by name.
+        dsns: the connection strings of the target's databases, by name.
     """
 
     def __init__(
@@ -57,22 +55,16 @@ class DatabaseRestore:
 
     @contextmanager
     def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:
-        """Look at all databases before anything is touched, while the first archives are opened.
-
-        Raises:
-            TargetNotEmpty: nothing was touched.
-            PreflightFailed: nothing was touched.
-        """
-        gone = sorted({step.details["database"] for step in self._steps(plan.LOAD)} - self._dsns.keys())
-        if gone:
+        missing = sorted({step.details["database"] for step in self._steps(plan.LOAD)} - self._dsns.keys())
+        if missing:
             raise PreflightFailed(
-                f"target {self._plan.target} has no database {', '.join(gone)} any more, which the plan restores",
-                f"add it to clusters.{self._plan.target}.databases again, or start anew without --resume",
+                f"target {self._plan.target} no longer has database {', '.join(missing)}, which the plan restores",
+                f"add it to clusters.{self._plan.target}.databases again, or start over without --resume",
             )
-        named = remains.application(restore)
-        self._dsns = {name: replace(dsn, application=named) for name, dsn in self._dsns.items()}
-        with ExitStack() as ahead:
-            self._open_ahead(ahead, history)
+        session_name = remains.application(restore)
+        self._dsns = {name: replace(dsn, application=session_name) for name, dsn in self._dsns.items()}
+        with ExitStack() as stack:
+            self._open_ahead(stack, history)
             self._preflight(history)
             yield {
                 plan.ROLES: Action(self._make_roles),
@@ -82,7 +74,7 @@ class DatabaseRestore:
             }
 
     def _open_ahead(self, stack: ExitStack, history: History) -> None:
-        """Let Borg connect and begin to read the first archives while the target is looked at."""
+        """Open the first archives, so that Borg connects while the preflight checks run."""
         for step in self._steps(plan.LOAD)[:SIDE_BY_SIDE]:
             source = self._source(step)
             if history.steps.get(step.id) != journal.DONE:
@@ -90,7 +82,7 @@ class DatabaseRestore:
                 self._opened[source.name] = nullcontext(reader)
 
     def _preflight(self, history: History) -> None:
-        """All databases, before anything is touched; one that is not empty counts for more than what else is wrong."""
+        """Check all databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
         problems: list[DrkitError] = []
         for step in self._steps(plan.LOAD):
             try:
@@ -104,31 +96,31 @@ class DatabaseRestore:
 
     def _make_roles(self, call: Call) -> dict[str, Any]:
         needed = {role for load in self._steps(plan.LOAD) for role in self._source(load).details["roles"]}
-        every = bool(call.step.details["all"])
+        all_roles = bool(call.step.details["all"])
         servers = {
             tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service")): self._at(dsn)
             for dsn in self._dsns.values()
         }
-        if not every and not any(databases.missing_roles(at, needed) for at in servers.values()):
+        if not all_roles and not any(databases.missing_roles(server, needed) for server in servers.values()):
             return {}
         source = self._source(call.step)
         text = read_globals(self._vaults[source.vault], source)
-        made = [databases.make_roles(at, text, None if every else needed) for at in servers.values()]
-        return {"roles_made": [role for each in made for role in each]}
+        created = [databases.make_roles(server, text, None if all_roles else needed) for server in servers.values()]
+        return {"roles_made": [role for names in created for role in names]}
 
     def _create(self, call: Call) -> None:
         for difference in databases.create(self._place(call.step)):
             call.warn(difference)
 
     def _load(self, call: Call) -> None:
-        place = self._place(call.step)
-        # Once: tried again, an archive is opened anew.
-        opened = self._opened.pop(place.source.name, None)
+        database = self._place(call.step)
+        # A prefetched archive can be read only once, so a retry reopens it.
+        opened = self._opened.pop(database.source.name, None)
         staging = self._config.staging or Path(gettempdir())
-        origin = Origin(self._vaults[place.source.vault], opened, staging, call.task)
-        # Two databases side by side keep the processors as busy as one that is dealt to two sessions.
+        origin = Origin(self._vaults[database.source.vault], opened, staging, call.task)
+        # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, SIDE_BY_SIDE // len(self._steps(plan.LOAD)))
-        databases.loading(place, origin, sessions=sessions, resumed=call.begun_before)
+        databases.loading(database, origin, sessions=sessions, resumed=call.begun_before)
 
     def _steps(self, action: str) -> Sequence[Step]:
         return [step for step in self._plan.steps if step.action == action]
@@ -144,9 +136,9 @@ class DatabaseRestore:
 
 
 def of_loaded(place: Callable[[Call], Place]) -> dict[str, Action]:
-    """What is done with a database that is loaded, by the names of the plan's actions; the same wherever it is."""
+    """Return the actions that follow the load step, which are the same for every kind of server."""
 
-    def put_back_properties(call: Call) -> None:
+    def apply_settings(call: Call) -> None:
         for difference in databases.put_back_properties(place(call), resumed=call.begun_before):
             call.warn(difference)
 
@@ -154,18 +146,18 @@ def of_loaded(place: Callable[[Call], Place]) -> dict[str, Action]:
         plan.ANALYZE: Action(lambda call: databases.analyze(place(call)), GROUPS[plan.ANALYZE]),
         plan.PROVE: Action(lambda call: databases.prove(place(call)), GROUPS[plan.PROVE]),
         plan.PUBLISH: Action(lambda call: databases.publish(place(call)), GROUPS[plan.PUBLISH]),
-        plan.SETTINGS: Action(put_back_properties, GROUPS[plan.SETTINGS]),
+        plan.SETTINGS: Action(apply_settings, GROUPS[plan.SETTINGS]),
     }
 
 
 def read_globals(vault: Vault, source: SourceEntry) -> str:
-    """The script of a server's roles.
+    """Return the SQL script with a PostgreSQL server's roles.
 
     Raises:
-        VerificationFailed: it is not what was sealed.
+        VerificationFailed: the archive does not match its checksum, or is implausibly large.
     """
     if source.size > LARGEST_BYTES:
-        raise VerificationFailed(f"{source.name} has {source.size} bytes; no script of roles has")
+        raise VerificationFailed(f"{source.name} has {source.size} bytes, which is too large for a roles script")
     blocks: list[bytes] = []
     feed(vault, source, blocks.append)
     # Any role can store bytes of another encoding in its own settings; that must not block the restore of all.

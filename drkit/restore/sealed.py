@@ -19,23 +19,23 @@ _LARGEST_BYTES = 64 * 1024 * 1024
 
 
 def topology(vaults: Mapping[str, Vault], source: SourceEntry | None) -> dict[str, Any]:
-    """The document of the source ``topology``; empty where there is none. Raises as ``document``."""
+    """Return the backed-up topology, or an empty document if there is no such source."""
     return {} if source is None else document(vaults, source)
 
 
 def document(vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
-    """The JSON object that a source's archive is.
+    """Read an archive that contains one JSON object.
 
     Raises:
-        VerificationFailed: it is not what was sealed, or no JSON object of a bearable size.
+        VerificationFailed: the archive does not match its checksum, is too large, or is not a JSON object.
     """
     blocks: list[bytes] = []
     if source.size <= _LARGEST_BYTES:
         feed(vaults[source.vault], source, blocks.append)
     try:
-        found = json.loads(b"".join(blocks))
+        parsed = json.loads(b"".join(blocks))
     except (ValueError, RecursionError):
-        found = None
-    if not isinstance(found, dict):
-        raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no JSON document")
-    return found
+        parsed = None
+    if not isinstance(parsed, dict):
+        raise VerificationFailed(f"{source.name}: the archive {source.archive} is not a JSON document")
+    return parsed

@@ -36,13 +36,11 @@ _BLOCK = 256 * 1024
 
 
 class SealedObjects:
-    """Made once for an attempt. Safe to use from several threads.
+    """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe.
 
     Args:
-        vaults: by name.
-        sources: those that the plan draws on, with their details, by name.
-        details: of the step that applies or compares them: ``parts`` and ``namespaces``.
-        stack: lets go of them.
+        details: the ``parts`` and ``namespaces`` of the step that applies or verifies the objects.
+        stack: releases the objects' temporary storage.
     """
 
     def __init__(
@@ -53,9 +51,9 @@ class SealedObjects:
         stack: ExitStack,
     ) -> None:
         self._vaults, self._sources, self._stack = vaults, sources, stack
-        self._parts = tuple(parts.parse(f"{parts.SOURCE}/{each}") for each in details.get("parts", ()))
+        self._parts = tuple(parts.parse(f"{parts.SOURCE}/{selector}") for selector in details.get("parts", ()))
         self.namespaces: Mapping[str, str] = details.get("namespaces", {})
-        """New names by the old ones."""
+        """A map from old to new namespace names."""
         self._lock = threading.Lock()
         self._gathered: Gathered | None = None
         self._quarantine: Quarantine | None = None
@@ -63,31 +61,30 @@ class SealedObjects:
 
     @property
     def source(self) -> SourceEntry:
-        """Where they are."""
         return self._sources[MANIFESTS]
 
     def gathered(self) -> Gathered:
-        """All that are wished, with their namespaces' new names.
+        """Return the selected objects, with namespaces renamed.
 
         Raises:
-            VerificationFailed: they are not what was sealed.
-            NoSuchPoint: a part that is wished is not among them.
-            RestoreFailed: there is no room for them.
+            VerificationFailed: the archive does not match its checksum.
+            NoSuchPoint: a requested object is not in the backup.
+            RestoreFailed: there is not enough temporary space.
         """
         with self._lock:
             if self._gathered is None:
                 source = self.source
-                with open_checked(self._vaults[source.vault], source) as whole:
-                    gathered = self._stack.enter_context(gather(self._wished(whole)))
-                    while whole.read(_BLOCK):
+                with open_checked(self._vaults[source.vault], source) as reader:
+                    loaded = self._stack.enter_context(gather(self._wished(reader)))
+                    while reader.read(_BLOCK):
                         pass
-                self._gathered = gathered
+                self._gathered = loaded
             return self._gathered
 
     def _wished(self, whole: Whole) -> Iterator[Found]:
-        found = read.wished(self._record_owners(read.objects(whole.read, self.source.details)))
-        chosen = parts.select(found, self._parts) if self._parts else found
-        return rename.renamed(chosen, self.namespaces) if self.namespaces else chosen
+        objects = read.wished(self._record_owners(read.objects(whole.read, self.source.details)))
+        selected = parts.select(objects, self._parts) if self._parts else objects
+        return rename.renamed(selected, self.namespaces) if self.namespaces else selected
 
     def _record_owners(self, found: Iterable[Found]) -> Iterator[Found]:
         for kind, obj in found:
@@ -102,78 +99,69 @@ class SealedObjects:
             yield kind, obj
 
     def dependents(self) -> list[Dependent]:
-        """Return the objects to restore that had owner references. Raises what ``gathered`` does."""
+        """Return the selected objects that had owner references."""
         keys = [(entry.kind, entry.namespace, entry.name) for entry in self.gathered().entries]
         return [self._dependents[key] for key in keys if key in self._dependents]
 
     def of(self, *kinds: Resource) -> list[Object]:
-        """All objects of some kinds."""
-        gathered, wanted = self.gathered(), {(each.group, each.plural) for each in kinds}
-        return [gathered.load(each) for each in gathered.entries if (each.kind.group, each.kind.plural) in wanted]
+        loaded, resources = self.gathered(), {(kind.group, kind.plural) for kind in kinds}
+        return [loaded.load(entry) for entry in loaded.entries if (entry.kind.group, entry.kind.plural) in resources]
 
     def postgres(self, cluster: PostgresCluster) -> Object:
-        """A cluster of CloudNativePG as it was sealed.
-
-        Raises:
-            PreflightFailed: it is not among them.
-        """
-        for each in self.of(scrub.CLUSTERS):
-            if (each["metadata"].get("namespace"), each["metadata"]["name"]) == (cluster.namespace, cluster.name):
-                return each
+        """Return a backed-up CloudNativePG Cluster, or raise ``PreflightFailed``."""
+        for obj in self.of(scrub.CLUSTERS):
+            if (obj["metadata"].get("namespace"), obj["metadata"]["name"]) == (cluster.namespace, cluster.name):
+                return obj
         raise PreflightFailed(
-            f"the manifests have no Cluster {cluster}, so nothing says how it is made",
-            "choose a recovery point whose manifests have it, or leave its databases out",
+            f"the manifests have no Cluster {cluster}, so it cannot be recreated",
+            "choose a recovery point whose manifests include it, or exclude its databases",
         )
 
     def held(self, hosts: Sequence[str], claims: Collection[Claim]) -> frozenset[Identity]:
-        """The objects that must not wake before their data is there: CronJobs, what uses a database, or such a volume.
+        """Return the workloads that must not start before the data is restored.
 
         Args:
-            hosts: names of databases that are no clusters of CloudNativePG.
-            claims: those whose volumes are filled.
+            hosts: the host names of external databases.
+            claims: the claims whose files will be restored.
         """
         clusters, poolers, secrets = self.of(scrub.CLUSTERS), self.of(scrub.POOLERS), self.of(scrub.SECRETS)
         workloads = self.of(*scrub.WORKLOADS)
-        found = database_users.databases(clusters, poolers, secrets, hosts)
-        using = database_users.users(workloads, found, self.of(scrub.CONFIG_MAPS), secrets)
-        chosen = holds.choose(workloads, using | volume_users.users(workloads, claims))
-        return frozenset(holds.identity(each) for each in (*chosen.held, *chosen.followers))
+        references = database_users.databases(clusters, poolers, secrets, hosts)
+        dependents = database_users.users(workloads, references, self.of(scrub.CONFIG_MAPS), secrets)
+        selected = holds.choose(workloads, dependents | volume_users.users(workloads, claims))
+        return frozenset(holds.identity(workload) for workload in (*selected.held, *selected.followers))
 
     def quarantine(self, marks: Mapping[str, str]) -> Quarantine:
-        """What is let into a rehearsal; also where Secrets alone are wished, and not the jobs that use them.
+        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call.
 
-        Args:
-            marks: the labels of what the rehearsal makes at a provider; the same at each call.
-
-        Raises:
-            VerificationFailed: the objects are not what was sealed.
+        The entire archive is scanned, because the selection may include drkit's Secrets without the jobs that use them.
         """
         with self._lock:
             if self._quarantine is None:
                 source = self.source
-                with open_checked(self._vaults[source.vault], source) as whole:
-                    found = read.wished(read.objects(whole.read, source.details))
-                    jobs = (each for each in found if each[1].get("kind") in {"CronJob", "Job"})
+                with open_checked(self._vaults[source.vault], source) as reader:
+                    objects = read.wished(read.objects(reader.read, source.details))
+                    jobs = (item for item in objects if item[1].get("kind") in {"CronJob", "Job"})
                     renamed = rename.renamed(jobs, self.namespaces) if self.namespaces else jobs
-                    quarantine = Quarantine(
+                    object_filter = Quarantine(
                         backup_secrets(obj for _, obj in renamed), bool(self.namespaces), tuple(marks.items())
                     )
-                    while whole.read(_BLOCK):
+                    while reader.read(_BLOCK):
                         pass
-                self._quarantine = quarantine
+                self._quarantine = object_filter
             return self._quarantine
 
     def mentions(self) -> list[str]:
-        """Where text seems to mean a namespace by its old name."""
-        gathered = self.gathered()
-        found = []
-        for each in gathered.entries if self.namespaces else ():
-            places = rename.mentions(gathered.load(each), self.namespaces)
-            found += [f"{each} seems to mean a namespace by its old name: {', '.join(places)}"] if places else []
-        return found
+        """Return a warning for each object whose text appears to refer to a renamed namespace."""
+        loaded = self.gathered()
+        warnings = []
+        for entry in loaded.entries if self.namespaces else ():
+            paths = rename.mentions(loaded.load(entry), self.namespaces)
+            warnings += [f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"] if paths else []
+        return warnings
 
 
 def is_of_postgres(obj: Object) -> bool:
-    """Whether it is a cluster of CloudNativePG or a pooler before one: both are made when their time comes."""
+    """Return whether the object is a CloudNativePG Cluster or Pooler, which a later step creates."""
     group = str(obj.get("apiVersion", "")).partition("/")[0]
     return group == _GROUP and obj.get("kind") in {scrub.CLUSTERS.kind, scrub.POOLERS.kind}

@@ -1,4 +1,4 @@
-"""A step of a restore on a server that may be replaced in its middle by another one: a cluster that fails over."""
+"""Surviving a PostgreSQL failover during a restore: detect it, find the new primary, and retry the step."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _Result = TypeVar("_Result")
 
 
 def steadily(at: Destination, step: Callable[[Server, int], _Result]) -> _Result:
-    """Take a step on the server of now, and again where that leaves; the step is told which attempt it is.
+    """Call ``step(server, attempt)`` on the current server, and again after each failover.
 
-    Where it leaves once too often that passes: a machine may take longer to boot than these attempts do.
+    When the attempts run out, the error is marked as transient: a node may need more time to boot.
     """
     attempt = 1
     while True:
@@ -44,12 +44,12 @@ def steadily(at: Destination, step: Callable[[Server, int], _Result]) -> _Result
 
 
 def replicated(session: Session) -> None:
-    """Wait until whoever may take this server's place has all that it has: what a journal calls done must stay done.
+    """Wait until the replicas have flushed the current WAL, so that a completed step survives a failover.
 
-    A replica that lags behind is not waited for for ever; nor is one that is being made, which nobody promotes.
+    The wait is bounded. Replicas that are not streaming yet are ignored, because they cannot be promoted.
     """
     position = literal(str(one(session, "select pg_catalog.pg_current_wal_lsn()::text")[0]))
-    asked = "select count(*) from pg_catalog.pg_stat_replication where state = 'streaming' and flush_lsn < "
-    until = time.monotonic() + _REPLICATED_SECONDS
-    while one(session, asked + position)[0] and time.monotonic() < until:
+    query = "select count(*) from pg_catalog.pg_stat_replication where state = 'streaming' and flush_lsn < "
+    deadline = time.monotonic() + _REPLICATED_SECONDS
+    while one(session, query + position)[0] and time.monotonic() < deadline:
         process.pause(_LOOK_SECONDS)

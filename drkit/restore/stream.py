@@ -1,4 +1,7 @@
-"""Out of the vault: one pass over an archive, its checksum seen before its end counts."""
+"""Reading the archives of a recovery point in a single pass, with checksum verification.
+
+A consumer never sees the end of an archive unless its size and SHA-256 match the signed descriptor.
+"""
 
 from __future__ import annotations
 
@@ -27,40 +30,37 @@ def feed(
     task: Task | None = None,
     opened: AbstractContextManager[Reader] | None = None,
 ) -> None:
-    """Read a source's archive to its end, giving every block to ``write``, and compare it with the descriptor.
+    """Pass each block of a source's archive to ``write`` and verify the checksum.
 
-    The last block is given only after the comparison: a program that acts at the end of its input, such as pg_restore
-    committing its transaction, never comes to that end with what was not sealed.
+    The last block is withheld until the checksum matches. A program that acts at the end of its input, such as
+    pg_restore committing its transaction, therefore never completes with corrupt data.
 
     Args:
-        vault: where the archive is.
-        source: as the descriptor has it.
-        write: takes the blocks.
-        task: told the bytes so far.
-        opened: the archive, where it was opened ahead.
+        task: receives the progress in bytes.
+        opened: the archive, if the caller has already opened it.
 
     Raises:
-        VerificationFailed: it is not what was sealed.
+        VerificationFailed: the archive does not match its checksum.
     """
     digest = hashlib.sha256()
     size = 0
     with _attributed_to(source), opened or vault.open(source.archive) as reader:
-        held = b""
+        pending = b""
         while block := reader.read(_BLOCK):
-            if held:
-                write(held)
-            held = block
+            if pending:
+                write(pending)
+            pending = block
             digest.update(block)
             size += len(block)
             if task is not None:
                 task.update(size, source.size)
         compare(source, size, digest.hexdigest())
-    write(held)
+    write(pending)
 
 
 @contextmanager
 def open_checked(vault: Vault, source: SourceEntry) -> Iterator[Whole]:
-    """Open a source's archive for reading piece by piece. Its checksum is compared at its end."""
+    """Open a source's archive as a reader that verifies the checksum at end of file."""
     with _attributed_to(source), vault.open(source.archive) as reader:
         yield Whole(reader, source)
 
@@ -75,22 +75,17 @@ def _attributed_to(source: SourceEntry) -> Iterator[None]:
 
 
 class Whole:
-    """An archive on its way out that has an end only where it is what was sealed: for who reads it piece by piece.
-
-    Args:
-        reader: the opened archive.
-        source: as the descriptor has it.
-    """
+    """A reader that reports end of file only if the archive matches its descriptor."""
 
     def __init__(self, reader: Reader, source: SourceEntry) -> None:
         self._reader, self._source = reader, source
         self._count, self._digest = 0, hashlib.sha256()
 
     def read(self, size: int) -> bytes:
-        """Up to so many bytes; none at the end.
+        """Return up to ``size`` bytes, or no bytes at end of file.
 
         Raises:
-            VerificationFailed: it ends, and is not what was sealed.
+            VerificationFailed: the archive does not match its size or checksum.
         """
         block = self._reader.read(size)
         self._count += len(block)
@@ -101,18 +96,14 @@ class Whole:
 
 
 def compare(source: SourceEntry, size: int, sha256: str) -> None:
-    """Compare what an archive gave with what was sealed.
-
-    Raises:
-        VerificationFailed: it is not the same.
-    """
+    """Raise ``VerificationFailed`` unless size and checksum match the descriptor."""
     if (size, sha256) != (source.size, source.sha256):
         raise VerificationFailed(
-            f"{source.name}: the archive {source.archive} is not what was sealed "
+            f"{source.name}: the archive {source.archive} does not match its checksum "
             f"({size} bytes, SHA-256 {sha256}; expected {source.size}, {source.sha256})",
-            "choose another recovery point (drkit points) and look at the vault: drkit verify",
+            "choose another recovery point (drkit points) and check the vault: drkit verify",
         )
 
 
 def discard(_: bytes) -> None:
-    """For reading only to compare."""
+    """Drop a block. Use as ``write`` to verify an archive without storing it."""

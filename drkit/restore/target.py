@@ -1,4 +1,4 @@
-"""The databases of a target: how they are reached, and whether a restore can go there."""
+"""Connections to a target database, and the preflight checks for restoring into it."""
 
 from __future__ import annotations
 
@@ -24,31 +24,31 @@ SHOWN_OBJECTS = 5
 
 @dataclass(frozen=True)
 class Place:
-    """A database of the target and the source that goes there."""
+    """A database of the target and the source to restore into it."""
 
     at: Destination
     source: SourceEntry
 
     @property
     def major(self) -> int:
-        """The major version of the server that the dump is from."""
+        """The major version of the server that was dumped."""
         return int(str(self.source.details["versions"]["postgresql"]).partition(".")[0])
 
 
 def preflight(place: Place, *, must_be_empty: bool) -> None:
-    """See that the restore can work, touching nothing.
+    """Check that the dump can be restored into the database, without changing anything.
 
     Raises:
-        TargetNotEmpty: the database holds something.
-        PreflightFailed: unreachable, too old, without an extension, a right or the room that is needed.
+        TargetNotEmpty: the database contains objects.
+        PreflightFailed: the server is unreachable or too old, or an extension, a privilege or disk space is missing.
     """
     server = found(place.at)
     with maintenance(server) as session:
         _see_versions(session, server, place)
-        there = aside.exists(session, server.database)
-        if not there:
+        exists = aside.exists(session, server.database)
+        if not exists:
             _see_right(session, server)
-    if there:
+    if exists:
         with connected(server) as session:
             _see_encoding(session, server, place)
             if must_be_empty:
@@ -68,92 +68,88 @@ def _see_versions(session: Session, server: Server, place: Place) -> None:
     missing = sorted(set(details["versions"]["extensions"]) - available)
     if missing:
         raise PreflightFailed(
-            f"{server.shown} lacks the extensions {', '.join(missing)}", "install their packages on that server"
+            f"{server.shown} is missing the extensions {', '.join(missing)}", "install their packages on that server"
         )
 
 
 def _see_right(session: Session, server: Server) -> None:
-    may, user = one(
+    allowed, user = one(
         session,
         "select rolsuper or rolcreatedb, rolname from pg_catalog.pg_roles where rolname = current_user",
     )
-    if not may:
+    if not allowed:
         raise PreflightFailed(
-            f"{server.shown}: the database is not there and {user} may not make one",
-            f'make it: create database "{server.database}"; or: alter role "{user}" createdb',
+            f"{server.shown}: the database does not exist and {user} may not create it",
+            f'run: create database "{server.database}"; or: alter role "{user}" createdb',
         )
 
 
 def see_empty(session: Session, server: Server) -> None:
-    """Raise ``TargetNotEmpty`` where the database holds anything that an empty one would not."""
+    """Raise ``TargetNotEmpty`` if the database contains user objects."""
     objects = catalog.user_objects(session)
     if objects:
-        shown = few([f"{kind} {name}" for kind, name in objects], SHOWN_OBJECTS)
+        listed = few([f"{kind} {name}" for kind, name in objects], SHOWN_OBJECTS)
         raise TargetNotEmpty(
-            f"{server.shown} is not empty: {shown}; nothing was touched",
-            "restore into an empty database; a restore that was interrupted goes on with --resume",
+            f"{server.shown} is not empty: {listed}; nothing was changed",
+            "restore into an empty database, or continue an interrupted restore with --resume",
         )
 
 
 def _see_encoding(session: Session, server: Server, place: Place) -> None:
-    here, there = str(one(session, "select pg_catalog.getdatabaseencoding()")[0]), place.source.details["encoding"]
-    if here not in (there, "UTF8"):
+    actual, expected = str(one(session, "select pg_catalog.getdatabaseencoding()")[0]), place.source.details["encoding"]
+    if actual not in (expected, "UTF8"):
         raise PreflightFailed(
-            f"{server.shown} has the encoding {here}, the dump is in {there}",
-            f"make the database with encoding {there} or UTF8, or drop it: the restore makes it as it was",
+            f"{server.shown} has the encoding {actual}, the dump is in {expected}",
+            f"create the database with encoding {expected} or UTF8, or drop it and let the restore create it",
         )
 
 
 def major_of(session: Session) -> int:
-    """The server's major version."""
+    """Return the server's major version."""
     return int(one(session, "select current_setting('server_version_num')::int / 10000")[0])
 
 
 def one(session: Session, query: str) -> Row:
-    """The one row of a question that has one."""
+    """Run a query that always returns a row, and return that row."""
     row = session.execute(query).fetchone()
-    assert row is not None  # noqa: S101 - the caller's question has a row
+    assert row is not None  # noqa: S101 - guaranteed by the caller's query
     return row
 
 
 def found(at: Destination) -> Server:
-    """The server that the database is on now.
-
-    Raises:
-        PreflightFailed: there is none.
-    """
+    """Return the server that currently hosts the database, or raise ``PreflightFailed``."""
     try:
         return at.server()
     except SourceFailed as error:
-        raise PreflightFailed(error.message, error.hint, passes=error.passes) from None
+        raise PreflightFailed(error.message, error.hint, passes=error.passes) from error
 
 
 @contextmanager
 def connected(server: Server) -> Iterator[OwnSession]:
-    """A session; what the server refuses in the body becomes one of drkit's errors."""
+    """Open a session to the database. A failed statement raises ``RestoreFailed``."""
     try:
         session = server.connect()
     except SourceFailed as error:
-        raise PreflightFailed(error.message, error.hint, passes=error.passes) from None
+        raise PreflightFailed(error.message, error.hint, passes=error.passes) from error
     with _telling(server, session):
         yield session
 
 
 @contextmanager
 def maintenance(server: Server) -> Iterator[OwnSession]:
-    """A session with the server, whether or not the database is there."""
-    last: DrkitError | None = None
+    """Open a session to the server, whether or not the target database exists."""
+    first_error: DrkitError | None = None
     for database in server.doors:
         try:
             session = server.of(database).connect()
         except SourceFailed as error:
-            last = last or PreflightFailed(error.message, error.hint, passes=error.passes)
+            first_error = first_error or PreflightFailed(error.message, error.hint, passes=error.passes)
             continue
         with _telling(server, session):
             yield session
         return
-    assert last is not None  # noqa: S101 - the loop ran and nothing answered
-    raise last
+    assert first_error is not None  # noqa: S101 - every connection attempt failed
+    raise first_error
 
 
 @contextmanager
@@ -162,7 +158,7 @@ def _telling(server: Server, session: OwnSession) -> Iterator[None]:
         yield
     except StatementFailed as error:
         raise RestoreFailed(
-            f"{server.shown}: {error}", "mend it, then: drkit restore … --resume", passes=error.lost
-        ) from None
+            f"{server.shown}: {error}", "fix the cause, then: drkit restore … --resume", passes=error.lost
+        ) from error
     finally:
         session.close()

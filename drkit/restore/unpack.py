@@ -28,20 +28,15 @@ _OWNER_BITS = 0o700
 
 
 def unpack(source: Source, into: Path) -> list[Path]:
-    """Write an archive's entries below ``into``, readable by whoever runs this alone; modes are otherwise kept.
+    """Unpack a node's files with ``into`` as their root, and return the written files.
 
-    Links lead within ``into`` as they led on the node, absolute ones too. Owners are not kept.
-
-    Args:
-        source: the archive.
-        into: a directory; made where it is not there.
-
-    Returns:
-        The files that were written.
+    Each path component is opened without following symlinks, so nothing can be written outside ``into``, even through a
+    link that is created concurrently. Symlinks are rewritten to stay inside. Only the owner's permission bits are
+    preserved; ownership is not.
 
     Raises:
-        TargetNotEmpty: ``into`` holds something; nothing was written.
-        VerificationFailed: the archive is damaged or hostile; what came before is there.
+        TargetNotEmpty: ``into`` is not empty. Nothing was written.
+        VerificationFailed: the archive is corrupt or malicious. Earlier entries stay on disk.
     """
     into.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(into.iterdir()):
@@ -56,13 +51,13 @@ def unpack(source: Source, into: Path) -> list[Path]:
                 modes[entry.name] = entry.mode
             else:
                 written.append(into / entry.name)
-        # Last, and from the innermost: a directory may be one that its owner cannot write to.
+        # Set directory modes last and innermost first, because a directory may be read-only.
         for name in sorted(modes, reverse=True):
             with ExitStack() as stack:
                 os.fchmod(_enter(stack, root, name.split("/")), modes[name] & _OWNER_BITS | 0o500)
     except OSError as error:
         if error.errno in {errno.ELOOP, errno.ENOTDIR, errno.EEXIST, errno.EISDIR}:
-            raise VerificationFailed(f"the archive's names contradict each other: {error.filename}") from None
+            raise VerificationFailed(f"the archive has conflicting paths: {error.filename}") from error
         raise
     finally:
         os.close(root)
@@ -71,24 +66,24 @@ def unpack(source: Source, into: Path) -> list[Path]:
 
 
 def _enter(stack: ExitStack, root: int, parts: list[str]) -> int:
-    """The directory of these parts below ``root``; what is missing of it is made."""
-    here = root
+    """Open a directory under ``root``, creating missing components."""
+    current = root
     for part in parts:
         with suppress(FileExistsError):
-            os.mkdir(part, mode=0o700, dir_fd=here)
-        here = os.open(part, _DIRECTORY, dir_fd=here)
-        stack.callback(os.close, here)
-    return here
+            os.mkdir(part, mode=0o700, dir_fd=current)
+        current = os.open(part, _DIRECTORY, dir_fd=current)
+        stack.callback(os.close, current)
+    return current
 
 
 def _write(root: int, entry: Entry, content: Content) -> None:
-    *parts, last = entry.name.split("/")
+    *parts, basename = entry.name.split("/")
     with ExitStack() as stack:
         match entry.kind:
             case Kind.DIRECTORY:
-                _enter(stack, root, [*parts, last])
+                _enter(stack, root, [*parts, basename])
             case Kind.FILE:
-                handle = os.open(last, _NEW_FILE, mode=0o600, dir_fd=_enter(stack, root, parts))
+                handle = os.open(basename, _NEW_FILE, mode=0o600, dir_fd=_enter(stack, root, parts))
                 with os.fdopen(handle, "wb") as file:
                     while block := content.read(_PIECE):
                         file.write(block)
@@ -96,13 +91,13 @@ def _write(root: int, entry: Entry, content: Content) -> None:
                     os.fchmod(file.fileno(), entry.mode & _OWNER_BITS)
                     os.fsync(file.fileno())
             case Kind.SYMLINK:
-                os.symlink(contained(entry.name, entry.target), last, dir_fd=_enter(stack, root, parts))
+                os.symlink(contained(entry.name, entry.target), basename, dir_fd=_enter(stack, root, parts))
             case Kind.OTHER:
-                raise VerificationFailed(f"the archive holds {entry.name!r}, which is neither file, directory nor link")
+                raise VerificationFailed(f"archive entry {entry.name!r} is not a file, directory or symlink")
 
 
 def contained(name: str, target: str) -> str:
-    """Where a link leads so that it leads to the same file below another root; ".." ends at that root, as at "/"."""
-    here = posixpath.dirname(f"/{name}")
-    there = posixpath.normpath(posixpath.join(here, target))
-    return posixpath.relpath("/" + there.lstrip("/"), here)
+    """Return a relative symlink target that resolves to the same file and cannot escape the root."""
+    parent = posixpath.dirname(f"/{name}")
+    resolved = posixpath.normpath(posixpath.join(parent, target))
+    return posixpath.relpath("/" + resolved.lstrip("/"), parent)

@@ -16,26 +16,21 @@ if TYPE_CHECKING:
 
 
 def users(workloads: Iterable[Object], claims: Collection[Claim]) -> set[Identity]:
-    """Which of these workloads mount one of the claims.
-
-    Args:
-        workloads: objects with a pod template, or CronJobs.
-        claims: namespaces and names.
-    """
-    return {identity(each) for each in workloads if _mounts(each, claims)}
+    """Return the workloads that mount one of the claims."""
+    return {identity(workload) for workload in workloads if _mounts(workload, claims)}
 
 
 def _mounts(workload: Object, claims: Collection[Claim]) -> bool:
     namespace = workload["metadata"].get("namespace", "")
-    names = {name for where, name in claims if where == namespace}
+    names = {name for claim_namespace, name in claims if claim_namespace == namespace}
     volumes = pod_spec(workload).get("volumes") or []
-    if any((each.get("persistentVolumeClaim") or {}).get("claimName") in names for each in volumes):
+    if any((volume.get("persistentVolumeClaim") or {}).get("claimName") in names for volume in volumes):
         return True
     return workload.get("kind") == "StatefulSet" and any(_is_of(workload, name) for name in names)
 
 
 def _is_of(stateful_set: Object, claim: str) -> bool:
-    """Whether a claim is one that a StatefulSet makes for its pods: ``TEMPLATE-NAME-ORDINAL``."""
+    """Return whether the claim's name has the StatefulSet's form ``TEMPLATE-NAME-ORDINAL``."""
     templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
-    begins = [f"{each['metadata']['name']}-{stateful_set['metadata']['name']}-" for each in templates]
-    return any(claim.startswith(begin) and claim.removeprefix(begin).isdecimal() for begin in begins)
+    prefixes = [f"{template['metadata']['name']}-{stateful_set['metadata']['name']}-" for template in templates]
+    return any(claim.startswith(prefix) and claim.removeprefix(prefix).isdecimal() for prefix in prefixes)

@@ -1,4 +1,4 @@
-"""The steps that make machines nodes of the cluster again, in both modes: k3s, files, starts, joins."""
+"""The plan actions that turn machines into nodes: install k3s, write files, restore the datastore, join."""
 
 from __future__ import annotations
 
@@ -28,24 +28,17 @@ if TYPE_CHECKING:
     from drkit.restore.rebuild import Means
 
 READY_SECONDS = 600.0
-"""How long a node may take until it is ready: images of its network may have to be pulled."""
+"""Includes the time to pull the images of the network plugin."""
 
 
 class Waking:
-    """Made once for an attempt.
-
-    Args:
-        means: what the functions are made of.
-        machines: the ways to them.
-        setups: what each of them gets.
-        new: the cluster's API.
-    """
+    """The actions that set up and start the nodes."""
 
     def __init__(self, means: Means, machines: Machines, setups: NodeSetups, new: NewCluster) -> None:
         self._means, self._machines, self._setups, self._new = means, machines, setups, new
 
     def actions(self) -> dict[str, Action]:
-        """The functions, by the names of the plan's actions."""
+        """Return the actions by name."""
         return {
             rebuild_plan.K3S: Action(self._k3s),
             rebuild_plan.FILES: Action(self._files),
@@ -65,10 +58,10 @@ class Waking:
 
     def _files(self, call: Call) -> None:
         name = call.step.details["name"]
-        found = self._setups.of(name, call)
-        machine.put_files(self._machines.node(name, call), found)
-        for sentence in found.said:
-            call.note(sentence)
+        setup = self._setups.of(name, call)
+        machine.put_files(self._machines.node(name, call), setup)
+        for message in setup.said:
+            call.note(message)
 
     def _datastore(self, call: Call) -> None:
         name = call.step.details["name"]
@@ -81,12 +74,12 @@ class Waking:
             case Kind.SQLITE:
                 datastores.restore_sqlite(node, settings, archive, call.restore)
             case Kind.POSTGRESQL:
-                programs = tuple(self._means.config.postgresql.bin_dirs)
-                datastores.restore_postgresql(node, settings, archive, call.restore, programs)
+                bin_dirs = tuple(self._means.config.postgresql.bin_dirs)
+                datastores.restore_postgresql(node, settings, archive, call.restore, bin_dirs)
             case Kind.EXTERNAL_ETCD:
-                # Who goes on with --resume says that it was done.
+                # By resuming, the user confirms that etcd has been restored.
                 if not call.begun_before:
-                    raise RestoreFailed("an etcd with machines of its own is restored there", by_hand(self._setups))
+                    raise RestoreFailed("an external etcd must be restored manually", by_hand(self._setups))
         machine.put_own_credentials(node, self._setups.of(name, call))
 
     def _wake(self, call: Call) -> None:
@@ -94,27 +87,27 @@ class Waking:
         datastores.wake(self._machines.node(name, call), self._setups.of(name, call).settings)
 
     def _scrub(self, call: Call) -> None:
-        """Scrubbed first: what is held is found by the databases' clusters, which go after that."""
+        """Suspend workloads before deleting the CloudNativePG Clusters, which identify the database clients."""
         if call.begun_before:
-            self._wake(call)  # nothing starts k3s again with its machine before the cluster is whole
-        api, named = self._new.api(call), [postgres_cluster(each) for each in call.step.details["clusters"]]
-        sealed = datetime.fromisoformat(self._means.sources[DATASTORE].ended)
-        cluster.see_restored(api, sealed)
+            self._wake(call)  # k3s is not enabled yet, so it is down if the server has rebooted
+        api, cnpg_clusters = self._new.api(call), [postgres_cluster(name) for name in call.step.details["clusters"]]
+        backup_time = datetime.fromisoformat(self._means.sources[DATASTORE].ended)
+        cluster.see_restored(api, backup_time)
         claims = everything(api, removal.CLAIMS.path)
-        theirs = frozenset(claim for each in named for claim in removal.claims(each, claims))
-        filled = volume_claims(call.step.details)
-        asked = scrub.Asked(call.restore, sealed, theirs, hosts_of_databases(self._means), filled=filled)
-        found = cluster.scrub(api, asked)
-        for volume in found.lost:
-            if (volume.namespace, volume.claim) in filled:
+        cnpg_claims = frozenset(claim for postgres in cnpg_clusters for claim in removal.claims(postgres, claims))
+        restored_claims = volume_claims(call.step.details)
+        request = scrub.Asked(call.restore, backup_time, cnpg_claims, hosts_of_databases(self._means), filled=restored_claims)
+        cleanup = cluster.scrub(api, request)
+        for volume in cleanup.lost:
+            if (volume.namespace, volume.claim) in restored_claims:
                 continue
-            used = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
-            call.warn(f"the volume {volume.namespace}/{volume.claim} comes back empty{used}")
-        for sentence in found.said:
-            call.warn(sentence)
-        for each in named:
-            for warning in clusters.prepare(api, each, databases_of(self._means, each), call.restore):
-                call.warn(f"{each}: {warning}")
+            users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
+            call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
+        for message in cleanup.said:
+            call.warn(message)
+        for postgres in cnpg_clusters:
+            for warning in clusters.prepare(api, postgres, databases_of(self._means, postgres), call.restore):
+                call.warn(f"{postgres}: {warning}")
 
     def _start(self, call: Call) -> None:
         name = call.step.details["name"]
@@ -134,58 +127,57 @@ class Waking:
         first = self._machines.first
         path, address = self._setups.of(first, call).kubeconfig, self._machines.made(first, call).address
         port = self._setups.of(first, call).settings.api_port
-        call.note(f"the new kubeconfig is {path} on {nodes[first]}; its server for others is https://{address}:{port}")
+        call.note(f"the new kubeconfig is {path} on {nodes[first]}; from other machines, use the server https://{address}:{port}")
 
     def _wait(self, call: Call, nodes: Iterable[str]) -> None:
-        """Wait until they are ready, all but for a network that can only be applied once they are there."""
         network = not self._setups.network_is_applied(call)
         cluster.wait_ready(self._new.api(call), nodes, READY_SECONDS, network=network)
 
     def _release(self, call: Call) -> dict[str, Any]:
-        released = cluster.release(self._new.api(call))
+        resumed = cluster.release(self._new.api(call))
         if quarantine.expiry(call.step.details) is not None:
-            # The user's files may hold what a rehearsal must not do; their objects were applied as far as they may be.
-            return {"released": released}
+            # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
+            return {"released": resumed}
         for name, step in self._machines.steps.items():
             if step.details["role"] == SERVER:
                 machine.unhold(self._machines.node(name, call), self._setups.of(name, call).settings, kept.HELD)
-        return {"released": released}
+        return {"released": resumed}
 
 
 _HERE = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 def hosts_of_databases(means: Means) -> tuple[str, ...]:
-    """Names of the servers of databases that the target reaches by connection strings."""
-    told = (dsn.parameters.get("host", "") for dsn in means.dsns.values())
-    return tuple(sorted({host for host in told if host and not host.startswith("/") and host not in _HERE}))
+    """Return the remote host names in the connection strings of the target's databases."""
+    hosts = (dsn.parameters.get("host", "") for dsn in means.dsns.values())
+    return tuple(sorted({host for host in hosts if host and not host.startswith("/") and host not in _HERE}))
 
 
 def by_hand(setups: NodeSetups) -> str:
-    """The commands that bring back an etcd with machines of its own."""
+    """Return the commands that extract the snapshot and restore an external etcd from it."""
     return f"drkit restore --only datastore --into DIR\n{datastores.by_hand(setups.settings(), 'DIR/datastore')}"
 
 
 def volume_claims(details: Mapping[str, Any]) -> frozenset[Claim]:
-    """The claims that a restore fills, as a step's details name them; a plan of an earlier version names none."""
-    parts = (each.partition("/") for each in details.get("volumes", ()))
+    """Return the claims that a step's details list for restoring."""
+    parts = (claim.partition("/") for claim in details.get("volumes", ()))
     return frozenset((namespace, name) for namespace, _, name in parts)
 
 
 def postgres_cluster(named: str) -> PostgresCluster:
-    """A cluster as a plan names it: ``NAMESPACE/NAME``."""
+    """Parse a CloudNativePG cluster name of the form ``NAMESPACE/NAME``."""
     namespace, _, name = named.partition("/")
     return PostgresCluster(namespace, name)
 
 
 def databases_of(means: Means, named: PostgresCluster) -> dict[str, Mapping[str, Any]]:
-    """The details of a cluster's databases that the plan brings back, by their names."""
+    """Return the descriptor details of the databases that the plan restores into a cluster, by name."""
     action = f"{rebuild_plan.IN_POD}load"
     steps = [step for step in means.plan.steps if step.action == action and step.details["cluster"] == str(named)]
     return {step.details["database"]: means.sources[step.details["source"]].details for step in steps}
 
 
 def everything(api: Api, path: str) -> Sequence[dict[str, Any]]:
-    """All objects of a list."""
+    """Return the items of all pages of a list request."""
     pages: Iterable[dict[str, Any]] = api.pages(path)
-    return [each for page in pages for each in page["items"]]
+    return [item for page in pages for item in page["items"]]

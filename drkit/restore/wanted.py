@@ -1,4 +1,4 @@
-"""What a cluster's rebuild is to bring back: plain values, from which ``rebuild_plan`` makes the steps."""
+"""The specification of a cluster restore, its inputs, and the choice of the restore mode."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ if TYPE_CHECKING:
     from drkit.datastore.look import Kind
 
 ETCD, MANIFESTS, PARTS = "etcd", "manifests", "parts"
-"""The modes: the old identity out of its datastore; a fresh one with the objects applied; parts into a cluster that is
-there."""
+"""Restore modes: from the datastore, from manifests with a fresh identity, or into an existing cluster."""
 SSH, HETZNER, LAB = "ssh", "hetzner", "lab"
 """The providers."""
 SERVER, AGENT = "server", "agent"
@@ -25,7 +24,7 @@ class Archive:
 
     @property
     def details(self) -> dict[str, Any]:
-        """For a step."""
+        """The entries for a step's details."""
         return {"source": self.source, "size": self.size}
 
 
@@ -34,10 +33,9 @@ class Machine:
     """A machine of the new cluster.
 
     Attributes:
-        name: as the configuration calls it, and the steps. What a provider makes may have another name, which is in
-            the result of its step ``server NAME``: the old one may be taken still.
-        node: the old node whose place it takes; empty where it is one more than there were.
-        files: that node's files; or another server's as a pattern; none where there are none.
+        name: the name in the configuration and the plan. The provider may use another name if this one is still taken.
+        node: the old node that the machine replaces; empty for an additional machine.
+        files: that node's files or, as a template, those of another server.
     """
 
     name: str
@@ -47,7 +45,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Datastore:
-    """The datastore's copy: what kind of store it is of."""
+    """The type and archive of the datastore to restore."""
 
     kind: Kind
     archive: Archive
@@ -55,7 +53,7 @@ class Datastore:
 
 @dataclass(frozen=True)
 class Database:
-    """A database, the archive that fills it, and how the target knows it."""
+    """A database's name in the target, and the archive to load into it."""
 
     name: str
     archive: Archive
@@ -63,7 +61,7 @@ class Database:
 
 @dataclass(frozen=True)
 class Volume:
-    """A claim ``NAMESPACE/NAME``, as the new cluster calls it, the archive that fills it, and the node it was on."""
+    """A claim (``NAMESPACE/NAME`` in the new cluster), its archive, and the node that it was on."""
 
     claim: str
     archive: Archive
@@ -72,7 +70,7 @@ class Volume:
 
 @dataclass(frozen=True)
 class PostgresCluster:
-    """A CloudNativePG cluster ``NAMESPACE/NAME``, as the new cluster calls it, its databases, and its roles."""
+    """A CloudNativePG cluster (``NAMESPACE/NAME`` in the new cluster) with its databases and roles."""
 
     name: str
     databases: tuple[Database, ...]
@@ -81,30 +79,26 @@ class PostgresCluster:
 
 @dataclass(frozen=True)
 class Wanted:
-    """What a restore is to bring back.
+    """Everything that determines the steps of a cluster restore.
 
     Attributes:
-        target: its name in the configuration.
         mode: ``etcd``, ``manifests`` or ``parts``.
-        provider: ``hetzner``, ``lab`` or ``ssh``; the last finds its servers and network there.
-        servers: that run k3s server, the first one first; likewise ``agents``.
-        version: of k3s; empty where no source says it.
-        datastore: in mode etcd.
-        manifests: in mode manifests to be applied, in mode etcd to compare what is there with.
-        parts: of the manifests those to apply, as ``NAMESPACE/KIND/NAME``; empty for all.
-        namespaces: old and new names of those that are called otherwise.
-        clusters: CloudNativePG's.
-        databases: those that the target names by connection strings, with the sources of roles.
-        dsn_roles: the roles for these.
-        all_roles: whether all of them are made, or only those that are needed.
-        replace: whether new servers take over the names of the old ones.
-        old_is_dead: the user vouches for it, so nothing is fenced.
-        switch_off: what is left of the old cluster may be switched off.
-        volumes: claims that are filled with their files.
-        empty_volumes: what comes back without its data, which no source has: volumes, as ``NAMESPACE/CLAIM``, and
-            clusters of PostgreSQL.
-        expires: when a rehearsal is over (RFC 3339, UTC); empty where the cluster is to live.
-        balancer: whether there is a load balancer; likewise ``dns`` (names to be changed), ``health``, ``patches``.
+        provider: ``hetzner``, ``lab``, or ``ssh`` for existing servers.
+        servers: the k3s servers. All other nodes join the first one.
+        version: the k3s version; empty if unknown.
+        manifests: the objects to apply or, in etcd mode, to verify against.
+        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``; empty for all.
+        namespaces: pairs of old and new namespace names.
+        databases: the external databases, which are reached through connection strings.
+        dsn_roles: the sources with the roles of the external databases.
+        all_roles: create all of those roles, not only the needed ones.
+        replace: the new servers take over the old servers' names.
+        old_is_dead: skip checking and fencing the old cluster.
+        switch_off: the remaining servers of the old cluster may be powered off.
+        empty_volumes: the volumes (``NAMESPACE/CLAIM``) and PostgreSQL clusters that have no backup.
+        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
+        balancer: whether to plan this step; likewise ``health`` and ``patches``.
+        dns: the DNS names to update.
     """
 
     target: str
@@ -134,10 +128,10 @@ class Wanted:
 
     @property
     def rehearsal(self) -> dict[str, str]:
-        """For the details of the steps that a rehearsal does otherwise."""
+        """Additional details for the steps that behave differently in a rehearsal."""
         return {"expires": self.expires} if self.expires else {}
 
     @property
     def machines(self) -> tuple[tuple[str, Machine], ...]:
-        """All, each with its role."""
-        return (*((SERVER, each) for each in self.servers), *((AGENT, each) for each in self.agents))
+        """The role and specification of each machine."""
+        return (*((SERVER, machine) for machine in self.servers), *((AGENT, machine) for machine in self.agents))

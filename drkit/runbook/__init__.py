@@ -1,1 +1,1 @@
-"""Pages for the day when something is lost, with the user's own names in them."""
+"""Helpers of ``drkit runbook``."""

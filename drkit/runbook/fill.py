@@ -13,23 +13,22 @@ if TYPE_CHECKING:
 
     from drkit.runbook.pages import Page
 
-_PATTERN: Final = re.compile("|".join(f"({each.pattern})" for each in EXAMPLES), re.MULTILINE)
+_PATTERN: Final = re.compile("|".join(f"({placeholder.pattern})" for placeholder in EXAMPLES), re.MULTILINE)
 _SAFE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*\Z")
-"""Names go into commands that people paste into a shell."""
+"""Names end up in commands that users paste into a shell."""
 _DATABASE: Final = re.compile(r"[a-z_][a-z0-9_]*\Z")
-"""Into statements as well, where others would need quotes."""
+"""Database names also appear unquoted in SQL statements."""
 
 
 @dataclass(frozen=True)
 class Filled:
-    """A page for printing.
+    """A runbook page with the user's names filled in.
 
     Attributes:
-        situation: its name; likewise ``title``.
         text: Markdown.
-        names: the examples that were replaced, by what they stand for, and by what.
-        examples: those that still stand there, by what they stand for.
-        notes: what is to be known before it is used.
+        names: the substituted names, by placeholder key.
+        examples: the example names that remain, by placeholder key.
+        notes: warnings to read before using the page.
     """
 
     situation: str
@@ -40,7 +39,6 @@ class Filled:
     notes: Sequence[str] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {
             "situation": self.situation,
             "title": self.title,
@@ -52,23 +50,21 @@ class Filled:
 
     @property
     def head(self) -> tuple[str, ...]:
-        """The notes, and which names on it are not the user's."""
+        """The notes, followed by the example names that the user must replace."""
         listed = ", ".join(f"{name} ({key})" for key, name in self.examples.items())
-        return (*self.notes, *([f"Examples, and not your names: {listed}."] if listed else []))
+        return (*self.notes, *([f"Replace these example names with your own: {listed}."] if listed else []))
 
 
 def fill(page: Page, own: Mapping[str, str], notes: Sequence[str] = ()) -> Filled:
-    """Put the user's names into a page.
+    """Replace the example names on a page.
 
     Args:
-        page: as it ships.
-        own: names by what they stand for; one that a shell would take for more than a name is left out.
-        notes: see ``Filled``.
+        user_names: names by placeholder key. Names that would need quoting are not substituted.
     """
     names: dict[str, str] = {}
     examples: dict[str, str] = {}
 
-    def put(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         example = EXAMPLES[(match.lastindex or 1) - 1]
         name = own.get(example.key, "")
         if (_DATABASE if example.key == "database" else _SAFE).match(name):
@@ -77,4 +73,4 @@ def fill(page: Page, own: Mapping[str, str], notes: Sequence[str] = ()) -> Fille
         examples[example.key] = match[0].strip('"')
         return match[0]
 
-    return Filled(page.situation, page.title, _PATTERN.sub(put, page.text), names, examples, notes)
+    return Filled(page.situation, page.title, _PATTERN.sub(substitute, page.text), names, examples, notes)

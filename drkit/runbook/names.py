@@ -1,4 +1,4 @@
-"""The names that stand on the pages as examples, how each is told from words like it, and the user's own. Pure."""
+"""Runbook pages for printing, with the example names replaced by the user's own."""
 
 from __future__ import annotations
 
@@ -21,12 +21,11 @@ _HETZNER, _SSH = "hetzner", "ssh"
 
 @dataclass(frozen=True)
 class Example:
-    """A name on the pages.
+    """An example name in the runbooks.
 
     Attributes:
-        key: for what it stands.
-        name: as it is written there.
-        pattern: a regular expression that matches the name and nothing else; what is around it only looked at.
+        key: what the name stands for.
+        pattern: a regular expression that consumes only the name and uses lookarounds for its context.
     """
 
     key: str
@@ -41,8 +40,8 @@ EXAMPLES: Final = (
     Example("spare server's address", "10.0.0.7", r"(?<=address: )(?:198\.51\.100\.7|10\.0\.0\.7)(?![\d.])"),
     Example("spare agent's address", "10.0.0.8", r"(?<=address: )(?:198\.51\.100\.8|10\.0\.0\.8)(?![\d.])"),
     Example("spare target", "spare", rf"(?<=--to )spare{_EDGE}|(?<=^  )spare(?=:)|(?<=`)spare(?=`)"),
-    Example("living target", "here", rf"(?<=--to )here{_EDGE}|(?<=^  )here(?=:)|(?<=`)here(?=`)"),
-    Example("way in", "root@192.0.2.20", r"(?<=jump: )root@192\.0\.2\.20"),
+    Example("live target", "here", rf"(?<=--to )here{_EDGE}|(?<=^  )here(?=:)|(?<=`)here(?=`)"),
+    Example("jump host", "root@192.0.2.20", r"(?<=jump: )root@192\.0\.2\.20"),
     Example("pooler", "main-db-pooler", rf"(?<![\w-])main-db-pooler{_EDGE}"),
     Example("PostgreSQL cluster", "main-db", rf"(?<![\w-])main-db(?=-rw)|(?<![\w-])main-db{_EDGE}"),
     Example(
@@ -71,62 +70,62 @@ EXAMPLES: Final = (
     Example("recovery point", "$POINT", r"\"\$POINT\""),
     Example("verified recovery point", "$VERIFIED_POINT", r"\"\$VERIFIED_POINT\""),
 )
-"""In the order in which they are looked for: of two that match at the same place the first one counts."""
+"""Order matters: if two patterns match at the same position, the first wins."""
 
 
 def own_names(config: Config | None, points: Sequence[Point]) -> dict[str, str]:
-    """The user's own names, by what they stand for, as far as they are known.
+    """Return the user's names by placeholder key, as far as they are known.
 
     Args:
-        config: drkit.yaml, where it can be read.
-        points: the recovery points, newest first, where a vault answers.
+        config: None if drkit.yaml is unreadable.
+        points: recovery points, newest first; empty if no vault is reachable.
     """
-    found: dict[str, str | None] = {}
+    names: dict[str, str | None] = {}
     if config is not None:
-        found |= _targets(config) | _machines(config) | dict(_patched(config))
-        found |= dict(_databases(config))
-    found["verified recovery point"] = next((each.id for each in points if each.complete and each.verified), None)
+        names |= _targets(config) | _machines(config) | dict(_patched(config))
+        names |= dict(_databases(config))
+    names["verified recovery point"] = next((point.id for point in points if point.complete and point.verified), None)
     for point in points[:1]:
-        found["recovery point"] = point.id
-        cluster = "/".join(filter(None, (found.get("PostgreSQL's namespace"), found.get("PostgreSQL cluster"))))
-        found = {**dict(_sealed(point, cluster)), **{key: value for key, value in found.items() if value}}
-    return {key: value for key, value in found.items() if value}
+        names["recovery point"] = point.id
+        cluster = "/".join(filter(None, (names.get("PostgreSQL's namespace"), names.get("PostgreSQL cluster"))))
+        names = {**dict(_sealed(point, cluster)), **{key: value for key, value in names.items() if value}}
+    return {key: value for key, value in names.items() if value}
 
 
 def _targets(config: Config) -> dict[str, str | None]:
-    known = {_server_of(each)[0] for each in config.cluster.servers}
-    known |= {_server_of(each)[1] for each in config.cluster.servers}
-    living = [name for name, each in config.clusters.items() if _is_living(each, known)]
-    others = {name: each for name, each in config.clusters.items() if name not in living}
+    live_servers = {_server_of(server)[0] for server in config.cluster.servers}
+    live_servers |= {_server_of(server)[1] for server in config.cluster.servers}
+    live = [name for name, target in config.clusters.items() if _is_living(target, live_servers)]
+    others = {name: target for name, target in config.clusters.items() if name not in live}
     new = _first(others, (_HETZNER, "lab"), "new-cluster") or _first(others, (_SSH,), "")
-    spare = _first({name: each for name, each in others.items() if name != new}, (_SSH,), "spare")
-    found: dict[str, str | None] = {"new target": new, "spare target": spare, "living target": next(iter(living), None)}
+    spare = _first({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
+    names: dict[str, str | None] = {"new target": new, "spare target": spare, "live target": next(iter(live), None)}
     if spare is not None:
         target = config.clusters[spare]
         jump = target.ssh.jump or config.cluster.ssh.jump
-        found["way in"] = jump
+        names["jump host"] = jump
         for key, hosts in (("spare server", target.servers), ("spare agent", target.agents)):
             name, address = _server_of(hosts[0]) if hosts else ("", "")
-            found |= {key: name, f"{key}'s address": address}
-    return found
+            names |= {key: name, f"{key}'s address": address}
+    return names
 
 
 def _is_living(target: Target, known: set[str]) -> bool:
-    names = [part for each in target.servers for part in _server_of(each)[-1:] if part]
+    names = [part for server in target.servers for part in _server_of(server)[-1:] if part]
     return target.provider == _SSH and bool(names) and set(names) <= known
 
 
 def _first(targets: Mapping[str, Target], providers: Iterable[str], preferred: str) -> str | None:
-    fitting = [name for name, each in targets.items() if each.provider in set(providers)]
-    return preferred if preferred in fitting else next(iter(fitting), None)
+    matching = [name for name, target in targets.items() if target.provider in set(providers)]
+    return preferred if preferred in matching else next(iter(matching), None)
 
 
 def _machines(config: Config) -> dict[str, str | None]:
-    made = [each for each in config.clusters.values() if each.provider != _SSH]
-    servers = [_server_of(each) for each in config.cluster.servers]
-    servers = servers or [_server_of(each) for target in made for each in target.servers]
-    agents = [_server_of(each)[0] for target in made for each in target.agents]
-    balancers = [each.load_balancer for each in config.clusters.values()]
+    provisioned = [target for target in config.clusters.values() if target.provider != _SSH]
+    servers = [_server_of(server) for server in config.cluster.servers]
+    servers = servers or [_server_of(server) for target in provisioned for server in target.servers]
+    agents = [_server_of(agent)[0] for target in provisioned for agent in target.agents]
+    balancers = [target.load_balancer for target in config.clusters.values()]
     return {
         "server": servers[0][0] if servers else None,
         "server's address": servers[0][1] if servers else None,
@@ -137,36 +136,35 @@ def _machines(config: Config) -> dict[str, str | None]:
 
 
 def _server_of(server: str | Server) -> tuple[str, str]:
-    """Name and address."""
     return (server, "") if isinstance(server, str) else (server.name, server.address or "")
 
 
 def _databases(config: Config) -> Iterator[tuple[str, str]]:
-    chosen = [each for each in config.databases if isinstance(each, CnpgDatabase)]
-    chosen.sort(key=lambda each: each.cnpg != config.drills.database)  # where drills look is what matters most
-    for each in chosen[:1]:
-        namespace, _, name = each.cnpg.partition("/")
+    databases = [database for database in config.databases if isinstance(database, CnpgDatabase)]
+    databases.sort(key=lambda database: database.cnpg != config.drills.database)  # prefer the database that drills use
+    for database in databases[:1]:
+        namespace, _, name = database.cnpg.partition("/")
         yield "PostgreSQL's namespace", namespace
         yield "PostgreSQL cluster", name
-        yield from (("database", name) for name in (each.databases or [])[:1])
+        yield from (("database", name) for name in (database.databases or [])[:1])
 
 
 def _patched(config: Config) -> Iterator[tuple[str, str]]:
-    """What the declared patches tell: the first pooler, and the first Deployment that is none of the system's."""
-    patches = [each for each in config.patches if isinstance(each, ObjectPatch)]
-    for each in [each for each in patches if each.kind == "Pooler"][:1]:
-        yield "pooler", each.metadata.name
-    own = [each for each in patches if each.kind == "Deployment" and each.metadata.namespace not in _SYSTEM]
-    for each in own[:1]:
-        yield "application", each.metadata.name
-        yield "application's namespace", each.metadata.namespace or ""
+    """Yield the names of the first patched pooler and the first patched application Deployment."""
+    patches = [patch for patch in config.patches if isinstance(patch, ObjectPatch)]
+    for patch in [patch for patch in patches if patch.kind == "Pooler"][:1]:
+        yield "pooler", patch.metadata.name
+    deployments = [patch for patch in patches if patch.kind == "Deployment" and patch.metadata.namespace not in _SYSTEM]
+    for deployment in deployments[:1]:
+        yield "application", deployment.metadata.name
+        yield "application's namespace", deployment.metadata.namespace or ""
 
 
 def _sealed(point: Point, cluster: str) -> Iterator[tuple[str, str]]:
-    """The first database that the point has of a PostgreSQL cluster, ``namespace/name``; of any where that is empty."""
+    """Yield the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
     for source in point.stored_sources:
         parts = source.name.split("/")
-        known = parts[0] == "database" and len(parts) == 4  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
-        if known and cluster in {"", "/".join(parts[1:3])}:
+        is_cnpg = parts[0] == "database" and len(parts) == 4  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+        if is_cnpg and cluster in {"", "/".join(parts[1:3])}:
             yield from zip(("PostgreSQL's namespace", "PostgreSQL cluster", "database"), parts[1:], strict=True)
             return

@@ -1,4 +1,4 @@
-"""Which pages there are: those of ``runbooks/``, which ship with drkit."""
+"""Loading of the runbook pages that ship with drkit."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ _ENDING: Final = re.compile(r"^(```\w+) exit=\d+$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Page:
-    """A page.
+    """A runbook page.
 
     Attributes:
-        situation: its name: ``every-server-lost``, ``audit/timing``.
-        title: its heading.
-        text: what stands below that, as Markdown; links to other pages name the command that prints them.
+        situation: the page's name, such as ``every-server-lost`` or ``audit/timing``.
+        text: the Markdown below the title. Links to other pages are replaced by the command that prints them.
     """
 
     situation: str
@@ -33,54 +32,54 @@ class Page:
 
 
 def shipped() -> Path:
-    """The directory of the pages: in the package where it is installed, beside it in its repository."""
+    """Return the runbook directory: inside the installed package, or next to it in a checkout."""
     package = Path(drkit.__file__).parent
-    inside = package / DIRECTORY
-    return inside if inside.is_dir() else package.parent / DIRECTORY
+    installed = package / DIRECTORY
+    return installed if installed.is_dir() else package.parent / DIRECTORY
 
 
 def pages(directory: Path) -> tuple[Page, ...]:
-    """All pages, those of the situations first, then those of the audit; each by name."""
-    files = (each for each in directory.rglob("*.md") if each.name != _INDEX)
+    """Load all pages, sorted by directory and name, top-level pages first."""
+    files = (path for path in directory.rglob("*.md") if path.name != _INDEX)
     return tuple(_page(directory, file) for file in sorted(files, key=lambda file: (file.parent, file.name)))
 
 
 def guides(directory: Path) -> dict[str, Page]:
-    """The pages that rules of the audit lead to, by their paths in this repository."""
-    return {f"{DIRECTORY}/{each.situation}.md": each for each in pages(directory)}
+    """Load all pages, keyed by the repository path that audit rules refer to."""
+    return {f"{DIRECTORY}/{page.situation}.md": page for page in pages(directory)}
 
 
 def named(known: tuple[Page, ...], situation: str) -> Page:
-    """The page of a situation, by its name or by the id of a rule of the audit.
+    """Return the page for a situation name or an audit rule id.
 
     Raises:
-        UsageError: there is none.
+        UsageError: no page matches.
     """
-    rule = next((each.runbook for each in RULES if each.id == situation), "")
-    wanted = {situation, f"audit/{situation}", rule.removeprefix(f"{DIRECTORY}/").removesuffix(".md")}
+    rule_path = next((rule.runbook for rule in RULES if rule.id == situation), "")
+    names = {situation, f"audit/{situation}", rule_path.removeprefix(f"{DIRECTORY}/").removesuffix(".md")}
     for page in known:
-        if page.situation in wanted:
+        if page.situation in names:
             return page
     raise UsageError(
-        f"no page about {situation!r}", "drkit runbook lists the situations; a rule's id of the audit will do, too"
+        f"no runbook found for {situation!r}", "list the runbooks with drkit runbook, or pass the id of an audit rule"
     )
 
 
 def _page(directory: Path, file: Path) -> Page:
     heading, _, rest = file.read_text(encoding="utf-8").partition("\n")
-    where = file.parent.relative_to(directory)
+    parent = file.parent.relative_to(directory)
 
-    def told(link: re.Match[str]) -> str:
-        words, target = link.groups()
+    def rewrite_link(link: re.Match[str]) -> str:
+        label, target = link.groups()
         if not target.endswith(".md"):
-            return words
+            return label
         if target.endswith(_INDEX):
-            return f"{words} (drkit runbook)"
-        return f"{words} (`drkit runbook {_within(where / target)}`)"
+            return f"{label} (drkit runbook)"
+        return f"{label} (`drkit runbook {_within(parent / target)}`)"
 
-    situation = _within(where / file.name)
-    # How a command is to end is for the test that runs it.
-    return Page(situation, heading.removeprefix("# ").strip(), _LINK.sub(told, _ENDING.sub(r"\1", rest.strip("\n"))))
+    situation = _within(parent / file.name)
+    # Exit code annotations on code blocks are only for the tests that run them.
+    return Page(situation, heading.removeprefix("# ").strip(), _LINK.sub(rewrite_link, _ENDING.sub(r"\1", rest.strip("\n"))))
 
 
 def _within(path: Path) -> str:

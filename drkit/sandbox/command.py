@@ -32,7 +32,7 @@ _SYSTEM = (
     *("/bin", "/lib", "/lib64", "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share"),
     *("/etc/alternatives", "/etc/group", "/etc/ld.so.cache", "/etc/localtime", "/etc/nsswitch.conf", "/etc/passwd"),
 )
-_START = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.sandbox.supervisor import main; main()"
+_START = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.postgres.sandbox.supervisor import main; main()"
 _PROBE_SECONDS = 60.0
 
 
@@ -53,11 +53,11 @@ class Sandbox:
         return self.mechanism == BUBBLEWRAP or self.user is not None or landlock.version() >= landlock.SCOPES_SINCE
 
     def prefix(self, *, read: Iterable[Path] = (), write: Iterable[Path] = (), socket: Path | None = None) -> list[str]:
-        """Return the words that precede a program's own. Missing paths are ignored.
+        """Return the arguments to put before a command. Missing paths are ignored.
 
         Args:
-            read: what it may read and execute, besides the system's programs and libraries.
-            write: what it may also change.
+            read: paths that the program may read and execute, besides the system's programs and libraries.
+            write: paths that the program may also change.
             socket: a directory with a Unix socket to connect to. Landlock before ABI 9 then allows all Unix sockets.
         """
         policy = Policy(
@@ -68,19 +68,19 @@ class Sandbox:
             sockets=[str(socket)] if socket else [],
         )
         # Without site-packages (-S), Python starts several times faster.
-        return [sys.executable, "-I", "-S", "-c", _START, str(Path(__file__).parents[2]), json.dumps(policy._asdict())]
+        return [sys.executable, "-I", "-S", "-c", _START, str(Path(__file__).parents[3]), json.dumps(policy._asdict())]
 
 
 def find() -> Sandbox:
     """Return the best sandbox that can run a program here.
 
     Raises:
-        PreflightFailed: none can; gives the reason for each.
+        PreflightFailed: no sandbox works. The message has the reason for each.
     """
     reasons = []
     for sandbox in (Sandbox(BUBBLEWRAP), Sandbox(LANDLOCK)):
-        done = process.run([*sandbox.prefix(), "/bin/sh", "-c", ":"], deadline=_PROBE_SECONDS)
-        if done.status == 0:
+        result = process.run([*sandbox.prefix(), "/bin/sh", "-c", ":"], deadline=_PROBE_SECONDS)
+        if result.status == 0:
             return sandbox
-        reasons.append(f"{sandbox.mechanism}: {process.tail(done.stderr) or f'exit status {done.status}'}")
+        reasons.append(f"{sandbox.mechanism}: {process.tail(result.stderr) or f'exit status {result.status}'}")
     raise PreflightFailed(f"no sandbox is available ({'; '.join(reasons)})", HINT)

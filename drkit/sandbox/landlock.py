@@ -1,4 +1,9 @@
-"""Restrict the files that this process and its descendants can use, without privileges; see landlock(7)."""
+"""Kernel restrictions for sandboxed programs: Landlock for files, seccomp for system calls.
+
+Neither needs privileges; see landlock(7) and seccomp(2). Unlisted system calls fail with ENOSYS: io_uring, ptrace,
+keyrings, namespaces, and the calls of future kernels. The supervisor imports this module, so it must use only the
+standard library.
+"""
 
 from __future__ import annotations
 

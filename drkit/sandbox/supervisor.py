@@ -28,7 +28,7 @@ _GRACE_SECONDS = 1.0
 
 
 class Policy(NamedTuple):
-    """What a program may do; see ``Sandbox.prefix``."""
+    """The permissions of a sandboxed program; see ``Sandbox.prefix``."""
 
     mechanism: str
     user: str | None
@@ -90,7 +90,7 @@ def _execute(policy: Policy, argv: list[str], protected: tuple[int, ...]) -> NoR
         seccomp.signal_guard(protected).load()
         allowed.load()
     environment = {name: value for name, value in os.environ.items() if name.startswith(("PG", "LANG", "LC_"))}
-    os.execve(argv[0], argv, {**environment, "PATH": "/usr/bin:/bin"})  # noqa: S606 - no shell is wanted
+    os.execve(argv[0], argv, {**environment, "PATH": "/usr/bin:/bin"})  # noqa: S606 - deliberately without a shell
 
 
 def _bubblewrap(policy: Policy, filter_descriptor: int) -> list[str]:

@@ -1,1 +1,1 @@
-"""Unattended: which jobs are due when, run as processes of their own, and what became of them."""
+"""Unattended operation: the scheduler, its systemd unit, and Kubernetes CronJobs."""

@@ -1,8 +1,8 @@
-"""The scheduler: APScheduler gives the alarms and the threads; what is due, the records say.
+"""The scheduler. APScheduler provides timers and threads; the job records decide what is due.
 
-Two things about APScheduler 3. It waits by a clock that nobody sets, and would wake too late after the machine's clock
-was set forward: so it is woken regularly. Its own reading of cron's lines counts weekdays from Monday, and leaves out
-or doubles runs at daylight saving: so the times come from ``timing``.
+APScheduler 3 needs two workarounds. It sleeps on the monotonic clock and would wake late after the system clock jumps
+forward, so it is woken regularly. Its cron parser counts weekdays from Monday and skips or repeats runs at daylight
+saving changes, so due times come from ``drkit.schedule.timing``.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from drkit.schedule.timing import Times
 
 LOOK_SECONDS = 15.0
-"""How soon a clock that was set is noticed."""
+"""The longest time until a change of the system clock is noticed."""
 _LOCK_SECONDS = 1.0
-"""Longer than somebody takes who looks whether a scheduler runs."""
+"""Longer than a status check holds the lock."""
 
 
 class Daemon:
@@ -47,12 +47,12 @@ class Daemon:
         self._runners = {job.name: Runner(job, shared) for job in jobs}
         self._alarms = BackgroundScheduler(timezone=UTC, executors={"default": ThreadPoolExecutor(max(1, len(jobs)))})
         self._alarms.add_listener(self._failed, EVENT_JOB_ERROR)
-        # What it would warn of is wanted: a job that is due while it runs is not started beside itself.
+        # APScheduler warns when it skips a job that is still running, which is intended here.
         logging.getLogger("apscheduler").setLevel(logging.CRITICAL)
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run the jobs for the body. At its end those that run are interrupted, and waited for.
+        """Run the jobs for the duration of the context. On exit, interrupt running jobs and wait for them.
 
         Raises:
             SchedulerRuns: another process runs this cluster's jobs.
@@ -70,37 +70,37 @@ class Daemon:
                     coalesce=True,
                     max_instances=1,
                 )
-            looking = threading.Thread(target=self._look_regularly, name="look", daemon=True)
+            resync_thread = threading.Thread(target=self._look_regularly, name="look", daemon=True)
             try:
                 self._alarms.start()
-                looking.start()
+                resync_thread.start()
                 yield
             finally:
                 self._shared.ending.set()
                 if self._alarms.running:
-                    # A signal may come while its thread is made, which then cannot be waited for.
+                    # After a signal during startup, the scheduler's thread may not be joinable.
                     with suppress(RuntimeError):
                         self._alarms.shutdown(wait=True)
 
     @property
     def busy(self) -> bool:
-        """Whether a job runs, or waits in line."""
+        """Whether any job is running or queued."""
         return any(runner.busy for runner in self._runners.values())
 
     def look(self) -> None:
-        """See that every alarm is set as the records and the clock of now have it."""
+        """Align every timer with the job's record and the current time."""
         for name, runner in self._runners.items():
-            wanted, alarm = runner.look(), self._alarms.get_job(name)
-            if wanted is not None and alarm is not None and alarm.next_run_time != wanted:
-                self._alarms.modify_job(name, next_run_time=wanted)
+            next_run, scheduled = runner.look(), self._alarms.get_job(name)
+            if next_run is not None and scheduled is not None and scheduled.next_run_time != next_run:
+                self._alarms.modify_job(name, next_run_time=next_run)
         self._alarms.wakeup()
 
     def _look_regularly(self) -> None:
         while not self._shared.ending.wait(LOOK_SECONDS):
             try:
                 self.look()
-            except Exception as error:  # noqa: BLE001 - the next look may be better, and nobody looks but this
-                self._shared.log.say(Level.ERROR, f"cannot see what is due: {type(error).__name__}: {error}")
+            except Exception as error:  # noqa: BLE001 - this thread must survive to try again
+                self._shared.log.say(Level.ERROR, f"cannot determine due jobs: {type(error).__name__}: {error}")
 
     def _failed(self, event: Any) -> None:
         error = event.exception
@@ -116,12 +116,12 @@ class _Trigger(BaseTrigger):  # type: ignore[misc]  # APScheduler has no types
         self._times = times
 
     def get_next_fire_time(self, previous_fire_time: datetime | None, now: datetime) -> datetime:
-        """The next one after both of them: for those in between, a run is due already."""
+        """Return the next due time after both arguments. Earlier times are covered by the pending run."""
         return timing.after(self._times, max(previous_fire_time or now, now))
 
 
 def _refused(holder: str) -> SchedulerRuns:
     return SchedulerRuns(
-        f"a scheduler of this cluster's jobs runs already: {holder}",
-        "let that one go on, or end it first; `drkit schedule show` says what it does",
+        f"a scheduler for this cluster is already running: {holder}",
+        "stop it before starting another; `drkit schedule show` shows its jobs",
     )

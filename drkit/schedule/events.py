@@ -1,4 +1,4 @@
-"""What the scheduler tells those who notify: a value for each run that ended, and for runs that did not come. Pure."""
+"""The events that the scheduler sends to notifiers when a job finishes or misses a run."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class Outcome(StrEnum):
     DONE = "done"
     """Exit code 0."""
     FAILED = "failed"
-    """Any other exit code, or killed by somebody else."""
+    """Any other exit code, or killed by another process."""
     TIMED_OUT = "timed-out"
-    """It did not end within its limit, and was ended."""
+    """Terminated at its time limit."""
     INTERRUPTED = "interrupted"
-    """The scheduler was told to end; the run undid what it had begun, and comes again when the scheduler does."""
+    """The scheduler was stopped. The run cleaned up and is repeated when the scheduler restarts."""
     CUT_SHORT = "cut-short"
-    """The scheduler or the machine died with it."""
+    """The scheduler or the machine died during the run."""
 
 
 class Health(StrEnum):
-    """Where a job stands after its last run that says anything of it; an interrupted one does not."""
+    """The status of a job after its last run, ignoring interrupted runs."""
 
     UNKNOWN = "unknown"
     OK = "ok"
@@ -41,43 +41,36 @@ class Health(StrEnum):
 
 
 class Change(StrEnum):
-    """What is new, for somebody who wants to hear of news alone."""
+    """How an event changes the status of a job."""
 
     SUCCESS = "success"
-    """Well, as before."""
     FAILURE = "failure"
-    """It was well, or had never run, and failed."""
+    """The first of consecutive failures."""
     STILL_FAILING = "still-failing"
-    """It had failed already."""
     RECOVERY = "recovery"
-    """It had failed, and is well again."""
     MISSED = "missed"
-    """Runs were due and did not come, such as while the machine was off; one run now makes up for all of them."""
+    """Due runs did not start, for example while the machine was off. One run replaces all of them."""
     INTERRUPTED = "interrupted"
-    """Told to end with the scheduler: no news of the job."""
+    """Stopped with the scheduler. The status is unchanged."""
 
 
 @dataclass(frozen=True)
 class Event:
-    """One piece of news of one job.
+    """A finished or missed run of a job.
 
     Attributes:
-        cluster: as ``drkit.yaml`` calls it.
-        job: its name, such as ``backup/databases``, ``verify-deep``.
-        kind: ``backup``, ``verify``, ``verify-deep``, ``prune``, ``harden``, ``reap``, ``drills`` or
-            ``rehearsal``.
-        change: what is new.
-        outcome: how the run ended; None for ``MISSED``, which comes before the run that makes up for it.
-        was: where the job stood before.
-        now: where it stands.
-        due: when the run should have begun; the latest of those that were missed.
-        started: when it began; None for ``MISSED``.
-        ended: when it ended; when it was noticed, for ``MISSED``.
-        exit_code: the command's, see ``drkit.errors.EXIT_CODES``; negative for a signal; None where there was none.
-        summary: one line for people, without secrets.
-        failures: how many runs in a row have failed, this one included.
-        missed: how many runs did not come.
-        last_success: when the last good run ended, this one included.
+        job: the job's name, such as ``backup/databases``.
+        kind: the job's kind, such as ``backup``.
+        outcome: None for ``MISSED``, which is sent before the catch-up run.
+        was: the status before the run.
+        now: the status after the run.
+        due: the scheduled time; the latest one if several were missed.
+        started: None for ``MISSED``.
+        ended: for ``MISSED``, when it was noticed.
+        exit_code: see ``drkit.errors.EXIT_CODES``; negative for a signal.
+        summary: one line without secrets.
+        failures: the number of consecutive failures, including this run.
+        last_success: the end of the last successful run, which may be this one.
         shrinkage: the unaccepted losses that a backup reported.
     """
 
@@ -100,28 +93,25 @@ class Event:
 
     @property
     def bad(self) -> bool:
-        """Whether somebody should look."""
         return self.change in (Change.FAILURE, Change.STILL_FAILING, Change.MISSED)
 
     def as_json(self) -> dict[str, Any]:
-        """Plain JSON; times as in descriptors."""
         times = {name: getattr(self, name) for name in ("due", "started", "ended", "last_success")}
         return {**asdict(self), **{name: None if time is None else to_text(time) for name, time in times.items()}}
 
 
 class Listener(Protocol):
-    """Who is told. Called in the job's own thread after its result is on disk; what it raises is logged, no more.
+    """Receives events in the job's thread, after the result is saved. Exceptions are only logged.
 
-    It sets itself a deadline: until it returns, this job (no other) does not run again.
+    A listener must enforce its own timeout, because the job cannot run again until it returns.
     """
 
     def __call__(self, event: Event, /) -> None:
-        """Take one piece of news."""
         ...
 
 
 def change(outcome: Outcome, was: Health) -> Change:
-    """What the end of a run means for somebody who knows how the job stood before."""
+    """Return how a run's outcome changes the status of its job."""
     if outcome is Outcome.INTERRUPTED:
         return Change.INTERRUPTED
     if outcome is Outcome.DONE:
@@ -130,14 +120,14 @@ def change(outcome: Outcome, was: Health) -> Change:
 
 
 def health(outcome: Outcome, was: Health) -> Health:
-    """Where the job stands after it."""
+    """Return the status of a job after a run."""
     if outcome is Outcome.INTERRUPTED:
         return was
     return Health.OK if outcome is Outcome.DONE else Health.FAILING
 
 
 def finished(cluster: str, job: Job, before: Record, ending: Ended, after: Record) -> Event:
-    """The news of a run that ended, from the job's records before and after it."""
+    """Return the event for a finished run, given the job's record before and after it."""
     return Event(
         cluster=cluster,
         job=job.name,
@@ -158,8 +148,8 @@ def finished(cluster: str, job: Job, before: Record, ending: Ended, after: Recor
 
 
 def missed(cluster: str, job: Job, record: Record, found: Due, now: datetime) -> Event:
-    """The news that runs did not come, from what is due now."""
-    many = "a run was" if found.times == 1 else f"{found.times} runs were"
+    """Return the event for runs that did not start on time."""
+    subject = "a run was" if found.times == 1 else f"{found.times} runs were"
     return Event(
         cluster=cluster,
         job=job.name,
@@ -172,7 +162,7 @@ def missed(cluster: str, job: Job, record: Record, found: Due, now: datetime) ->
         started=None,
         ended=now,
         exit_code=None,
-        summary=f"{many} missed, the latest due at {to_text(found.at)}; one begins now in its place",
+        summary=f"{subject} missed, the latest due at {to_text(found.at)}; starting one catch-up run",
         failures=record.failures,
         missed=found.times,
         last_success=record.last_success,

@@ -1,4 +1,12 @@
-"""The jobs that a configuration asks for, and the command that each of them is. Pure."""
+"""The scheduled jobs of a configuration, their commands and their due times.
+
+Cron expressions use local time and follow Debian's cron(8). At a daylight saving change, a job with a fixed hour runs
+exactly once: right after a skipped hour, or in the first of two repeated hours. A job whose minute or hour starts with
+``*`` follows elapsed time.
+
+``served`` is the latest due time that was handled. Only times between it and now are due, so downtime and clock changes
+never repeat a run.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.config.model import Config
-    from drkit.config.schedule import Job as Wanted
+    from drkit.config.schedule import Job as JobSettings
 
 BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KINDS = (
     "backup",
@@ -27,20 +35,19 @@ BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KIN
 )
 
 THE_CLUSTER = "the cluster itself"
-"""What drills and jobs that change the cluster share. It is no vault's name: that has no blanks."""
+"""Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """One job.
+    """A drkit command that runs on a schedule.
 
     Attributes:
-        name: unique; ``backup/databases``, else its kind.
+        name: ``backup/VAULT`` for backups, otherwise the kind.
         kind: one of ``KINDS``.
-        times: when.
-        limit: seconds that a run may take.
-        arguments: the command, without ``drkit`` itself.
-        uses: vaults, and ``THE_CLUSTER`` where no drill may be meanwhile; jobs that share one wait for each other.
+        limit: the time limit in seconds.
+        arguments: the command line after ``drkit``.
+        uses: the vaults, and possibly ``CLUSTER_RESOURCE``, that the job needs exclusively.
     """
 
     name: str
@@ -52,70 +59,69 @@ class Job:
 
     @property
     def tried_again(self) -> bool:
-        """Whether a vault that could not be reached, or was locked, is a reason to come back before the next time."""
+        """Whether a transient error is retried before the next due time."""
         return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
 
 
 def jobs(config: Config, file: Path) -> tuple[Job, ...]:
-    """All jobs: a backup for each vault with a ``schedule``, then those of the key ``schedule``.
+    """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
 
     Args:
-        config: what was read from ``file``.
-        file: each command is given it; absolute, for it may run elsewhere.
+        file: the absolute path of the configuration, which is passed to each command.
     """
     return (*_backups(config, file), *_others(config, file), *_check(config, file))
 
 
 def one(config: Config, file: Path, name: str) -> Job | None:
-    """The job of that name; ``backup`` is everything as one recovery point, at the time of the vault ``cluster``."""
+    """Return a job by name. ``backup`` backs up everything on the schedule of the ``cluster`` vault."""
     if name == BACKUP:
-        whole = next((each for each in _backups(config, file) if each.name == f"{BACKUP}/cluster"), None)
-        every = frozenset(map(str, config.vaults))
-        return whole and replace(whole, name=BACKUP, arguments=(BACKUP, *_common(file)), uses=every)
-    return next((each for each in jobs(config, file) if each.name == name), None)
+        cluster_backup = next((job for job in _backups(config, file) if job.name == f"{BACKUP}/cluster"), None)
+        all_vaults = frozenset(map(str, config.vaults))
+        return cluster_backup and replace(cluster_backup, name=BACKUP, arguments=(BACKUP, *_common(file)), uses=all_vaults)
+    return next((job for job in jobs(config, file) if job.name == name), None)
 
 
 def _backups(config: Config, file: Path) -> Iterator[Job]:
-    every = config.schedule
+    schedule = config.schedule
     for vault, settings in config.vaults.items():
         if settings.schedule is not None:
-            times = Times(settings.schedule, every.time_zone)
+            times = Times(settings.schedule, schedule.time_zone)
             arguments = ("backup", vault, *_common(file))
             uses = frozenset(config.vaults_of(vault))
-            yield Job(f"{BACKUP}/{vault}", BACKUP, times, every.limit, arguments, uses)
+            yield Job(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
 
 
 def _others(config: Config, file: Path) -> Iterator[Job]:
-    every, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({THE_CLUSTER})
+    schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({THE_CLUSTER})
 
-    def made(kind: str, wanted: Wanted, uses: frozenset[str], *arguments: str) -> Job:
-        return Job(kind, kind, Times(wanted.cron, every.time_zone), wanted.limit or every.limit, arguments, uses)
+    def make_job(kind: str, wanted: JobSettings, uses: frozenset[str], *arguments: str) -> Job:
+        return Job(kind, kind, Times(wanted.cron, schedule.time_zone), wanted.limit or schedule.limit, arguments, uses)
 
     common = _common(file)
-    if every.prune is not None:
-        yield made(PRUNE, every.prune, vaults, "prune", *common)
-    if every.verify is not None:
-        yield made(VERIFY, every.verify, vaults, "verify", *common)
-    if every.verify_deep is not None:
-        yield made(VERIFY_DEEP, every.verify_deep, vaults, "verify", "--deep", *common)
-    if every.harden is not None and config.patches:
-        plan = ("--plan",) if every.harden.plan else ()
-        yield made(HARDEN, every.harden, cluster, "harden", *plan, *common)
-    if every.reap is not None and any(each.may_hold_rehearsals for each in config.clusters.values()):
-        # What is removed from the living cluster must not go while a drill measures it.
-        yield made(REAP, every.reap, cluster, "restore", "--reap", *common)
-    if every.drills is not None:
-        # Drills hurt the cluster that is backed up: nothing runs beside them.
-        yield made(DRILLS, every.drills, vaults | cluster, "drill", "run", "--suite", every.drills.suite, *common)
-    if every.rehearsal is not None and every.rehearsal.to is None:
-        # In a lab, with the lab's own vaults.
-        arguments = ("lab", "rehearse", "--mode", every.rehearsal.mode or "etcd", "--json")
-        yield made(REHEARSAL, every.rehearsal, frozenset(), *arguments)
-    elif every.rehearsal is not None:
-        lifetime = f"{every.rehearsal.lifetime:.0f}s"
-        asked = ("restore", "--to", str(every.rehearsal.to), "--mode", "manifests", "--rehearsal", lifetime)
-        # What the backup lacks, such as a volume in no source, is not lost by a rehearsal.
-        yield made(REHEARSAL, every.rehearsal, vaults, *asked, "--accept-data-loss", *common)
+    if schedule.prune is not None:
+        yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
+    if schedule.verify is not None:
+        yield make_job(VERIFY, schedule.verify, vaults, "verify", *common)
+    if schedule.verify_deep is not None:
+        yield make_job(VERIFY_DEEP, schedule.verify_deep, vaults, "verify", "--deep", *common)
+    if schedule.harden is not None and config.patches:
+        plan = ("--plan",) if schedule.harden.plan else ()
+        yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
+    if schedule.reap is not None and any(target.may_hold_rehearsals for target in config.clusters.values()):
+        # Do not delete objects from the cluster while a drill measures it.
+        yield make_job(REAP, schedule.reap, cluster, "restore", "--reap", *common)
+    if schedule.drills is not None:
+        # Drills disrupt the cluster, so no other job may run at the same time.
+        yield make_job(DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common)
+    if schedule.rehearsal is not None and schedule.rehearsal.to is None:
+        # A lab has its own vaults.
+        arguments = ("lab", "rehearse", "--mode", schedule.rehearsal.mode or "etcd", "--json")
+        yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
+    elif schedule.rehearsal is not None:
+        lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
+        command = ("restore", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--rehearsal", lifetime)
+        # A rehearsal cannot lose data that the backup does not cover, such as an unlisted volume.
+        yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, "--accept-data-loss", *common)
 
 
 def _check(config: Config, file: Path) -> Iterator[Job]:

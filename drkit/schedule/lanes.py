@@ -13,7 +13,7 @@ _LOOK_SECONDS = 0.2
 
 
 class Lanes:
-    """Vaults by name. All that a job needs is taken at once, so that no two can wait for each other."""
+    """A FIFO queue for exclusive use of vaults. A job gets all its vaults at once, to avoid deadlocks."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -23,35 +23,32 @@ class Lanes:
     def hold(
         self, who: str, vaults: frozenset[str], ending: threading.Event, waiting: Callable[[str], None]
     ) -> Iterator[bool]:
-        """Have these vaults for the body; whether they were had, which they are unless the scheduler ends.
+        """Hold the vaults for the duration of the context. Yield False if ``stopping`` is set first.
 
         Args:
-            who: the job.
-            vaults: what it uses.
-            ending: set where nobody should wait any more.
-            waiting: told once, with the job before it, where there is something to wait for.
+            on_wait: called once with the name of the blocking job, if there is one.
         """
-        mine = (who, vaults)
+        entry = (who, vaults)
         with self._changed:
-            self._line.append(mine)
+            self._line.append(entry)
         try:
-            yield self._wait(mine, ending, waiting)
+            yield self._wait(entry, ending, waiting)
         finally:
             with self._changed:
-                self._line.remove(mine)
+                self._line.remove(entry)
                 self._changed.notify_all()
 
     def _wait(self, mine: tuple[str, frozenset[str]], ending: threading.Event, waiting: Callable[[str], None]) -> bool:
-        told = False
+        reported = False
         with self._changed:
-            while (before := self._before(mine)) is not None and not ending.is_set():
-                if not told:
-                    waiting(before)
-                    told = True
+            while (blocker := self._before(mine)) is not None and not ending.is_set():
+                if not reported:
+                    waiting(blocker)
+                    reported = True
                 self._changed.wait(_LOOK_SECONDS)
         return not ending.is_set()
 
     def _before(self, mine: tuple[str, frozenset[str]]) -> str | None:
-        """Who came earlier and uses one of the same vaults."""
+        """Return an earlier job that uses one of the same vaults."""
         earlier = self._line[: self._line.index(mine)]
-        return next((who for who, vaults in earlier if vaults & mine[1]), None)
+        return next((job for job, vaults in earlier if vaults & mine[1]), None)

@@ -1,4 +1,4 @@
-"""Metrics after each job, by ``drkit metrics`` as a process of its own: no job is worse for what becomes of it."""
+"""Metrics publishing after each job, in a separate process so that failures cannot affect jobs."""
 
 from __future__ import annotations
 
@@ -18,62 +18,50 @@ if TYPE_CHECKING:
     from drkit.schedule.events import Event
 
 _SECONDS = 180.0
-"""Longer than a vault and a gateway that do not answer take."""
+"""Longer than the timeouts of an unreachable vault and Pushgateway."""
 _ENDED_BY_ITSELF = frozenset({Outcome.DONE, Outcome.FAILED, Outcome.TIMED_OUT})
-"""After others a run begins at once, or the scheduler ends."""
+"""After other outcomes, either a new run starts at once or the scheduler stops."""
 
 
 def arguments(config: Config, file: Path) -> tuple[str, ...]:
-    """The command that tells those who want metrics, without ``drkit`` itself; nothing where nobody does. Pure.
-
-    Args:
-        config: what was read from ``file``.
-        file: the configuration.
-    """
-    wanted = config.metrics
-    to = {"--textfile": wanted.textfile, "--push": wanted.push}
-    options = [word for name, place in to.items() if place is not None for word in (name, str(place))]
+    """Return the drkit arguments that publish metrics; empty if no destination is configured."""
+    settings = config.metrics
+    destinations = {"--textfile": settings.textfile, "--push": settings.push}
+    options = [word for name, destination in destinations.items() if destination is not None for word in (name, str(destination))]
     return ("metrics", *options, "--config", str(file)) if options else ()
 
 
 class Publisher:
-    """Listens to a scheduler, and has metrics published when a job has ended.
-
-    Args:
-        command: what publishes them.
-        ending: set when the scheduler has to end.
-        log: told once where it begins to fail, and once where that is over.
-    """
+    """A job listener that publishes metrics. It logs only the first failure and the recovery."""
 
     def __init__(self, command: Sequence[str], ending: threading.Event, log: Log) -> None:
         self._command, self._ending, self._log = command, ending, log
-        self._one_at_a_time = threading.Lock()  # else what was known earlier might arrive later
+        self._one_at_a_time = threading.Lock()  # keeps older metrics from overwriting newer ones
         self._fails = False
 
     def __call__(self, event: Event) -> None:
-        """Take one piece of news of a job."""
         if event.outcome not in _ENDED_BY_ITSELF:
             return
         with self._one_at_a_time:
-            wrong = self._publish()
-            if wrong is None:
+            error = self._publish()
+            if error is None:
                 return
-            if wrong and not self._fails:
-                self._log.say(Level.WARNING, f"metrics cannot be published, and the jobs go on without: {wrong}")
-            elif self._fails and not wrong:
+            if error and not self._fails:
+                self._log.say(Level.WARNING, f"metrics cannot be published, but jobs are not affected: {error}")
+            elif self._fails and not error:
                 self._log.say(Level.INFO, "metrics are published again")
-            self._fails = bool(wrong)
+            self._fails = bool(error)
 
     def _publish(self) -> str | None:
-        """What went wrong, else nothing; None where the scheduler ended meanwhile."""
+        """Return the error, an empty string on success, or None if interrupted."""
         try:
-            done = child.run(self._command, _SECONDS, self._ending, lambda _: None)
+            result = child.run(self._command, _SECONDS, self._ending, lambda _: None)
         except OSError as error:
             return f"drkit metrics could not be started: {error.strerror or error}"
-        if done.outcome is Outcome.INTERRUPTED:
+        if result.outcome is Outcome.INTERRUPTED:
             return None
-        if done.outcome is Outcome.TIMED_OUT:
+        if result.outcome is Outcome.TIMED_OUT:
             return f"drkit metrics took longer than {_SECONDS:.0f} s"
-        if done.outcome is Outcome.DONE:
+        if result.outcome is Outcome.DONE:
             return ""
-        return done.last_message or f"drkit metrics ended with {done.status}"
+        return result.last_message or f"drkit metrics exited with {result.status}"

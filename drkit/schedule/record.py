@@ -1,4 +1,4 @@
-"""What is known of a job between its runs, as it is kept on disk, and how it goes on. Pure."""
+"""The state of each job between runs: its pure transitions, and its storage in one file per job."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from drkit.schedule.jobs import Job
 
 PASSING = frozenset({10, 11})
-"""Exit codes of what passes by itself: a vault that does not answer, or is locked. Of others the error says it."""
+"""An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""
 _FIRST_RETRY = timedelta(minutes=10)
 _LAST_RETRY = timedelta(hours=1)
 _MOST_CUT_SHORT = 2
-"""A run that the machine died with this often waits for its next time: it may be what kills the machine."""
+"""After this many crashes, a job waits for its next due time, since it may be causing them."""
 LATE = timedelta(minutes=5)
-"""What begins later than this after its time was missed, and somebody is told."""
+"""A run that starts later than this is reported as missed."""
 
 
 class _Kept(BaseModel):
@@ -29,16 +29,19 @@ class _Kept(BaseModel):
 
 
 class Run(_Kept):
-    """A run that was begun."""
+    """A run that has started."""
 
     due: AwareDatetime
     started: AwareDatetime
 
 
 class Ended(Run):
-    """A run that ended; ``seconds`` are those of a clock that nobody sets, ``passes`` is the error's own word.
+    """A run that has finished.
 
-    ``sealed`` is whether there is a recovery point of it, be it in part.
+    Attributes:
+        seconds: the duration on the monotonic clock.
+        passes: whether the error was marked as transient.
+        sealed: whether the run sealed a recovery point, even a partial one.
     """
 
     ended: AwareDatetime
@@ -52,7 +55,7 @@ class Ended(Run):
 
 
 class Record(_Kept):
-    """One job's; see ``timing`` for ``served``."""
+    """The state of one job. ``served`` is the latest handled due time; ``cut_short`` counts crashes."""
 
     cron: str
     zone: str
@@ -67,14 +70,14 @@ class Record(_Kept):
 
 
 def new(times: Times, now: datetime) -> Record:
-    """Of a job that was never heard of: it is first due at its next time."""
+    """Return the record of a new job, which first runs at its next due time."""
     return Record(cron=times.cron, zone=times.zone, served=now)
 
 
 def settled(record: Record, times: Times, now: datetime) -> Record:
-    """``record`` by the schedule and the clock of now: of both, what was before says nothing any more.
+    """Adjust a record to the current schedule and clock.
 
-    A schedule that was changed begins anew; what a clock said that has since been set back by hours was wrong.
+    A changed schedule starts from now. Times from before a large backward clock jump are discarded.
     """
     if (record.cron, record.zone) != (times.cron, times.zone):
         return record.model_copy(update={"cron": times.cron, "zone": times.zone, "served": now, "retry_at": None})
@@ -87,15 +90,15 @@ def settled(record: Record, times: Times, now: datetime) -> Record:
 
 
 def wanted(record: Record, now: datetime) -> Due | None:
-    """The run that should be now, if there is one."""
-    found = due(_times(record), record.served, now)
-    if found is None and record.retry_at is not None and record.retry_at <= now and record.last is not None:
+    """Return the run or retry that is due now, if any."""
+    due_run = due(_times(record), record.served, now)
+    if due_run is None and record.retry_at is not None and record.retry_at <= now and record.last is not None:
         return Due(record.last.due, 0)
-    return found
+    return due_run
 
 
 def upcoming(record: Record) -> datetime:
-    """When it begins next; in the past where it is due. While it runs, when it comes after that."""
+    """Return when the next run starts, not counting a running one. The time is past if a run is due."""
     if record.running is not None:
         return after(_times(record), max(record.served, record.running.due))
     following = after(_times(record), record.served)
@@ -103,36 +106,36 @@ def upcoming(record: Record) -> datetime:
 
 
 def missed(record: Record, found: Due, now: datetime) -> bool:
-    """Whether a run is late enough to tell somebody, and has not been begun before."""
-    begun = record.last is not None and record.last.due == found.at
-    return not begun and now - found.at > LATE
+    """Return whether a run is late enough to report and has not been attempted yet."""
+    attempted = record.last is not None and record.last.due == found.at
+    return not attempted and now - found.at > LATE
 
 
 def begun(record: Record, found: Due, now: datetime) -> Record:
-    """A run begins."""
+    """Return the record after a run has started."""
     return record.model_copy(update={"running": Run(due=found.at, started=now)})
 
 
 def ended(record: Record, job: Job, ending: Ended) -> Record:
-    """A run ended. One that was interrupted stays due: the scheduler that comes next begins with it."""
-    left = record.model_copy(update={"running": None, "last": ending, "health": health(ending.outcome, record.health)})
+    """Return the record after a run has finished. An interrupted run stays due."""
+    updated = record.model_copy(update={"running": None, "last": ending, "health": health(ending.outcome, record.health)})
     if ending.outcome is Outcome.INTERRUPTED:
-        return left
+        return updated
     served = max(record.served, ending.due)
     if ending.outcome is Outcome.DONE:
-        settled = {"failures": 0, "retry_at": None, "cut_short": 0, "last_success": ending.ended}
-        return left.model_copy(update={"served": served, **settled})
+        reset = {"failures": 0, "retry_at": None, "cut_short": 0, "last_success": ending.ended}
+        return updated.model_copy(update={"served": served, **reset})
     failures = record.failures + 1
     if ending.outcome is Outcome.CUT_SHORT and record.cut_short + 1 < _MOST_CUT_SHORT:
-        return left.model_copy(update={"failures": failures, "cut_short": record.cut_short + 1})
+        return updated.model_copy(update={"failures": failures, "cut_short": record.cut_short + 1})
     retry = None
     if (ending.passes or ending.exit_code in PASSING) and job.tried_again:
         retry = ending.ended + min(_FIRST_RETRY * 2 ** min(failures - 1, 8), _LAST_RETRY)
-    return left.model_copy(update={"served": served, "failures": failures, "cut_short": 0, "retry_at": retry})
+    return updated.model_copy(update={"served": served, "failures": failures, "cut_short": 0, "retry_at": retry})
 
 
 def died(run: Run, now: datetime) -> Ended:
-    """How a run ended that a scheduler finds on disk when it starts: with the scheduler before."""
+    """Return the result for a run that a dead scheduler left marked as running."""
     seconds = max(0.0, (now - run.started).total_seconds())
     return Ended(
         due=run.due,
@@ -141,7 +144,7 @@ def died(run: Run, now: datetime) -> Ended:
         seconds=seconds,
         outcome=Outcome.CUT_SHORT,
         exit_code=None,
-        summary="the scheduler, or the machine, died while it ran",
+        summary="the scheduler or the machine died during the run",
     )
 
 

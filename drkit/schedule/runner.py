@@ -1,4 +1,4 @@
-"""One job: decides with its record whether it is due, runs it, keeps what became of it, and tells."""
+"""The execution of one job: check that it is due, queue for its vaults, run it, save and report the result."""
 
 from __future__ import annotations
 
@@ -34,23 +34,18 @@ if TYPE_CHECKING:
     from drkit.schedule.store import Store
 
 _LOCK_SECONDS = 5.0
-"""Longer than a pod that was replaced takes to end."""
+"""Longer than a replaced pod takes to terminate."""
 
 
 @dataclass(frozen=True)
 class Shared:
-    """What all jobs of a scheduler share.
+    """The state that all jobs of a scheduler share.
 
     Attributes:
-        cluster: as ``drkit.yaml`` calls it.
-        store: the records.
-        lanes: who may use which vault.
-        clock: the time.
-        log: who hears how it goes.
-        ending: set when the scheduler has to end.
-        listeners: who hears what became of the runs.
-        program: what runs a job's arguments.
-        starters: who hears that a run begins, by the job's name and kind.
+        stopping: set when the scheduler shuts down.
+        listeners: called for finished and missed runs.
+        program: the command to which a job's arguments are appended.
+        start_listeners: called with the job's name and kind when a run starts.
     """
 
     cluster: str
@@ -65,7 +60,7 @@ class Shared:
 
 
 class Runner:
-    """One job of a scheduler."""
+    """Runs one scheduled job."""
 
     def __init__(self, job: Job, shared: Shared) -> None:
         self.job = job
@@ -74,19 +69,19 @@ class Runner:
 
     @property
     def busy(self) -> bool:
-        """Whether it runs, or waits in line."""
+        """Whether the job is running or queued."""
         return self._busy.locked()
 
     def begin(self) -> None:
-        """Take up the record that there is: what ran when the last scheduler died is known to have ended."""
+        """Load the job's record and mark a run that a dead scheduler left behind as crashed."""
         now = self._shared.clock.now()
-        found = self._shared.store.get(self.job.name)
-        if found is not None and found.running is not None:
-            self._end(found, record.died(found.running, now))
+        stored = self._shared.store.get(self.job.name)
+        if stored is not None and stored.running is not None:
+            self._end(stored, record.died(stored.running, now))
         self.look()
 
     def look(self) -> datetime | None:
-        """When it is due next by the clock of now; None while it runs."""
+        """Return when the job is next due, or None while it is running."""
         if not self._busy.acquire(blocking=False):
             return None
         try:
@@ -95,132 +90,133 @@ class Runner:
             self._busy.release()
 
     def fire(self) -> None:
-        """Run it if it is due, and once more if it came due again while it ran."""
+        """Run the job if it is due, and again if it became due in the meantime."""
         with self._busy:
             first = True
             while not self._shared.ending.is_set() and self._once(tell=first):
                 first = False
 
     def run_now(self, patience: float = 0.0) -> Ended:
-        """Run it once, now: whoever keeps the times has started this. How it ended.
+        """Run the job immediately, on behalf of an external scheduler.
 
         Args:
-            patience: seconds within which it is tried again, as by a scheduler, where what it failed for may pass.
+            retry_seconds: how long to keep retrying after transient errors.
         """
-        until = self._shared.clock.monotonic() + patience
+        deadline = self._shared.clock.monotonic() + patience
         with ExitStack() as stack:
             if self._is_alone(stack):
                 self.begin()
             with self._busy:
-                known, now = self._settled(), self._shared.clock.now()
-                found = record.wanted(known, now)
-                if found is not None and record.missed(known, found, now):
-                    self._tell(events.missed(self._shared.cluster, self.job, known, found, now))
-                ending = self._run(known, found or Due(now, 1))
-                while self._comes_again(until):
-                    known = self._settled()
-                    ending = self._run(known, record.wanted(known, self._shared.clock.now()) or Due(ending.due, 0))
-                return ending
+                current, now = self._settled(), self._shared.clock.now()
+                due_run = record.wanted(current, now)
+                if due_run is not None and record.missed(current, due_run, now):
+                    self._tell(events.missed(self._shared.cluster, self.job, current, due_run, now))
+                result = self._run(current, due_run or Due(now, 1))
+                while self._comes_again(deadline):
+                    current = self._settled()
+                    result = self._run(current, record.wanted(current, self._shared.clock.now()) or Due(result.due, 0))
+                return result
 
     def _comes_again(self, until: float) -> bool:
-        """Wait for when it is to be tried again; whether that is soon enough, and it was not told to end meanwhile."""
-        shared, at = self._shared, self._settled().retry_at
-        if at is None:
+        """Wait for the next retry. Return False if none is due before the deadline, or on shutdown."""
+        context, retry_at = self._shared, self._settled().retry_at
+        if retry_at is None:
             return False
-        seconds = max(0.0, (at - shared.clock.now()).total_seconds())
-        if shared.clock.monotonic() + seconds > until:
+        seconds = max(0.0, (retry_at - context.clock.now()).total_seconds())
+        if context.clock.monotonic() + seconds > until:
             return False
-        self._say(Level.INFO, f"is tried again in {duration(seconds)}")
-        return not shared.ending.wait(seconds)
+        self._say(Level.INFO, f"retrying in {duration(seconds)}")
+        return not context.ending.wait(seconds)
 
     def _is_alone(self, stack: ExitStack) -> bool:
-        """Whether no other process may run it: a scheduler, or a CronJob's pod beside one that was started by hand.
+        """Lock the job unless a scheduler or another ``schedule once`` may be running it.
 
-        Then what the record says to be running has died. Who is not alone waits where vaults are in use.
+        Only with the lock is a run that is marked as running known to be dead. Without it, the job still runs and waits
+        for the vault locks.
         """
         if state.holder(lock_name(self._shared.cluster)) is not None:
             return False
         name = f"{lock_name(self._shared.cluster)}.{self.job.name.replace('/', '.')}"
-        doing = f"drkit schedule once {self.job.name}"
+        operation = f"drkit schedule once {self.job.name}"
         try:
-            stack.enter_context(state.exclusive(name, doing, _LOCK_SECONDS, SchedulerRuns, lambda _: None))
+            stack.enter_context(state.exclusive(name, operation, _LOCK_SECONDS, SchedulerRuns, lambda _: None))
         except SchedulerRuns:
             return False
         return True
 
     def end(self) -> None:
-        """Have what runs interrupted, and begin nothing more."""
+        """Interrupt the current run and start no more."""
         self._shared.ending.set()
 
     def _settled(self) -> Record:
-        shared, name = self._shared, self.job.name
-        now = shared.clock.now()
-        found = shared.store.get(name)
-        settled = record.new(self.job.times, now) if found is None else record.settled(found, self.job.times, now)
-        if settled != found:
-            shared.store.put(name, settled)
-        return settled
+        context, name = self._shared, self.job.name
+        now = context.clock.now()
+        stored = context.store.get(name)
+        current = record.new(self.job.times, now) if stored is None else record.settled(stored, self.job.times, now)
+        if current != stored:
+            context.store.put(name, current)
+        return current
 
     def _once(self, *, tell: bool) -> bool:
-        """One run, if one is due; whether there was one."""
-        shared = self._shared
-        known, now = self._settled(), shared.clock.now()
-        found = record.wanted(known, now)
-        if found is None:
+        """Run the job once if it is due, and return whether it ran."""
+        context = self._shared
+        current, now = self._settled(), context.clock.now()
+        due_run = record.wanted(current, now)
+        if due_run is None:
             return False
-        if tell and record.missed(known, found, now):
-            self._tell(events.missed(shared.cluster, self.job, known, found, now))
-        with shared.lanes.hold(self.job.name, self.job.uses, shared.ending, self._waiting) as mine:
-            # What came due while it waited in line is served by the same run.
-            known = self._settled()
-            found = record.wanted(known, shared.clock.now())
-            if not mine or found is None:
+        if tell and record.missed(current, due_run, now):
+            self._tell(events.missed(context.cluster, self.job, current, due_run, now))
+        with context.lanes.hold(self.job.name, self.job.uses, context.ending, self._waiting) as acquired:
+            # This run also covers due times that passed in the queue.
+            current = self._settled()
+            due_run = record.wanted(current, context.clock.now())
+            if not acquired or due_run is None:
                 return False
-            self._run(known, found)
+            self._run(current, due_run)
         return True
 
     def _waiting(self, before: str) -> None:
-        self._say(Level.INFO, f"due, and waits for {before}, which uses the same")
+        self._say(Level.INFO, f"waiting for {before}, which uses the same vault or cluster")
 
     def _run(self, known: Record, found: Due) -> Ended:
-        shared = self._shared
-        started, begin = shared.clock.now(), shared.clock.monotonic()
+        context = self._shared
+        started, begin = context.clock.now(), context.clock.monotonic()
         running = record.begun(known, found, started)
-        shared.store.put(self.job.name, running)
-        self._say(Level.INFO, "begins" if found.times else "begins again, after it failed")
-        for starter in shared.starters:
-            self._pass_on(partial(starter, self.job.name, self.job.kind))
-        done = self._result()
-        ending = Ended(
+        context.store.put(self.job.name, running)
+        self._say(Level.INFO, "starting" if found.times else "starting again after a failure")
+        for listener in context.starters:
+            self._pass_on(partial(listener, self.job.name, self.job.kind))
+        details = self._result()
+        result = Ended(
             due=found.at,
             started=started,
-            ended=shared.clock.now(),
-            seconds=round(shared.clock.monotonic() - begin, 3),
-            **done,
+            ended=context.clock.now(),
+            seconds=round(context.clock.monotonic() - begin, 3),
+            **details,
         )
-        self._end(running, ending)
-        return ending
+        self._end(running, result)
+        return result
 
     def _result(self) -> dict[str, Any]:
-        """What is told of the run's end beside its times; see ``Ended``."""
-        shared, job = self._shared, self.job
+        """Run the process and return the fields of ``FinishedRun`` other than its times."""
+        context, job = self._shared, self.job
         try:
-            done = child.run((*shared.program, *job.arguments), job.limit, shared.ending, self._relay)
+            result = child.run((*context.program, *job.arguments), job.limit, context.ending, self._relay)
         except OSError as error:
-            said = f"it could not be started: {error.strerror or error}"
-            return {"outcome": Outcome.FAILED, "exit_code": None, "summary": said}
+            message = f"the job could not be started: {error.strerror or error}"
+            return {"outcome": Outcome.FAILED, "exit_code": None, "summary": message}
         return {
-            "outcome": done.outcome,
-            "exit_code": done.status,
-            "summary": self._words(done),
-            "passes": passes(done.printed),
-            "sealed": sealed(done.printed),
-            "shrinkage": shrinkage(done.printed),
+            "outcome": result.outcome,
+            "exit_code": result.status,
+            "summary": self._words(result),
+            "passes": passes(result.printed),
+            "sealed": sealed(result.printed),
+            "shrinkage": shrinkage(result.printed),
         }
 
     def _words(self, done: Result) -> str:
         if done.outcome is Outcome.TIMED_OUT:
-            return f"ended after its limit of {duration(self.job.limit)}"
+            return f"terminated after its limit of {duration(self.job.limit)}"
         return summary(self.job.kind, done.status, done.printed, done.last_message)
 
     def _end(self, running: Record, ending: Ended) -> None:
@@ -248,5 +244,5 @@ class Runner:
     def _pass_on(self, tell: Callable[[], None]) -> None:
         try:
             tell()
-        except Exception as error:  # noqa: BLE001 - who is told must not stop what is told of
-            self._say(Level.ERROR, f"the news could not be passed on: {type(error).__name__}: {error}")
+        except Exception as error:  # noqa: BLE001 - a listener must not break the job
+            self._say(Level.ERROR, f"notification failed: {type(error).__name__}: {error}")

@@ -1,4 +1,4 @@
-"""What ``drkit schedule show`` shows: for each job when it comes next, and how it went. Pure."""
+"""The output of ``drkit schedule show``: each job's next run and last result."""
 
 from __future__ import annotations
 
@@ -18,21 +18,13 @@ if TYPE_CHECKING:
     from drkit.schedule.jobs import Job
     from drkit.schedule.record import Record
 
-HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "HOW IT WENT")
-"""What has no length of its own is last: nothing stands behind it where a terminal ends."""
+HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "RESULT")
+"""The unbounded column comes last, so that a narrow terminal truncates nothing else."""
 
 
 @dataclass(frozen=True)
 class View:
-    """All of it.
-
-    Attributes:
-        cluster: as ``drkit.yaml`` calls it.
-        scheduler: who runs the jobs; None where nobody does.
-        jobs: in the order of the configuration.
-        records: what is known of them, by name.
-        now: the time.
-    """
+    """The status of all jobs. ``scheduler`` describes the running scheduler, if there is one."""
 
     cluster: str
     scheduler: str | None
@@ -41,7 +33,6 @@ class View:
     now: datetime
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return {
             "cluster": self.cluster,
             "scheduler": {"running": self.scheduler is not None, "holder": self.scheduler},
@@ -49,20 +40,20 @@ class View:
         }
 
     def rows(self) -> list[list[str]]:
-        """For people, below ``HEADINGS``."""
+        """Return the table rows for ``HEADINGS``."""
         return [self._row(job) for job in self.jobs]
 
     def _record(self, job: Job) -> Record:
-        found = self.records.get(job.name)
-        return records.new(job.times, self.now) if found is None else records.settled(found, job.times, self.now)
+        record = self.records.get(job.name)
+        return records.new(job.times, self.now) if record is None else records.settled(record, job.times, self.now)
 
     def _running(self, found: Record) -> bool:
-        # Without a scheduler it is what one left that died.
+        # Without a scheduler, the entry is left over from a crash.
         return found.running is not None and self.scheduler is not None
 
     def _json(self, job: Job) -> dict[str, Any]:
-        found = self._record(job)
-        last = found.last
+        record = self._record(job)
+        last = record.last
         return {
             "job": job.name,
             "kind": job.kind,
@@ -70,11 +61,11 @@ class View:
             "time_zone": job.times.zone,
             "limit_seconds": job.limit,
             "command": ["drkit", *job.arguments],
-            "next": to_text(records.upcoming(found)),
-            "running_since": to_text(found.running.started) if found.running and self._running(found) else None,
-            "health": found.health.value,
-            "consecutive_failures": found.failures,
-            "last_success": None if found.last_success is None else to_text(found.last_success),
+            "next": to_text(records.upcoming(record)),
+            "running_since": to_text(record.running.started) if record.running and self._running(record) else None,
+            "health": record.health.value,
+            "consecutive_failures": record.failures,
+            "last_success": None if record.last_success is None else to_text(record.last_success),
             "last": None
             if last is None
             else {
@@ -89,20 +80,20 @@ class View:
         }
 
     def _row(self, job: Job) -> list[str]:
-        found = self._record(job)
-        last = found.last
-        following = records.upcoming(found)
-        success = "never" if found.last_success is None else self._local(job, found.last_success)
+        record = self._record(job)
+        last = record.last
+        following = records.upcoming(record)
+        success = "never" if record.last_success is None else self._local(job, record.last_success)
         when = f"{job.times.cron} {job.times.zone}"
         upcoming = "now" if following <= self.now else self._local(job, following)
-        if found.running is not None and self._running(found):
-            upcoming = f"runs since {self._local(job, found.running.started)}"
+        if record.running is not None and self._running(record):
+            upcoming = f"running since {self._local(job, record.running.started)}"
         if last is None:
             return [job.name, when, upcoming, "never", "", success, ""]
-        times = f" ({found.failures} in a row)" if found.failures > 1 else ""
-        went = last.outcome.value if last.outcome is Outcome.DONE else f"{last.outcome.value.upper()}{times}"
-        said = printable(f"{went}: {last.summary}")
-        return [job.name, when, upcoming, self._local(job, last.started), duration(last.seconds), success, said]
+        streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
+        outcome = last.outcome.value if last.outcome is Outcome.DONE else f"{last.outcome.value.upper()}{streak}"
+        result = printable(f"{outcome}: {last.summary}")
+        return [job.name, when, upcoming, self._local(job, last.started), duration(last.seconds), success, result]
 
     def _local(self, job: Job, moment: datetime) -> str:
         return moment.astimezone(zone_of(job.times.zone)).strftime("%Y-%m-%d %H:%M")

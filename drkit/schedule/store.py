@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def lock_name(cluster: str) -> str:
-    """Of the lock that a cluster's scheduler holds."""
+    """Return the name of the lock that a cluster's scheduler holds."""
     return f"schedule-{names.slug(cluster)}"
 
 
 class Store:
-    """The records of one cluster's jobs. What cannot be written now is remembered, and written with the next."""
+    """The records of one cluster's jobs, cached in memory in case a write fails."""
 
     def __init__(self, cluster: str, log: Log) -> None:
         self._directory = state.state_dir() / "schedule" / names.slug(cluster)
@@ -32,25 +32,24 @@ class Store:
         self._known: dict[str, Record] = {}
 
     def get(self, job: str) -> Record | None:
-        """What is known of a job."""
         if job not in self._known:
-            found = self._read(self._file(job))
-            if found is None:
+            record = self._read(self._file(job))
+            if record is None:
                 return None
-            self._known[job] = found
+            self._known[job] = record
         return self._known[job]
 
     def put(self, job: str, record: Record) -> None:
-        """Keep it. A disk that is full does not stop the jobs."""
+        """Save a record. Errors are only logged, so that a full disk does not stop the jobs."""
         self._known[job] = record
         try:
             state.write_durably(self._file(job), record.model_dump_json(indent=2) + "\n")
         except OSError as error:
-            self._log.say(Level.ERROR, f"the record cannot be kept: {error.strerror or error}", job=job)
+            self._log.say(Level.ERROR, f"cannot save the job record: {error.strerror or error}", job=job)
 
     def all(self, jobs: Iterable[str]) -> dict[str, Record]:
-        """Those that there are."""
-        return {job: found for job in jobs if (found := self.get(job)) is not None}
+        """Return the existing records of these jobs."""
+        return {job: record for job in jobs if (record := self.get(job)) is not None}
 
     def _file(self, job: str) -> Path:
         return self._directory / f"{job.replace('/', '.')}.json"
@@ -61,6 +60,6 @@ class Store:
         except FileNotFoundError:
             return None
         except (OSError, ValidationError):
-            # As after a crash of the disk: the job begins anew, and nothing that is due from now on is lost.
-            self._log.say(Level.WARNING, f"{file} cannot be read: its job is taken for a new one")
+            # Starting over loses the job's history but none of its future runs.
+            self._log.say(Level.WARNING, f"{file} cannot be read: treating the job as new")
             return None

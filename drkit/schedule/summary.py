@@ -17,42 +17,34 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 LONGEST = 400
-"""Characters."""
 
 
 def summary(kind: str, status: int, printed: bytes, last_words: str) -> str:
-    """What a run came to.
-
-    Args:
-        kind: of the job.
-        status: its exit code; negative for a signal.
-        printed: its standard output, which a broken job may have filled with anything.
-        last_words: the end of what it said on stderr.
-    """
+    """Return a one-line summary of a run. ``stdout`` may be malformed; a negative status is a signal."""
     document = _document(printed)
     error = document.get("error")
     if isinstance(error, dict) and error.get("message"):
         return _short(str(error["message"]))
     try:
-        told = _TOLD.get(kind, _nothing)(document)
+        details = _TOLD.get(kind, _nothing)(document)
     except (KeyError, TypeError, ValueError, AttributeError):
-        told = ""
+        details = ""
     if status == 0:
-        return _short(told or "done")
+        return _short(details or "done")
     if status < 0:
         return _short(f"killed by signal {-status}: {last_words}".rstrip(": "))
     meaning = EXIT_CODES.get(status, "failed")
-    return _short(f"{meaning}: {told or last_words}".rstrip(": "))
+    return _short(f"{meaning}: {details or last_words}".rstrip(": "))
 
 
 def passes(printed: bytes) -> bool:
-    """Whether a command ended with an error that passes by itself, as its document says."""
+    """Return whether a command reported a transient error."""
     error = _document(printed).get("error")
     return isinstance(error, dict) and error.get("passes") is True
 
 
 def sealed(printed: bytes) -> bool:
-    """Whether a command sealed a recovery point, be it in part."""
+    """Return whether a command sealed a recovery point, even a partial one."""
     return bool(_document(printed).get("id")) and "complete" in _document(printed)
 
 
@@ -66,10 +58,10 @@ def shrinkage(printed: bytes) -> tuple[ShrinkageNotice, ...]:
 
 def _document(printed: bytes) -> dict[str, Any]:
     try:
-        found = json.loads(printed)
+        document = json.loads(printed)
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
 def _short(text: str) -> str:
@@ -81,37 +73,37 @@ def _backup(document: Mapping[str, Any]) -> str:
     if document["point"] is None:
         return "there was nothing to back up"
     sources = document["point"]["sources"]
-    failed = [each["name"] for each in sources if each["status"] != OK]
-    said = f"recovery point {document['id']}, {len(sources)} sources"
-    return said if document["complete"] else f"{said}; not whole: {', '.join(failed)}"
+    failed = [source["name"] for source in sources if source["status"] != OK]
+    text = f"recovery point {document['id']}, {len(sources)} sources"
+    return text if document["complete"] else f"{text}; incomplete: {', '.join(failed)}"
 
 
 def _verify(document: Mapping[str, Any]) -> str:
     items = document["looked_at"]
-    wrong = [f"{each['what']}: {each['wrong'][0]}" for each in items if each["wrong"]]
-    return f"{len(wrong)} of {len(items)} wrong; {'; '.join(wrong)}" if wrong else f"{len(items)} looked at, all well"
+    failures = [f"{item['what']}: {item['wrong'][0]}" for item in items if item["wrong"]]
+    return f"{len(failures)} of {len(items)} failed; {'; '.join(failures)}" if failures else f"{len(items)} checked, all passed"
 
 
 def _prune(document: Mapping[str, Any]) -> str:
     vaults = document["vaults"]
     return ", ".join(
-        f"{name}: {len(each['removed'])} points removed, {len(each['kept'])} kept" for name, each in vaults.items()
+        f"{name}: {len(vault['removed'])} points removed, {len(vault['kept'])} kept" for name, vault in vaults.items()
     )
 
 
 def _harden(document: Mapping[str, Any]) -> str:
-    found = document["patches"]
-    counted = Counter(each["state"] for each in found)
-    said = f"{len(found)} patches and files: " + ", ".join(f"{count} {state}" for state, count in counted.items())
-    wrong = [f"{each['object']} {each['state']}" for each in found if each["state"] not in {KEPT, APPLIED}]
-    return f"{said}; {', '.join(wrong)}" if wrong else said
+    patches = document["patches"]
+    counts = Counter(patch["state"] for patch in patches)
+    text = f"{len(patches)} patches and files: " + ", ".join(f"{count} {state}" for state, count in counts.items())
+    failures = [f"{patch['object']} {patch['state']}" for patch in patches if patch["state"] not in {KEPT, APPLIED}]
+    return f"{text}; {', '.join(failures)}" if failures else text
 
 
 def _reap(document: Mapping[str, Any]) -> str:
-    removed = sum(len(each) for each in document["reaped"].values())
-    said = f"{removed} things removed whose time was over" if removed else "nothing has outlived its time"
+    removed = sum(len(resources) for resources in document["reaped"].values())
+    text = f"{removed} expired resources removed" if removed else "nothing has expired"
     failed = [f"{target}: {message}" for target, message in document["failed"].items()]
-    return f"a rehearsal may have outlived its time on {'; '.join(failed)}" if failed else said
+    return f"an expired rehearsal may remain on {'; '.join(failed)}" if failed else text
 
 
 def _check(document: Mapping[str, Any]) -> str:
@@ -120,15 +112,15 @@ def _check(document: Mapping[str, Any]) -> str:
 
 
 def _drills(document: Mapping[str, Any]) -> str:
-    bad = [
-        ": ".join((f"{each['scenario']} {each['outcome']}", *each.get("reasons", ())[:1]))
-        for each in document["verdicts"]
-        if each["outcome"] != "kept"
+    failures = [
+        ": ".join((f"{drill['scenario']} {drill['outcome']}", *drill.get("reasons", ())[:1]))
+        for drill in document["verdicts"]
+        if drill["outcome"] != "kept"
     ]
-    bad += [f"{each['scenario']} not run: {each['why']}" for each in document["unrun"]]
+    failures += [f"{drill['scenario']} not run: {drill['why']}" for drill in document["unrun"]]
     drills = len(document["verdicts"]) + len(document["unrun"])
-    said = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
-    return f"{said}; {'; '.join(bad)}" if bad else said
+    text = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
+    return f"{text}; {'; '.join(failures)}" if failures else text
 
 
 def _rehearsal(document: Mapping[str, Any]) -> str:

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 CORRECTION = timedelta(hours=3)
-"""A clock that was set back by more was wrong before, and nothing waits until it gets there again (as cron(8))."""
+"""A larger backward jump is a correction, and jobs do not wait for the old time to return (cron(8))."""
 _COUNTED = timedelta(days=7)
-"""How far back missed runs are counted one by one; what was due every minute and off for a year takes no time."""
+"""Limits the counting of missed runs, so that it stays fast after a long downtime."""
 
 
 @dataclass(frozen=True)
 class Times:
-    """A schedule: when, and on whose clock."""
+    """A cron expression with its time zone."""
 
     cron: str
     zone: str = "UTC"
@@ -37,11 +37,11 @@ class Times:
 
 @dataclass(frozen=True)
 class Due:
-    """A run that should be.
+    """A run that is due.
 
     Attributes:
-        at: since when; the latest time, where there are several.
-        times: how many due times it serves; 0 where a failed one is tried again.
+        at: the latest due time.
+        count: the number of due times that the run covers; 0 for a retry.
     """
 
     at: datetime
@@ -49,38 +49,38 @@ class Due:
 
 
 def after(times: Times, moment: datetime) -> datetime:
-    """The first due time after ``moment``, in UTC."""
+    """Return the first due time after ``moment``, in UTC."""
     return next(_all_after(times, moment))
 
 
 def due(times: Times, served: datetime, now: datetime) -> Due | None:
-    """What is due: nothing, or one run for all due times since ``served``."""
+    """Return one run that covers all due times since ``served``, or None."""
     beginning = max(served, now - _COUNTED)
-    found = _between(times, beginning, now)
-    if not found and beginning != served:
-        found = _between(times, served, now)  # one that comes seldom: there are few to go through
-    return Due(found[-1], len(found)) if found else None
+    due_times = _between(times, beginning, now)
+    if not due_times and beginning != served:
+        due_times = _between(times, served, now)  # an infrequent schedule, so a full scan is cheap
+    return Due(due_times[-1], len(due_times)) if due_times else None
 
 
 def believable(served: datetime, now: datetime) -> datetime:
-    """``served``, or now where the clock that said it has been put right since."""
+    """Return ``served``, or ``now`` if the clock has since been corrected backward."""
     return now if served - now > CORRECTION else served
 
 
 def _between(times: Times, begin: datetime, end: datetime) -> list[datetime]:
-    found = []
-    for each in _all_after(times, begin):
-        if each > end:
+    due_times = []
+    for moment in _all_after(times, begin):
+        if moment > end:
             break
-        found.append(each)
-    return found
+        due_times.append(moment)
+    return due_times
 
 
 def _all_after(times: Times, moment: datetime) -> Iterator[datetime]:
     last = moment.astimezone(UTC)
-    for each in CronSim(times.cron, moment.astimezone(zone_of(times.zone))):
-        # The second time that an hour comes, it counts from the hour's first time on.
-        found = each.astimezone(UTC)
-        if found > last:
-            last = found
-            yield found
+    for local in CronSim(times.cron, moment.astimezone(zone_of(times.zone))):
+        # In a repeated hour, CronSim starts from the first occurrence. Skip times that are already past.
+        utc = local.astimezone(UTC)
+        if utc > last:
+            last = utc
+            yield utc

@@ -1,1 +1,1 @@
-"""``drkit init``: what is there is found out by looking, and written down as a commented ``drkit.yaml``."""
+"""Helpers of ``drkit init``: discover the cluster and write a commented ``drkit.yaml``."""

@@ -1,4 +1,8 @@
-"""What ``drkit init`` found, as plain frozen values. None of them is a secret."""
+"""Discover the cluster's nodes, databases, health URLs and Hetzner project for ``drkit init``.
+
+Discovery is read-only and uses short timeouts. Anything that is missing or unreachable is recorded in the result, which
+contains no secrets. The field names of the result are the keys of ``drkit init --json``.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
-TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the name of a variable, that of the ``hcloud`` command
+TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vaults.authorized_keys"
 STORAGE_BOX = "ssh://u000000-sub1@u000000-sub1.your-storagebox.de:23/./drkit"
-"""A place for vaults that has the right form and is nobody's."""
 
 
 @dataclass(frozen=True)
 class Login:
-    """How machines are logged in to; what is empty is OpenSSH's own default."""
+    """SSH settings for the nodes. Unset values use OpenSSH's defaults."""
 
     user: str = "root"
     key: Path | None = None
@@ -27,7 +30,7 @@ class Login:
 
 @dataclass(frozen=True)
 class Machine:
-    """A machine of the cluster, and what stands in the way of SSH to it; empty where nothing does."""
+    """A cluster node. ``trouble`` is the SSH error, or empty if login works."""
 
     name: str
     address: str
@@ -37,7 +40,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Postgres:
-    """A PostgreSQL cluster ``namespace/name`` of CloudNativePG, and its databases as far as they were told."""
+    """A CloudNativePG cluster (``namespace/name``), with its databases if they could be listed."""
 
     name: str
     databases: tuple[str, ...] = ()
@@ -45,7 +48,7 @@ class Postgres:
 
 @dataclass(frozen=True)
 class Page:
-    """An address that an Ingress names, and what it said; ``answers`` where that was what a healthy page says."""
+    """The result of requesting a URL. ``answers`` is true for a healthy status; ``said`` describes the response."""
 
     url: str
     answers: bool
@@ -54,11 +57,7 @@ class Page:
 
 @dataclass(frozen=True)
 class Project:
-    """What of a Hetzner Cloud project belongs to the cluster; empty where there is none, or it is not clear which.
-
-    Attributes:
-        zones: the names of its DNS zones.
-    """
+    """The cluster's Hetzner Cloud resources and DNS zones. Missing or ambiguous values are empty."""
 
     server_type: str = ""
     location: str = ""
@@ -71,7 +70,7 @@ class Project:
 
 @dataclass(frozen=True)
 class Missing:
-    """What was looked for and not found, why, and what would help."""
+    """An item that could not be discovered, with the reason and a hint."""
 
     what: str
     why: str
@@ -80,13 +79,7 @@ class Missing:
 
 @dataclass(frozen=True)
 class Found:
-    """All of it.
-
-    Attributes:
-        name: how recovery points call the cluster.
-        vault: the address below which the vaults shall be; empty where nobody said.
-        missing: in the order in which it was looked for.
-    """
+    """The result of discovery. ``vault`` is the parent location of the vaults, if the user gave one."""
 
     name: str
     kubeconfig: Path | None = None

@@ -1,4 +1,8 @@
-"""Looks for what a configuration names, with short patience: what is not there, or does not answer, is said."""
+"""Discover the cluster's nodes, databases, health URLs and Hetzner project for ``drkit init``.
+
+Discovery is read-only and uses short timeouts. Anything that is missing or unreachable is recorded in the result, which
+contains no secrets.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +48,11 @@ _INGRESSES = "/apis/networking.k8s.io/v1/ingresses"
 
 @dataclass(frozen=True)
 class Asked:
-    """What the user said.
+    """The options of ``drkit init``.
 
     Attributes:
-        kubeconfig: the file to use; None to look for one.
-        environment: where $KUBECONFIG, $HOME and $HCLOUD_TOKEN are read.
+        kubeconfig: None searches the default locations.
+        environment: the source of $KUBECONFIG, $HOME and $HCLOUD_TOKEN.
     """
 
     name: str = "k3s"
@@ -59,13 +63,13 @@ class Asked:
 
 
 class _Search:
-    """Keeps what was not found, in the order in which it was looked for."""
+    """Collects failed lookups in order."""
 
     def __init__(self) -> None:
         self.missing: list[Missing] = []
 
     def try_(self, what: str, look: Callable[[], T], otherwise: T) -> T:
-        """What ``look`` finds; ``otherwise`` where it fails, which is noted."""
+        """Return the result of ``lookup``. If it fails, record the failure and return ``default``."""
         try:
             return look()
         except DrkitError as error:
@@ -76,116 +80,116 @@ class _Search:
 
 
 def look(asked: Asked) -> Found:
-    """Look for everything. Nothing is changed anywhere, and nothing that is missing is an error."""
+    """Discover everything that can be found, and record the rest as missing."""
     search = _Search()
-    file, connected = _api(asked, search)
-    listed: list[Object] = search.try_("nodes", lambda: members.nodes(connected), []) if connected else []
-    machines = _logged_in(members.members((), listed), asked.login, search)
-    project_found = _project(asked, machines, search)
+    file, kube = _api(asked, search)
+    node_objects: list[Object] = search.try_("nodes", lambda: members.nodes(kube), []) if kube else []
+    machines = _logged_in(members.members((), node_objects), asked.login, search)
+    cloud_project = _project(asked, machines, search)
     postgres: tuple[Postgres, ...] = ()
-    hosts: tuple[Page, ...] = ()
-    if connected:
-        postgres = _postgres(connected, search)
-        hosts = _pages(connected, search)
+    probes: tuple[Page, ...] = ()
+    if kube:
+        postgres = _postgres(kube, search)
+        probes = _pages(kube, search)
     return Found(
         asked.name,
         file,
         asked.login,
         machines,
         postgres,
-        hosts,
-        project_found,
+        probes,
+        cloud_project,
         asked.vault,
         tuple(search.missing),
     )
 
 
 def places(asked: Asked) -> tuple[Path, ...]:
-    """Where a kubeconfig is looked for, in this order. Pure."""
+    """Return the paths to search for a kubeconfig, in order."""
     if asked.kubeconfig is not None:
         return (asked.kubeconfig,)
-    named = asked.environment.get(_KUBECONFIG, "")
-    if named:
-        return tuple(Path(each) for each in named.split(os.pathsep) if each)
+    paths = asked.environment.get(_KUBECONFIG, "")
+    if paths:
+        return tuple(Path(path) for path in paths.split(os.pathsep) if path)
     home = asked.environment.get("HOME", "")
     return (*((Path(home) / ".kube/config",) if home else ()), Path(KUBECONFIG))
 
 
 def _api(asked: Asked, search: _Search) -> tuple[Path | None, HttpApi | None]:
-    """The first kubeconfig that is there, and its API where that answers."""
-    there = [each for each in places(asked) if each.exists()]
-    if not there:
-        looked = ", ".join(map(str, places(asked)))
+    """Return the first working kubeconfig and its client, or else the first existing one and None."""
+    existing = [path for path in places(asked) if path.exists()]
+    if not existing:
+        searched = ", ".join(map(str, places(asked)))
         hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
-        search.missing.append(Missing("kubeconfig", f"looked for {looked}", hint))
+        search.missing.append(Missing("kubeconfig", f"looked for {searched}", hint))
         return None, None
     first: Path | None = None
-    for file in there:
-        connected = search.try_(f"kubeconfig {file}", lambda file=file: _connected(file), None)  # type: ignore[misc]
-        if connected is not None:
-            return file.absolute(), connected
+    for file in existing:
+        kube = search.try_(f"kubeconfig {file}", lambda file=file: _connected(file), None)  # type: ignore[misc]
+        if kube is not None:
+            return file.absolute(), kube
         first = first or file.absolute()
     return first, None
 
 
 def _connected(file: Path) -> HttpApi:
-    connected = api.connect(kubeconfig.read(file), _HASTY)
-    connected.get("/version")
-    return connected
+    kube = api.connect(kubeconfig.read(file), _HASTY)
+    kube.get("/version")
+    return kube
 
 
 def _logged_in(found: Sequence[Member], login: Login, search: _Search) -> tuple[Machine, ...]:
-    """Each machine, and whether SSH lets us in as root; all at the same time."""
-    with ThreadPoolExecutor(_SIDE_BY_SIDE, "look") as pool:
-        troubles = list(pool.map(lambda each: _trouble(each, login), found))
-    made = []
-    for each, trouble in zip(found, troubles, strict=True):
-        made.append(Machine(each.name, each.address, each.is_server, trouble.why if trouble else ""))
-        if trouble is not None:
-            search.missing.append(trouble)
-    return tuple(made)
+    """Test root login on all nodes concurrently."""
+    with ThreadPoolExecutor(_SIDE_BY_SIDE, "discover") as pool:
+        problems = list(pool.map(lambda member: _trouble(member, login), found))
+    discovered = []
+    for member, problem in zip(found, problems, strict=True):
+        discovered.append(Machine(member.name, member.address, member.is_server, problem.why if problem else ""))
+        if problem is not None:
+            search.missing.append(problem)
+    return tuple(discovered)
 
 
 def _trouble(member: Member, login: Login) -> Missing | None:
-    what = f"SSH to {member.name}"
+    subject = f"SSH to {member.name}"
     ssh = Ssh(user=login.user or None, key=login.key, known_hosts=login.known_hosts, port=login.port)
     node = reach(member.name, member.address, ssh)
     try:
-        done = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
+        result = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
     except DrkitError as error:
-        return Missing(what, error.message, error.hint)
+        return Missing(subject, error.message, error.hint)
     except process.DeadlineExceeded as error:
-        return Missing(what, str(error))
+        return Missing(subject, str(error))
     finally:
         if isinstance(node, SshNode):
             node.close()
-    if done.stdout.strip() != b"0":
-        return Missing(what, "its user is not root there", "log in as root: --ssh-user root")
+    if result.stdout.strip() != b"0":
+        return Missing(subject, "the SSH user is not root", "log in as root: --ssh-user root")
     return None
 
 
 def _postgres(connected: HttpApi, search: _Search) -> tuple[Postgres, ...]:
     clusters: list[PostgresCluster] = search.try_("CloudNativePG", lambda: cnpg.clusters(connected), [])
-    with ThreadPoolExecutor(_SIDE_BY_SIDE, "look") as pool:
-        return tuple(pool.map(lambda each: _databases(connected, each, search), clusters))
+    with ThreadPoolExecutor(_SIDE_BY_SIDE, "discover") as pool:
+        return tuple(pool.map(lambda cluster: _databases(connected, cluster, search), clusters))
 
 
 def _databases(connected: HttpApi, cluster: PostgresCluster, search: _Search) -> Postgres:
-    """Its databases, if its primary can be asked now: nobody waits for a failover here."""
+    """List a cluster's databases if its primary is available, without waiting for a failover."""
 
-    def ask() -> tuple[str, ...]:
+    def query() -> tuple[str, ...]:
         primary = cnpg.primary_now(connected, cluster)
         return () if isinstance(primary, str) else tuple(databases.databases(connected, cluster))
 
-    return Postgres(str(cluster), search.try_(f"databases of {cluster}", ask, ()))
+    return Postgres(str(cluster), search.try_(f"databases of {cluster}", query, ()))
 
 
 def _pages(connected: HttpApi, search: _Search) -> tuple[Page, ...]:
-    def listed() -> Iterator[Object]:
+    def list_ingresses() -> Iterator[Object]:
         for page in connected.pages(_INGRESSES):
             yield from page["items"]
 
-    return pages(search.try_("Ingresses", lambda: list(listed()), []))
+    return pages(search.try_("Ingresses", lambda: list(list_ingresses()), []))
 
 
 def _project(asked: Asked, machines: Sequence[Machine], search: _Search) -> Project | None:
@@ -195,10 +199,10 @@ def _project(asked: Asked, machines: Sequence[Machine], search: _Search) -> Proj
         search.missing.append(Missing("Hetzner Cloud project", f"${TOKEN_VARIABLE} is not set", hint))
         return None
     register(token)
-    read = search.try_("Hetzner Cloud project", lambda: hetzner.read(token, hetzner.endpoint()), None)
-    found = None if read is None else project.of_cluster(read, machines)
-    if read is not None and found is None:
+    resources = search.try_("Hetzner Cloud project", lambda: hetzner.read(token, hetzner.endpoint()), None)
+    matched = None if resources is None else project.of_cluster(resources, machines)
+    if resources is not None and matched is None:
         search.missing.append(
-            Missing("Hetzner Cloud project", "none of its servers is one of the cluster's", "is it the right token?")
+            Missing("Hetzner Cloud project", "none of its servers belongs to the cluster", "check the token")
         )
-    return found
+    return matched

@@ -18,52 +18,48 @@ _PER_SERVER = "server"
 
 
 def of_cluster(project: hetzner.Project, machines: Sequence[Machine]) -> Project | None:
-    """The project as the cluster has it; None where none of its servers is a machine of the cluster.
+    """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
 
-    Args:
-        project: as the API gives it; what has another shape than it should counts as not there.
-        machines: the cluster's.
+    Servers are matched by name or public address. Malformed API fields count as missing.
     """
-    names, addresses = {each.name for each in machines}, {each.address for each in machines}
-    ours = [
-        each
-        for each in project.get("servers", [])
-        if fields.text(each, "name") in names or fields.text(each, "public_net", "ipv4", "ip") in addresses
+    names, addresses = {node.name for node in machines}, {node.address for node in machines}
+    servers = [
+        server
+        for server in project.get("servers", [])
+        if fields.text(server, "name") in names or fields.text(server, "public_net", "ipv4", "ip") in addresses
     ]
-    if not ours:
+    if not servers:
         return None
-    ids = {fields.whole(each, "id") for each in ours}
-    balancer = _one([each for each in project.get("load_balancers", []) if ids & _targets(each)])
-    networks = {fields.whole(net, "network") for each in ours for net in fields.items(each, "private_net")}
-    network = _one([each for each in project.get("networks", []) if fields.whole(each, "id") in networks])
+    ids = {fields.whole(server, "id") for server in servers}
+    balancer = _one([item for item in project.get("load_balancers", []) if ids & _targets(item)])
+    networks = {fields.whole(net, "network") for server in servers for net in fields.items(server, "private_net")}
+    network = _one([item for item in project.get("networks", []) if fields.whole(item, "id") in networks])
     return Project(
-        server_type=_most(fields.text(each, "server_type", "name") for each in ours),
-        location=_most(_location(each) for each in ours),
-        image=_most(fields.text(each, "image", "name") for each in ours),
+        server_type=_most(fields.text(server, "server_type", "name") for server in servers),
+        location=_most(_location(server) for server in servers),
+        image=_most(fields.text(server, "image", "name") for server in servers),
         load_balancer=fields.text(balancer, "name"),
         balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
         network=fields.text(network, "name"),
-        zones=tuple(sorted(name for each in project.get("zones", []) if (name := fields.text(each, "name")))),
+        zones=tuple(sorted(name for zone in project.get("zones", []) if (name := fields.text(zone, "name")))),
     )
 
 
 def _targets(balancer: Any) -> set[int]:
-    """The servers that a load balancer leads to, those that a label selector chose included."""
-    named = [target for each in fields.items(balancer, "targets") for target in (each, *fields.items(each, "targets"))]
-    return {fields.whole(each, _PER_SERVER, "id") for each in named} - {0}
+    """Return the ids of a load balancer's target servers, including those selected by label."""
+    targets = [target for entry in fields.items(balancer, "targets") for target in (entry, *fields.items(entry, "targets"))]
+    return {fields.whole(entry, _PER_SERVER, "id") for entry in targets} - {0}
 
 
 def _location(server: Any) -> str:
-    """The API once named it below the data centre alone."""
+    """Return a server's location. Older API responses have it only under ``datacenter``."""
     return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
 
 
 def _one(found: list[Any]) -> Any:
-    """The only one: of several nobody knows which is meant."""
     return found[0] if len(found) == 1 else None
 
 
 def _most(names: Iterable[str]) -> str:
-    """The name that comes most often, empty ones apart."""
-    counted = Counter(name for name in names if name)
-    return counted.most_common(1)[0][0] if counted else ""
+    counts = Counter(name for name in names if name)
+    return counts.most_common(1)[0][0] if counts else ""

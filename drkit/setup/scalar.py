@@ -7,7 +7,7 @@ import re
 from drkit.observe.text import printable
 
 _PLAIN = re.compile(r"[A-Za-z/~][A-Za-z0-9._/-]*")
-# What YAML 1.1 or 1.2 reads as something else than text.
+# YAML 1.1 or 1.2 reads these as booleans or null.
 _WORDS = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null", "~"})
 _ESCAPED = {'"': '\\"', "\\": "\\\\"}
 _ONE_BYTE, _TWO_BYTES = 0xFF, 0xFFFF
@@ -15,7 +15,7 @@ _SURROGATES = range(0xD800, 0xE000)
 
 
 def scalar(text: object) -> str:
-    """A text as one YAML scalar, in quotes where it needs them. Half a surrogate pair is no character, and replaced."""
+    """Format a value as a YAML string, quoted if necessary. Lone surrogates are replaced."""
     plain = str(text)
     if _PLAIN.fullmatch(plain) and plain.lower() not in _WORDS:
         return plain
@@ -36,5 +36,5 @@ def _escaped(character: str) -> str:
 
 
 def remark(text: str) -> str:
-    """A text as a comment of one line."""
+    """Format text as a single-line YAML comment."""
     return "# " + printable(" ".join(text.split()))

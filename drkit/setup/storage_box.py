@@ -49,7 +49,7 @@ class Account:
 
     @property
     def url(self) -> str:
-        """The address below which the vaults are."""
+        """The parent location of the vaults."""
         return f"ssh://{self.user}@{self.host}:{PORT}/./{_DIRECTORY}"
 
 
@@ -80,7 +80,7 @@ def _ensure_box(api: Api, name: str, location: str) -> Raw:
         box, actions = api.make(_BOXES, "storage_box", {**order, "password": _password(), "access_settings": _ACCESS})
         api.finish(actions)
     path = f"/{_BOXES}/{box['id']}"
-    api.wait("it is not active", lambda: (api.get(path, "storage_box") or {}).get("status") != "initializing")
+    api.wait("the Storage Box is not active", lambda: (api.get(path, "storage_box") or {}).get("status") != "initializing")
     if _LABEL in box["labels"]:  # the settings of any other Storage Box are the user's
         if not box["protection"]["delete"]:
             api.act(f"{path}/actions/change_protection", {"delete": True})
@@ -158,9 +158,9 @@ def _sftp(account: Account, ssh: VaultSsh, environment: dict[str, str], *command
     login = f"{account.user}@{account.host}"
     argv = ["sftp", *(f"-o{option}" for option in (*options, *openssh.trust(ssh))), f"-P{PORT}", "-b-", "--", login]
     try:
-        done = process.run(argv, deadline=60, env=environment, stdin="\n".join([*commands, ""]).encode())
+        result = process.run(argv, deadline=60, env=environment, stdin="\n".join([*commands, ""]).encode())
     except (OSError, process.DeadlineExceeded) as error:
         raise VaultUnreachable(f"cannot install the keys for {login}: {error}", _AGAIN) from error
-    if done.status != 0:
-        raise VaultUnreachable(f"cannot install the keys for {login}: {process.tail(done.stderr)}", _AGAIN)
-    return done.stdout.decode(errors="replace")
+    if result.status != 0:
+        raise VaultUnreachable(f"cannot install the keys for {login}: {process.tail(result.stderr)}", _AGAIN)
+    return result.stdout.decode(errors="replace")

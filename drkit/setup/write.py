@@ -21,39 +21,34 @@ _STORAGE_BOX_PORT = 23
 
 
 def write(path: Path, text: str, *, force: bool) -> None:
-    """Put the file in place, whole or not at all.
-
-    Args:
-        path: where.
-        text: what.
-        force: whether one that is there is replaced.
+    """Write the configuration file atomically.
 
     Raises:
-        UsageError: there is one, and nobody said that it is to be replaced.
-        ConfigurationError: it cannot be written.
+        UsageError: the file exists and ``force`` is false.
+        ConfigurationError: the file cannot be written.
     """
     if not force and (path.exists() or path.is_symlink()):
         raise refused(path)
-    beside = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            beside.write_text(text, encoding="utf-8")
+            temporary.write_text(text, encoding="utf-8")
             if force:
-                beside.replace(path)
+                temporary.replace(path)
             else:
-                os.link(beside, path)  # unlike a rename it fails where somebody was faster
-        except FileExistsError:
-            raise refused(path) from None
+                os.link(temporary, path)  # unlike a rename, this fails if the file appeared meanwhile
+        except FileExistsError as error:
+            raise refused(path) from error
         finally:
-            beside.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from None
+        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
 
 
 def refused(path: Path) -> UsageError:
-    """The error for a file that is there."""
-    return UsageError(f"{path} is there already, and was not changed", "write elsewhere with --to, or over it: --force")
+    """Return the error for a configuration file that already exists."""
+    return UsageError(f"{path} already exists", "choose another file with --to, or overwrite it with --force")
 
 
 def make_credentials(directory: Path, url: str) -> dict[Path, bool]:
@@ -87,17 +82,17 @@ def authorized_key(url: str, public_key: str) -> str:
 
 
 def _ssh_keygen(key: Path, *options: str) -> str:
-    done = process.run(["ssh-keygen", *options, "-f", str(key)], deadline=30, env=process.clean_environment())
-    if done.status != 0:
-        raise ConfigurationError(f"ssh-keygen failed for {key}: {process.tail(done.stderr)}", "move the file away")
-    return done.stdout.decode()
+    result = process.run(["ssh-keygen", *options, "-f", str(key)], deadline=30, env=process.clean_environment())
+    if result.status != 0:
+        raise ConfigurationError(f"ssh-keygen failed for {key}: {process.tail(result.stderr)}", "move the file away")
+    return result.stdout.decode()
 
 
 def make_passphrase(path: Path) -> bool:
-    """Make a file with a new passphrase, its owner's alone; False where one is there, which stays as it is.
+    """Create a file with a random passphrase and mode 0600. Return False if the file already exists.
 
     Raises:
-        ConfigurationError: it cannot be written.
+        ConfigurationError: the file cannot be written.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -105,7 +100,7 @@ def make_passphrase(path: Path) -> bool:
     except FileExistsError:
         return False
     except OSError as error:
-        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from None
+        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
     with os.fdopen(descriptor, "w", encoding="ascii") as file:
         file.write(secrets.token_urlsafe(_RANDOM_BYTES) + "\n")
         file.flush()

@@ -1,4 +1,4 @@
-"""Source ``volumes``: the files of a claim's volume, read on the node that holds them."""
+"""Source ``volumes``: the files of a claim's volume, read on its node. Also finds uncovered volumes."""
 
 from __future__ import annotations
 
@@ -30,14 +30,12 @@ _NAMED = 5
 
 @dataclass(frozen=True)
 class ClaimSource:
-    """One claim.
+    """The volume of one PersistentVolumeClaim.
 
-    Where its volume is is asked when it is read: a claim that is made anew is another volume, maybe elsewhere.
+    The volume is located on every read, because a recreated claim may be bound on another node.
 
-    Args:
-        claim: namespace and name.
-        api: the cluster's.
-        node: the way to one of its nodes by its name; none where no address of it is known.
+    Attributes:
+        node: returns a connection for a node name, or None if the node's address is unknown.
     """
 
     claim: Claim
@@ -49,43 +47,42 @@ class ClaimSource:
 
     @property
     def name(self) -> str:
-        """One for each claim."""
         return f"{KIND}/{'/'.join(self.claim)}"
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Start reading its files.
+        """Start reading the files.
 
         Raises:
-            SourceFailed: it has no volume, one that is not on a node's own disk, or on a node that does not answer.
+            SourceFailed: the claim is unbound, its volume is not local, or the node is unreachable.
         """
-        claim, name, place = self.located()
+        claim, name, location = self.located()
         node = self.node(name)
         if node is None:
-            raise SourceFailed(f"the volume of {'/'.join(self.claim)} is on {name}, which is no node of the cluster")
-        began = _clock(node)
+            raise SourceFailed(f"the volume of {'/'.join(self.claim)} is on {name}, which is not a node of the cluster")
+        started = _clock(node)
 
         def prepare(_: Output) -> Prepared:
             return _passed
 
-        with passing(node.open(volume_files.command(place.path)), prepare) as stream:
-            yield _Stream(stream, self.name, node, place, began, _facts(claim, node, place))
+        with passing(node.open(volume_files.command(location.path)), prepare) as stream:
+            yield _Stream(stream, self.name, node, location, started, _facts(claim, node, location))
 
     def located(self) -> tuple[Object, str, claims.Place]:
-        """The claim, the name of the node that has its volume, and where it is there.
+        """Return the claim, the name of its volume's node, and the location on that node.
 
         Raises:
-            SourceFailed: there is none, or none on a node's own disk.
+            SourceFailed: the claim is unbound, or its volume is not local.
         """
-        there = {claims.key_of(each): each for each in _all(self.api, claims.CLAIMS)}
-        volumes = {each["metadata"]["name"]: each for each in _all(self.api, claims.VOLUMES)}
-        place = claims.place(self.claim, there, volumes)
-        name = claims.node_names(_all(self.api, members.NODES)).get(place.node, place.node)
-        return there[self.claim], name, place
+        all_claims = {claims.key_of(item): item for item in _all(self.api, claims.CLAIMS)}
+        volumes = {item["metadata"]["name"]: item for item in _all(self.api, claims.VOLUMES)}
+        location = claims.place(self.claim, all_claims, volumes)
+        name = claims.node_names(_all(self.api, members.NODES)).get(location.node, location.node)
+        return all_claims[self.claim], name, location
 
 
 def _all(api: Api, path: str) -> list[Object]:
-    return [each for page in api.pages(path) for each in page["items"]]
+    return [item for page in api.pages(path) for item in page["items"]]
 
 
 def _facts(claim: Object, node: Node, place: claims.Place) -> dict[str, Any]:
@@ -98,21 +95,21 @@ def _passed(incoming: Incoming, write: Write) -> dict[str, Any]:
 
 
 def _clock(node: Node) -> str:
-    """Now, by the node's own clock: seconds of the epoch."""
+    """Return the node's current Unix time."""
     return _said(node, ["date", "+%s.%N"]).decode(errors="replace").strip()
 
 
 def _said(node: Node, argv: list[str]) -> bytes:
     try:
-        done = node.run(argv, deadline=_SECONDS)
+        result = node.run(argv, deadline=_SECONDS)
     except DeadlineExceeded as error:
-        raise SourceFailed(f"{node.name}: {error}") from None
-    return done.stdout if done.status == 0 else b""
+        raise SourceFailed(f"{node.name}: {error}") from error
+    return result.stdout if result.status == 0 else b""
 
 
 @dataclass(frozen=True)
 class _Stream:
-    """The files on their way, and what is known of them: those that were changed meanwhile too."""
+    """A volume archive that warns of files that changed while they were read."""
 
     passing: Passing
     name: str
@@ -126,11 +123,11 @@ class _Stream:
 
     def finish(self) -> None:
         self.passing.finish()
-        found = _said(self.node, volume_files.changed(self.place.path, self.began))
-        changed = [each.decode("utf-8", "surrogateescape").removeprefix("./") for each in found.split(b"\0") if each]
+        output = _said(self.node, volume_files.changed(self.place.path, self.began))
+        changed = [path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path]
         if changed:
-            named = few([volume_files.shown(each) for each in changed], _NAMED)
-            self.facts["warnings"] = [f"{self.name}: written to while it was read: {named}"]
+            listed = few([volume_files.shown(path) for path in changed], _NAMED)
+            self.facts["warnings"] = [f"{self.name}: written to while it was read: {listed}"]
 
     def details(self) -> dict[str, Any]:
         return {**self.facts, **self.passing.details()}
@@ -138,7 +135,7 @@ class _Stream:
 
 @dataclass(frozen=True)
 class Unlisted:
-    """Chosen claims that could not be listed: their absence is said."""
+    """A placeholder that reports that the configured claims could not be listed."""
 
     name: str
     error: SourceFailed
@@ -147,26 +144,25 @@ class Unlisted:
     file_name: str = "volume.tar"
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        """Raise why."""
         raise self.error
 
 
 def sources(entries: Sequence[Volumes], api: Api, node: Callable[[str], Node | None]) -> list[Source]:
-    """The claims that entries of ``volumes`` mean; what cannot be asked is a source that fails by its name."""
+    """Return the sources for the ``volumes`` setting, or failing placeholders if the API request fails."""
     try:
         return list(claim_sources(entries, api, node))
     except SourceFailed as error:
-        return [Unlisted(_called(each), error, tuple(each.vaults)) for each in entries]
+        return [Unlisted(_called(entry), error, tuple(entry.vaults)) for entry in entries]
 
 
 def claim_sources(entries: Sequence[Volumes], api: Api, node: Callable[[str], Node | None]) -> list[ClaimSource]:
-    """The claims that entries of ``volumes`` mean.
+    """Return a source for each claim that the ``volumes`` setting selects.
 
     Raises:
-        SourceFailed: they cannot be asked for.
+        SourceFailed: the claims cannot be listed.
     """
-    there = _all(api, claims.CLAIMS) if any(each.claim is None for each in entries) else []
-    return [ClaimSource(claim, api, node, vaults) for claim, vaults in claims.chosen(entries, there).items()]
+    all_claims = _all(api, claims.CLAIMS) if any(entry.claim is None for entry in entries) else []
+    return [ClaimSource(claim, api, node, vaults) for claim, vaults in claims.chosen(entries, all_claims).items()]
 
 
 def _called(entry: Volumes) -> str:

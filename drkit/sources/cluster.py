@@ -1,4 +1,4 @@
-"""The sources of a cluster itself: what is found out by asking its API, and its machines."""
+"""Discovery of a cluster's sources through its API and nodes."""
 
 from __future__ import annotations
 
@@ -32,38 +32,38 @@ if TYPE_CHECKING:
 
 
 def sources(config: Config) -> tuple[Source, ...]:
-    """The sources of the configured cluster.
+    """Return the sources of the configured cluster.
 
     Raises:
-        ConfigurationError: the kubeconfig or a secret is not as expected.
+        ConfigurationError: the kubeconfig or a secret is missing or invalid.
     """
     cluster = config.cluster
-    connected = connect(cluster)
-    machines = machines_of(cluster, connected)
+    client = connect(cluster)
+    machines = machines_of(cluster, client)
     hosts = [host(cluster, machine) for machine in machines]
     servers = tuple(host for host, machine in zip(hosts, machines, strict=True) if machine.is_server)
     label = names.new_point(SystemClock().now())
     vaults = tuple(cluster.vaults)
-    found: list[Source] = [DatastoreSource(servers, label, tuple(config.postgresql.bin_dirs), vaults=vaults)]
-    found += [
+    discovered: list[Source] = [DatastoreSource(servers, label, tuple(config.postgresql.bin_dirs), vaults=vaults)]
+    discovered += [
         ServerFilesSource(host, tuple(config.server_files.extra) if machine.is_server else (), vaults=vaults)
         for host, machine in zip(hosts, machines, strict=True)
     ]
-    if connected is not None:
-        found.append(ManifestsSource(connected, vaults=vaults))
-    found.append(TopologySource(connected, tuple(hosts), _project(cluster), vaults=vaults))
-    if connected is not None:
-        found += cnpg.sources(config, connected)
-        ways = {each.name: each for each in hosts}
-        found += claim.sources(config.volumes, connected, ways.get)
-    return tuple(found)
+    if client is not None:
+        discovered.append(ManifestsSource(client, vaults=vaults))
+    discovered.append(TopologySource(client, tuple(hosts), _project(cluster), vaults=vaults))
+    if client is not None:
+        discovered += cnpg.sources(config, client)
+        nodes = {node.name: node for node in hosts}
+        discovered += claim.sources(config.volumes, client, nodes.get)
+    return tuple(discovered)
 
 
 def connect(cluster: Cluster, limits: Limits = POLITE) -> HttpApi | None:
-    """The cluster's API, of which nothing is asked yet; none where there is no kubeconfig.
+    """Return an API client without sending a request, or None if no kubeconfig is configured.
 
     Raises:
-        ConfigurationError: the kubeconfig is not as expected.
+        ConfigurationError: the kubeconfig is missing or invalid.
     """
     if cluster.kubeconfig is None:
         return None
@@ -71,21 +71,21 @@ def connect(cluster: Cluster, limits: Limits = POLITE) -> HttpApi | None:
         return api.connect(kubeconfig.read(cluster.kubeconfig), limits)
     if cluster.kubeconfig == "in-cluster":
         return api.connect(in_cluster.access(), limits)
-    servers = [reach(each.name, each.address or each.name, cluster.ssh) for each in _servers(cluster)]
+    servers = [reach(server.name, server.address or server.name, cluster.ssh) for server in _servers(cluster)]
     return tunnel.connect(servers, limits)
 
 
 def _servers(cluster: Cluster) -> Sequence[Server]:
     if not cluster.servers:
         raise ConfigurationError(
-            "cluster.kubeconfig: ssh: expected the servers that lead to the API",
+            "cluster.kubeconfig: ssh requires cluster.servers to tunnel to the API",
             "add cluster: {servers: [{name: k3s-1, address: 10.0.0.2}]}",
         )
     return cluster.servers
 
 
 def machines_of(cluster: Cluster, connected: HttpApi | None) -> tuple[Member, ...]:
-    """The cluster's machines: the configured ones alone where its API does not answer; ``manifests`` then says why."""
+    """Return the cluster's machines, or only the configured servers if the API request fails."""
     try:
         listed = members.nodes(connected) if connected is not None else []
     except (KubeUnreachable, KubeRefused):
@@ -94,7 +94,7 @@ def machines_of(cluster: Cluster, connected: HttpApi | None) -> tuple[Member, ..
 
 
 def host(cluster: Cluster, machine: Member) -> Node:
-    """The way to one of the cluster's machines."""
+    """Return a connection to one of the cluster's machines."""
     return reach(machine.name, machine.address, cluster.ssh)
 
 

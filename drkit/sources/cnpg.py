@@ -35,26 +35,26 @@ _AT_ONCE = 4
 _WATCH_SECONDS = 15.0
 _FORBIDDEN = 403
 _ASKED_AGAIN = 5
-"""How often a cluster is asked again for its databases after its server left: without an answer it has no source."""
+"""How often listing the databases is retried after an instance was lost."""
 _PAUSE_SECONDS = 5.0
 _LOOKS = 50
-"""How often a replica is asked whether it has caught up, a tenth of a second apart."""
+"""How often a replica's replay position is polled, 0.1 s apart."""
 _PRIMARY = """select pg_catalog.pg_current_wal_lsn()::text,
  exists (select from pg_catalog.pg_class where relpersistence = 'u')"""
 _CONFLICT = "due to conflict with recovery"
-# What a restore makes aside, and has not yet proven, is no source; nor is what the probes of a drill write to.
-# Templates that somebody made may hold anything. A DROP that was cut short leaves a limit of -2: nobody can connect.
+# Skips the staging databases of restores and the probe databases of drills. User-made templates may hold data.
+# An interrupted DROP DATABASE leaves a connection limit of -2, which blocks all connections.
 DATABASES_THERE = r"""select datname, datallowconn from pg_catalog.pg_database
  where datconnlimit <> -2 and datname not in ('template0', 'template1')
-   and datname !~ '^drkit_(unproven|drill)' order by 1"""
+   and datname !~ '^drkit_(unverified|drill)' order by 1"""
 
 
 class ServerLeft(StartAgain):
-    """The instance that was being read is not there any more, or not what it was: a failover, a deletion, a restart."""
+    """The instance was deleted, restarted or replaced by a failover while it was read."""
 
 
 class ReplicaCancelled(StartAgain):
-    """A replica ended what was read, since its log had to go on: it would again (PostgreSQL, "Query Conflicts")."""
+    """A replica canceled the dump to replay WAL, and would do so again (PostgreSQL, "Query Conflicts")."""
 
 
 @dataclass(frozen=True)
@@ -75,22 +75,21 @@ class CnpgDatabaseSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Dump it; see ``drkit.postgres.dump``."""
-        wanted = cnpg.instance(self.kube, self.cluster, "primary" if self.cancelled.is_set() else self.read_from)
-        with _reading(self.kube, wanted):
-            instance = _caught_up(self.kube, wanted, self.database)
+        preferred = cnpg.instance(self.kube, self.cluster, "primary" if self.cancelled.is_set() else self.read_from)
+        with _reading(self.kube, preferred):
+            instance = _caught_up(self.kube, preferred, self.database)
         server = InPod(self.kube, self.cluster.namespace, instance.pod, self.database)
         with _reading(self.kube, instance):
             context = dumping(server, content=self.content_proofs)
             stream = context.__enter__()
-        over = threading.Event()
+        finished = threading.Event()
         threading.Thread(
-            target=_watch, args=(self.kube, instance, stream, over), name=f"watch {instance.pod}", daemon=True
+            target=_watch, args=(self.kube, instance, stream, finished), name=f"watch {instance.pod}", daemon=True
         ).start()
         try:
             yield _Stream(stream, self.kube, instance, self.cancelled)
         finally:
-            over.set()
+            finished.set()
             context.__exit__(None, None, None)
 
 
@@ -107,35 +106,33 @@ class CnpgGlobalsSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Dump them; see ``drkit.postgres.roles``."""
         instance = cnpg.instance(self.kube, self.cluster, "primary")
         with _reading(self.kube, instance):
-            found = InPod(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE).globals()
-        details = {"passwords": found.passwords, "digest": roles.digest(found.sql)}
-        with MemoryStream(found.sql, details) as stream:
+            dump = InPod(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE).globals()
+        details = {"passwords": dump.passwords, "digest": roles.digest(dump.sql)}
+        with MemoryStream(dump.sql, details) as stream:
             yield stream
 
 
 @dataclass(frozen=True)
 class FailedSource:
-    """What was to be read and cannot be found, so that its absence is said under its name."""
+    """A placeholder that reports a discovery error under the source's name."""
 
     name: str
     cluster: PostgresCluster | None
-    """Whose it is; nothing where no cluster could be asked for."""
+    """None if the clusters could not be listed."""
     error: SourceFailed
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "database.dump"
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        """Raise why."""
         raise self.error
 
 
 @dataclass(frozen=True)
 class _Stream:
-    """A dump that is whole only if its server was the same to its end."""
+    """A dump that is complete only if its instance was not replaced meanwhile."""
 
     running: SourceStream
     kube: Kube
@@ -152,19 +149,19 @@ class _Stream:
         except ReplicaCancelled:
             self.cancelled.set()
             raise
-        # A primary that was cut off from its cluster answers on, without what has been written elsewhere since.
+        # A partitioned primary keeps answering, but misses the writes made on the new primary.
         if not cnpg.runs_on(self.kube, self.instance):
             raise _left(self.instance)
 
     def details(self) -> dict[str, Any]:
-        found = self.running.details()
-        return {**found, "instance": {"pod": self.instance.pod, "role": self.instance.role}}
+        dump_details = self.running.details()
+        return {**dump_details, "instance": {"pod": self.instance.pod, "role": self.instance.role}}
 
 
 def _watch(kube: Kube, instance: Instance, running: DumpStream, over: threading.Event) -> None:
-    """Cut a dump off whose server has been replaced: a node that lost its power never ends a connection."""
+    """Abort the dump if its instance is replaced: a node that lost power never closes connections."""
     while not over.wait(_WATCH_SECONDS):
-        with suppress(SourceFailed):  # an API that does not answer just now says nothing of the server
+        with suppress(SourceFailed):  # an API outage does not mean that the instance is lost
             if not cnpg.runs_on(kube, instance):
                 running.cut()
                 return
@@ -176,11 +173,11 @@ def _left(instance: Instance) -> ServerLeft:
 
 @contextmanager
 def _reading(kube: Kube, instance: Instance) -> Iterator[None]:
-    """Tell a source that failed from one whose server went away under it.
+    """Turn ``SourceFailed`` into a retryable error if the instance caused it.
 
     Raises:
-        ServerLeft: the latter; worth another attempt.
-        ReplicaCancelled: worth one with the primary.
+        InstanceLost: retry.
+        ReplicaCancelled: retry on the primary.
     """
     try:
         yield
@@ -188,36 +185,36 @@ def _reading(kube: Kube, instance: Instance) -> Iterator[None]:
         raise
     except SourceFailed as error:
         if instance.role == "replica" and _CONFLICT in error.message:
-            said = f"{instance.pod}, a replica, cancelled the dump to keep up; the primary is read instead"
-            raise ReplicaCancelled(said) from error
+            message = f"{instance.pod}, a replica, cancelled the dump to keep up; the primary is read instead"
+            raise ReplicaCancelled(message) from error
         try:
-            gone = cnpg.says_that_it_left(error.message) or not cnpg.is_still(kube, instance)
-        except SourceFailed:  # who cannot be asked has said nothing: the first error is the one to show
+            is_lost = cnpg.says_that_it_left(error.message) or not cnpg.is_still(kube, instance)
+        except SourceFailed:  # the instance's state is unknown, so report the original error
             raise error from None
-        if gone:
+        if is_lost:
             raise _left(instance) from error
         raise
 
 
 def _caught_up(kube: Kube, instance: Instance, database: str) -> Instance:
-    """The replica, once it has all that the primary had when the backup began; the primary where it lags behind.
+    """Return the replica once it has caught up, or the primary if the replica lags.
 
-    Or where the database has unlogged tables: their rows are on the primary alone.
+    A database with unlogged tables is always read from the primary, because their rows are not replicated.
     """
     if instance.role == "primary":
         return instance
     primary = cnpg.instance(kube, instance.cluster, "primary")
     try:
-        with _session(kube, primary, database) as there, _session(kube, instance) as here:
-            position = there.execute(_PRIMARY).fetchone()
+        with _session(kube, primary, database) as on_primary, _session(kube, instance) as on_replica:
+            position = on_primary.execute(_PRIMARY).fetchone()
             assert position is not None  # noqa: S101 - a function call has one row
             if position[1]:
                 return primary
             for _ in range(_LOOKS):
-                reached = here.execute(
+                caught_up = on_replica.execute(
                     f"select pg_catalog.pg_last_wal_replay_lsn() >= '{position[0]}', pg_catalog.pg_sleep(0.1)"
                 ).fetchone()
-                if reached and reached[0]:
+                if caught_up and caught_up[0]:
                     return instance
     except StatementFailed:
         return primary
@@ -234,10 +231,10 @@ def _session(kube: Kube, instance: Instance, database: str = _MAINTENANCE) -> It
 
 
 def databases(kube: Kube, cluster: PostgresCluster) -> dict[str, bool]:
-    """The names of a cluster's databases, PostgreSQL's own templates apart, and whether each takes connections.
+    """Return whether each database accepts connections, by name. Built-in templates are excluded.
 
     Raises:
-        SourceFailed: it cannot be asked, a server that left again and again included.
+        SourceFailed: the query failed, or the instance was lost on every attempt.
     """
     for _ in range(_ASKED_AGAIN):
         with suppress(ServerLeft):
@@ -253,37 +250,37 @@ def _databases(kube: Kube, cluster: PostgresCluster) -> dict[str, bool]:
             with _session(kube, instance) as session:
                 return {str(name): bool(is_open) for name, is_open in session.execute(DATABASES_THERE)}
         except StatementFailed as error:
-            raise SourceFailed(f"{cluster}: {error}") from None
+            raise SourceFailed(f"{cluster}: {error}") from error
         except (ValueError, TypeError, RecursionError) as error:
-            # The namespace's administrator decides what psql is, and must not end the backup of other namespaces.
+            # The namespace's administrator controls psql, and must not be able to fail other namespaces' backups.
             message = f"{cluster}: psql in {instance.pod} printed a malformed answer"
             raise SourceFailed(message, "check the image of that pod") from error
 
 
 def sources(config: Config, kube: Kube) -> list[Source]:
-    """Every database of every cluster that the API knows, refined by the configuration's entries, and the roles.
+    """Return the database and role sources of all CloudNativePG clusters.
 
-    Who may not list the clusters of all namespaces has those that the configuration names, as a job with rights in one.
-    What cannot be asked is a source that fails by its name.
+    Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
+    becomes a ``FailedSource``.
     """
-    entries = {_cluster(each): each for each in config.databases if isinstance(each, CnpgDatabase)}
+    entries = {_cluster(entry): entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
     try:
-        found = _listed(kube, entries)
+        listed = _listed(kube, entries)
     except SourceFailed as error:
-        named: list[Source] = [
+        failed: list[Source] = [
             FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))
             for cluster, entry in entries.items()
         ]
-        # Without a vault for databases nobody expects any; `manifests` says what is wrong with the API.
-        return named or ([FailedSource("database", None, error)] if DATABASES in config.vaults else [])
-    wanted = sorted({*found, *entries})
+        # No databases are expected without a vault for them. The manifests source reports the API error.
+        return failed or ([FailedSource("database", None, error)] if DATABASES in config.vaults else [])
+    clusters = sorted({*listed, *entries})
     content = config.proofs == "content"
 
-    def of(cluster: PostgresCluster) -> list[Source]:
+    def discover(cluster: PostgresCluster) -> list[Source]:
         return _of_cluster(kube, cluster, entries.get(cluster), content=content)
 
     with ThreadPoolExecutor(_AT_ONCE, "find databases") as pool:
-        return [source for each in pool.map(of, wanted) for source in each]
+        return [source for group in pool.map(discover, clusters) for source in group]
 
 
 def _listed(kube: Kube, entries: Collection[PostgresCluster]) -> list[PostgresCluster]:
@@ -302,27 +299,27 @@ def _cluster(entry: CnpgDatabase) -> PostgresCluster:
 
 def _of_cluster(kube: Kube, cluster: PostgresCluster, entry: CnpgDatabase | None, *, content: bool) -> list[Source]:
     try:
-        there = databases(kube, cluster)
+        connectable = databases(kube, cluster)
     except SourceFailed as error:
         return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
-    named = [*there] if entry is None or entry.databases is None else entry.databases
+    names = [*connectable] if entry is None or entry.databases is None else entry.databases
     read_from: Role = "primary" if entry is None else entry.read_from
     vaults = _vaults(entry)
-    found: list[Source] = [
+    dumps: list[Source] = [
         CnpgDatabaseSource(f"database/{cluster}/{name}", kube, cluster, name, read_from, content, vaults=vaults)
-        if there.get(name)
-        else FailedSource(f"database/{cluster}/{name}", cluster, _unread(cluster, name, there), vaults=vaults)
-        for name in named
+        if connectable.get(name)
+        else FailedSource(f"database/{cluster}/{name}", cluster, _unread(cluster, name, connectable), vaults=vaults)
+        for name in names
     ]
-    return [*found, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]
+    return [*dumps, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]
 
 
 def _unread(cluster: PostgresCluster, name: str, there: Mapping[str, bool]) -> SourceFailed:
     if name not in there:
         return SourceFailed(f"{cluster} has no database {name}")
     return SourceFailed(
-        f"{cluster}: nobody may connect to the database {name} (allow_connections is false)",
-        f"allow it; or leave it out: databases: [{{cnpg: {cluster}, databases: [the others]}}]",
+        f"{cluster}: the database {name} does not accept connections (allow_connections is false)",
+        f"allow connections, or exclude it: databases: [{{cnpg: {cluster}, databases: [the others]}}]",
     )
 
 

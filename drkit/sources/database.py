@@ -1,4 +1,4 @@
-"""Source ``database``: one PostgreSQL database as one consistent dump."""
+"""Sources for PostgreSQL servers that are reached by a connection string: ``database`` and ``globals``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class DatabaseSource:
-    """A database by its connection string."""
+    """One database, as one consistent dump."""
 
     name: str
     dsn: Dsn
@@ -32,19 +32,18 @@ class DatabaseSource:
 
     @property
     def file_name(self) -> str:
-        """By its ending, what restores it by hand: ``pg_restore`` reads ``.dump``, and ``.tar`` once unpacked."""
+        """The file name. ``pg_restore`` reads a ``.dump`` directly, and a ``.tar`` after unpacking."""
         return "database.dump" if self.staging is None else "database.tar"
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Dump it; see ``drkit.postgres.dump``."""
         with dumping(ByDsn(self.dsn, self.staging, self.bin_dirs), content=self.content_proofs) as stream:
             yield stream
 
 
 @contextmanager
 def dumping(access: Access, *, content: bool) -> Iterator[DumpStream]:
-    """A running dump; ``drkit.postgres.dump`` says what it raises."""
+    """Start a dump and stop it on exit. See ``drkit.postgres.dump`` for the errors."""
     running = dump.start(access, content=content)
     try:
         yield DumpStream(running)
@@ -59,20 +58,17 @@ class DumpStream:
     running: dump.DatabaseDump
 
     def fileno(self) -> int:
-        """The dump's bytes."""
         return self.running.fileno()
 
     def finish(self) -> None:
-        """See that it is whole, and counted."""
         self.running.finish()
 
     def cut(self) -> None:
-        """Let it fail now."""
+        """Make the dump fail immediately."""
         self.running.cut()
 
     def details(self) -> dict[str, Any]:
-        """Its facts."""
         facts = asdict(self.running.facts())
-        # Canonical JSON knows whole numbers alone, so that signatures never depend on how a fraction is written.
+        # Signed JSON contains only integers, so that signatures do not depend on float formatting.
         facts["clock_offset_seconds"] = round(facts["clock_offset_seconds"])
         return {**facts, "dump_format": self.running.access.dump_format}

@@ -1,4 +1,4 @@
-"""Source ``datastore``: where the cluster keeps its objects, from the first server that can give it."""
+"""Source ``datastore``: the k3s datastore, copied from the first server that can provide it."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ if TYPE_CHECKING:
 ELECTION_SECONDS = 30.0
 """How long etcd may be without a leader: an election takes a few seconds, more on a machine that is busy."""
 SNAPSHOT_SECONDS = 600.0
-"""How long k3s may be busy with a snapshot of its own, which it uploads before it takes the next one."""
+"""How long to wait while k3s takes and uploads one of its own snapshots."""
 _LOOK_SECONDS = 2.0
 
 
 @dataclass(frozen=True)
 class Refused:
-    """What each server said that gave no copy."""
+    """The error message of each server that failed to provide a copy."""
 
     said: tuple[str, ...]
 
     @property
     def patience(self) -> float:
-        """Seconds for which what one of them said may pass: etcd has a leader again, k3s's own snapshot is taken."""
-        if any(embedded.is_busy(each) for each in self.said):
+        """How long to keep retrying: leader elections and concurrent snapshots are transient."""
+        if any(embedded.is_busy(message) for message in self.said):
             return SNAPSHOT_SECONDS
-        return ELECTION_SECONDS if any(embedded.NOT_HEALTHY in each for each in self.said) else 0.0
+        return ELECTION_SECONDS if any(embedded.NOT_HEALTHY in message for message in self.said) else 0.0
 
 
 @dataclass(frozen=True)
 class DatastoreSource:
-    """The servers of a cluster.
+    """The datastore of a cluster.
 
-    Args:
-        servers: in the order in which they are tried.
-        label: the recovery point; the name of what a server writes for the time of the copy says it.
-        bin_dirs: where else PostgreSQL's programs may be.
+    Attributes:
+        servers: tried in this order.
+        label: a point id that goes into the names of temporary files on the server.
+        bin_dirs: extra directories to search for PostgreSQL programs.
     """
 
     servers: Sequence[Node]
@@ -63,39 +63,38 @@ class DatastoreSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Start a copy on the first server that can give one.
+        """Start a copy on the first server that can provide one.
 
         Waits while etcd elects a leader, or k3s takes a snapshot of its own.
 
         Raises:
-            SourceFailed: none can; what each said is in the message.
+            SourceFailed: every server failed. The message lists the reasons.
         """
-        began = time.monotonic()
+        started = time.monotonic()
         with ExitStack() as stack:
-            while isinstance(chosen := self._first(stack), Refused):
-                if time.monotonic() - began >= chosen.patience:
-                    raise SourceFailed("\n".join(chosen.said), "the servers' own logs say more: journalctl -u k3s")
+            while isinstance(result := self._first(stack), Refused):
+                if time.monotonic() - started >= result.patience:
+                    raise SourceFailed("\n".join(result.said), "check the logs on the servers: journalctl -u k3s")
                 process.pause(_LOOK_SECONDS)
-            yield chosen
+            yield result
 
     def _first(self, stack: ExitStack) -> SourceStream | Refused:
-        """The copy of the first server that can give one."""
-        said: list[str] = []
+        messages: list[str] = []
         for server in self.servers:
             try:
                 return stack.enter_context(self._from(server))
             except (SourceFailed, DeadlineExceeded) as error:
-                said.append(_told(server.name, error))
-        if not said:
-            raise SourceFailed("no server is known", "name them in cluster.servers, with their addresses")
-        return Refused(tuple(said))
+                messages.append(_told(server.name, error))
+        if not messages:
+            raise SourceFailed("no server is known", "list the servers in cluster.servers, with their addresses")
+        return Refused(tuple(messages))
 
     @contextmanager
     def _from(self, server: Node) -> Iterator[SourceStream]:
-        seen = look(server)
-        kind = decide(seen)
-        with self._copy(server, seen, kind) as stream:
-            yield _Stream(stream, {"datastore": kind.value, "server": server.name, "k3s": seen.version})
+        inspection = look(server)
+        kind = decide(inspection)
+        with self._copy(server, inspection, kind) as stream:
+            yield _Stream(stream, {"datastore": kind.value, "server": server.name, "k3s": inspection.version})
 
     def _copy(self, server: Node, seen: Seen, kind: Kind) -> AbstractContextManager[SourceStream]:
         match kind:

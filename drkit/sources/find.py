@@ -1,4 +1,4 @@
-"""The sources that a configuration means."""
+"""The list of sources that a configuration defines."""
 
 from __future__ import annotations
 
@@ -20,47 +20,43 @@ if TYPE_CHECKING:
 
 
 def sources(config: Config) -> tuple[Source, ...]:
-    """All sources of a configuration: the cluster's own, its databases, and the roles of each server that they are on.
+    """Return all sources: those of the cluster, the databases, and the roles of each database server.
 
-    What a cluster has is found out by asking it; where it does not answer, the sources that would have asked say so.
+    If discovery through the API fails, the affected sources report that when they are opened.
 
     Raises:
-        ConfigurationError: a secret is not there, or something that a source needs is not configured.
+        ConfigurationError: a secret or a required setting is missing.
     """
-    databases = [_database(config, each) for each in config.databases if isinstance(each, DsnDatabase)]
+    databases = [_database(config, entry) for entry in config.databases if isinstance(entry, DsnDatabase)]
     return (*_of_cluster(config), *databases, *_globals(databases))
 
 
 def see_vaults(config: Config, chosen: Iterable[Source]) -> None:
-    """See that there is a vault for each source.
-
-    Raises:
-        ConfigurationError: there is none for one of them.
-    """
+    """Raise ``ConfigurationError`` if a source uses a vault that is not configured."""
     for source in chosen:
         for vault in source.vaults:
             if vault not in config.vaults:
                 raise ConfigurationError(
-                    f"vaults: {vault} is missing, and {source.name} goes there",
+                    f"vaults: {vault} is missing, but {source.name} is backed up to it",
                     f"add vaults: {{{vault}: {{url: …, passphrase: …}}}}",
                 )
 
 
 def _of_cluster(config: Config) -> tuple[Source, ...]:
-    named = [each.cnpg for each in config.databases if isinstance(each, CnpgDatabase)]
-    if named and config.cluster.kubeconfig is None:
+    cnpg_names = [entry.cnpg for entry in config.databases if isinstance(entry, CnpgDatabase)]
+    if cnpg_names and config.cluster.kubeconfig is None:
         raise ConfigurationError(
-            f"databases: {{cnpg: {named[0]}}} is found through the cluster's API, and cluster.kubeconfig is missing",
+            f"databases: {{cnpg: {cnpg_names[0]}}} needs the cluster's API, but cluster.kubeconfig is missing",
             "add cluster: {kubeconfig: …}",
         )
     if config.volumes and config.cluster.kubeconfig is None:
         raise ConfigurationError(
-            "volumes: they are found through the cluster's API, and cluster.kubeconfig is missing",
+            "volumes: backing up volumes needs the cluster's API, but cluster.kubeconfig is missing",
             "add cluster: {kubeconfig: …}",
         )
     if config.cluster.kubeconfig is None and not config.cluster.servers:
         return ()
-    from drkit.sources import cluster  # noqa: PLC0415 - who backs up databases alone does not wait for it
+    from drkit.sources import cluster  # noqa: PLC0415 - slow to import, and not needed for databases
 
     return cluster.sources(config)
 
@@ -68,24 +64,24 @@ def _of_cluster(config: Config) -> tuple[Source, ...]:
 def _database(config: Config, database: DsnDatabase) -> DatabaseSource:
     dsn = dsn_of(database, "databases")
     content = config.proofs == "content"
-    programs = tuple(config.postgresql.bin_dirs)
+    bin_dirs = tuple(config.postgresql.bin_dirs)
     return DatabaseSource(
-        f"database/{database.name}", dsn, content, config.staging, programs, vaults=tuple(database.vaults)
+        f"database/{database.name}", dsn, content, config.staging, bin_dirs, vaults=tuple(database.vaults)
     )
 
 
 def dsn_of(database: DsnDatabase, section: str) -> Dsn:
-    """The parsed connection string of a configured database.
+    """Return the parsed connection string of a configured database.
 
     Raises:
-        ConfigurationError: it cannot be read.
+        ConfigurationError: the secret is missing or invalid.
     """
-    what = f"{section}.{database.name}.dsn"
-    return parse(secrets.fetch(database.dsn, what), what)
+    setting = f"{section}.{database.name}.dsn"
+    return parse(secrets.fetch(database.dsn, setting), setting)
 
 
 def _globals(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
-    """One for each server; servers are told apart by how they are addressed."""
+    """Return one source per distinct server address."""
     servers: dict[tuple[str | None, ...], list[DatabaseSource]] = {}
     for database in databases:
         parameters = database.dsn.parameters
@@ -93,11 +89,11 @@ def _globals(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
         servers.setdefault(address, []).append(database)
     return [
         GlobalsSource(
-            f"globals/{on[0].name.partition('/')[2]}",
-            tuple(each.dsn for each in on),
-            on[0].bin_dirs,
-            tuple(each.name for each in on),
-            vaults=tuple(dict.fromkeys(vault for each in on for vault in each.vaults)),
+            f"globals/{group[0].name.partition('/')[2]}",
+            tuple(source.dsn for source in group),
+            group[0].bin_dirs,
+            tuple(source.name for source in group),
+            vaults=tuple(dict.fromkeys(vault for source in group for vault in source.vaults)),
         )
-        for on in servers.values()
+        for group in servers.values()
     ]

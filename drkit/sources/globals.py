@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class GlobalsSource:
-    """A server, by the connection strings of its databases: the first that answers is used."""
+    """The roles, memberships and settings of a server, read through the first DSN that works."""
 
     name: str
     dsns: tuple[Dsn, ...]
@@ -34,20 +34,19 @@ class GlobalsSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Dump them; see ``drkit.postgres.roles``."""
-        found = self._dump()
-        details: dict[str, Any] = {"passwords": found.passwords, "digest": roles.digest(found.sql)}
+        result = self._dump()
+        details: dict[str, Any] = {"passwords": result.passwords, "digest": roles.digest(result.sql)}
         details["databases"] = list(self.databases)
-        if not found.passwords:
-            lacks = "who reads it may not read the roles' passwords; after a restore they have to be set again"
-            details["warnings"] = [f"{self.name}: {lacks}"]
-        with MemoryStream(found.sql, details) as stream:
+        if not result.passwords:
+            warning = "the backup role may not read the roles' passwords; set them again after a restore"
+            details["warnings"] = [f"{self.name}: {warning}"]
+        with MemoryStream(result.sql, details) as stream:
             yield stream
 
     def _dump(self) -> roles.Globals:
         import psycopg  # noqa: PLC0415 - see Dsn.connect
 
-        said = "no database of this server is configured"
+        message = "no database of this server is configured"
         for dsn in self.dsns:
             try:
                 with dsn.connect() as connection:
@@ -55,7 +54,7 @@ class GlobalsSource:
                     role = catalog.current_role(connection)
                 return roles.dump(dsn, major, self.bin_dirs, role=role)
             except psycopg.Error as error:
-                said = f"{dsn.shown}: {tail(str(error))}"
+                message = f"{dsn.shown}: {tail(str(error))}"
             except SourceFailed as error:  # the owner of one database must not block the roles of all
-                said = error.message
-        raise SourceFailed(said, "check the dsn, then: drkit check")
+                message = error.message
+        raise SourceFailed(message, "check the dsn, then: drkit check")

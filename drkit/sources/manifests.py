@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ManifestsSource:
-    """A cluster by its API."""
+    """An export of all objects in a cluster."""
 
     api: Api
     name: str = "manifests"
@@ -27,7 +27,6 @@ class ManifestsSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Start the export; see ``drkit.manifests.export``."""
         export = Export(self.api)
         try:
             yield export

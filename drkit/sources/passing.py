@@ -1,14 +1,14 @@
-"""Streams that are looked at on their way: what a program prints passes drkit, which says afterwards what it was."""
+"""Byte streams over file descriptors, including filters that inspect data on its way to a vault."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from drkit.errors import DrkitError, SourceFailed
-from drkit.vault import gate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -23,59 +23,55 @@ if TYPE_CHECKING:
     Prepare = Callable[[Output], Prepared]
 
 _BLOCK = 256 * 1024
+_PIPE_BYTES = 1024 * 1024
+"""The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
 
 class Incoming:
-    """What a program prints."""
+    """A reader for a program's output."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the end."""
+        """Return up to ``size`` bytes, or no bytes at the end."""
         return os.read(self._descriptor, min(size, _BLOCK))
 
 
 class Passing:
-    """Bytes on their way through ``work``, which writes what is stored and says what it was.
+    """A stream whose bytes are written by a background thread.
 
     Args:
-        work: runs in a thread.
-        finish: sees that what the bytes came from ended well.
+        work: runs in the thread, writes the bytes and returns their metadata.
+        finish: raises an error if the producer of the input failed.
     """
 
     def __init__(self, work: Work, finish: Callable[[], None]) -> None:
         self._read, self._write = os.pipe()
-        gate.widen(self._write)
+        widen_pipe(self._write)
         self._work, self._finish = work, finish
         self._details: dict[str, Any] = {}
         self._error: Exception | None = None
-        self._thread = threading.Thread(target=self._run, name="passing", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="stream filter", daemon=True)
 
     def start(self) -> None:
-        """Begin, in the background."""
         self._thread.start()
 
     def _run(self) -> None:
         try:
-            self._details = self._work(lambda block: gate.write_all(self._write, memoryview(block)))
-        except Exception as error:  # noqa: BLE001 - carried to finish(), which raises it where it can be acted on
+            self._details = self._work(lambda block: write_all(self._write, memoryview(block)))
+        except Exception as error:  # noqa: BLE001 - raised again by finish()
             self._error = error
         finally:
             os.close(self._write)
 
     def fileno(self) -> int:
-        """What is stored."""
         return self._read
 
     def finish(self) -> None:
-        """See that what the bytes came from ended well, and that they are what they should be.
-
-        Raises:
-            SourceFailed: one of both is not so.
-        """
+        """Wait for the thread, and raise ``SourceFailed`` if the producer or ``work`` failed."""
         self._thread.join()
-        # Where a program failed, its words say why; what was wrong with its output is then only a consequence.
+        # Check the producer first: if it failed, bad output is only a consequence.
         self._finish()
         if isinstance(self._error, SourceFailed):
             raise self._error
@@ -84,49 +80,48 @@ class Passing:
             raise SourceFailed(message) from self._error
 
     def details(self) -> dict[str, Any]:
-        """What ``work`` said; valid after ``finish``."""
+        """Return the result of ``work``. Valid after ``finish``."""
         return self._details
 
     def abandon(self) -> None:
-        """Let nobody read it any more: who still writes fails."""
+        """Close the read end, so that further writes fail."""
         os.close(self._read)
 
     def join(self) -> None:
-        """Wait for the thread: whatever it reads from has been ended."""
+        """Wait for the thread. Stop its input first."""
         self._thread.join()
 
 
 @contextmanager
 def working(work: Work, end: Callable[[], object], finish: Callable[[], None] = lambda: None) -> Iterator[Passing]:
-    """Let ``work`` run in the background for the time of the body.
+    """Run ``work`` in a thread and yield its output.
 
     Args:
-        work: writes what is stored.
-        end: lets whatever ``work`` reads from end.
-        finish: sees that it ended well.
+        stop: stops the input of ``work`` when the context exits.
+        finish: raises an error if the producer of the input failed.
     """
-    made = Passing(work, finish)
-    made.start()
+    stream = Passing(work, finish)
+    stream.start()
     try:
-        yield made
+        yield stream
     finally:
-        made.abandon()
+        stream.abandon()
         end()
-        made.join()
+        stream.join()
 
 
 @contextmanager
 def passing(producer: AbstractContextManager[Output], prepare: Prepare) -> Iterator[Passing]:
-    """Start a program on a node and let its output pass.
+    """Start a program and stream its output through a filter.
 
     Args:
-        producer: starts it, and ends it in any case.
-        prepare: may read the beginning of the output, and returns what is to be done with the rest.
+        producer: starts the program and always stops it on exit.
+        prepare: may read a header from the output, and returns the filter for the rest.
     """
     with ExitStack() as stack:
         output = stack.enter_context(producer)
         work = prepare(output)
-        # A descriptor of its own: the program is ended, and its pipe closed, while the thread may still read.
+        # The program's pipe is closed when it is stopped, while the thread may still be reading.
         incoming = os.dup(output.fileno())
         stack.callback(os.close, incoming)
         with working(lambda write: work(Incoming(incoming), write), output.end, output.finish) as stream:
@@ -134,14 +129,27 @@ def passing(producer: AbstractContextManager[Output], prepare: Prepare) -> Itera
 
 
 class Copied:
-    """What comes in, with every byte written on when it is read."""
+    """A reader that also passes everything it reads to ``write``."""
 
     def __init__(self, incoming: Source, write: Write) -> None:
         self._incoming, self._write = incoming, write
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the end."""
         block = self._incoming.read(size)
         if block:
             self._write(block)
         return block
+
+
+def widen_pipe(descriptor: int) -> None:
+    """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+    except (AttributeError, OSError):
+        return
+
+
+def write_all(descriptor: int, block: memoryview) -> None:
+    """Write the entire block, continuing after short writes."""
+    while block:
+        block = block[os.write(descriptor, block) :]

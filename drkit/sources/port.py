@@ -1,4 +1,4 @@
-"""The port: what a source gives the vault."""
+"""The interface between a backup source and the backup run."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 
 
 class SourceStream(Protocol):
-    """A source's bytes on their way; a ``drkit.vault.port.Stream`` that knows what to say of itself afterwards."""
+    """A ``drkit.vault.port.ArchiveInput`` that also provides metadata for the descriptor."""
 
     def fileno(self) -> int:
-        """The descriptor to read from, to its end."""
+        """Return the file descriptor to read until EOF."""
         ...
 
     def finish(self) -> None:
-        """See that what was read is the whole. Raises ``SourceFailed`` where it is not."""
+        """Raise ``SourceFailed`` unless the data that was read is complete."""
         ...
 
     def details(self) -> dict[str, Any]:
-        """What the descriptor says of this source beside the bytes; valid after ``finish``.
+        """Return the source's metadata for the descriptor. Valid after ``finish``.
 
-        Where ``lacking`` in it is not empty (what could not be read, with the reason) the source counts as partial.
+        A non-empty ``lacking`` entry (unreadable items, with reasons) marks the source as partial.
         """
         ...
 
@@ -37,17 +37,17 @@ class Source(Protocol):
 
     @property
     def name(self) -> str:
-        """Its name in points, such as ``database/billing``."""
+        """The name in recovery points, such as ``database/billing``."""
         ...
 
     @property
     def kind(self) -> str:
-        """``database``, ``globals``, …: what ``--only`` and ``drkit backup`` choose by."""
+        """The kind by which ``--only`` and ``drkit backup`` select, such as ``database``."""
         ...
 
     @property
     def vaults(self) -> Sequence[str]:
-        """The vaults it goes to; it is read once for each of them, at no time for two at once."""
+        """The vaults to back up to. The source is read once per vault, never concurrently."""
         ...
 
     @property
@@ -56,16 +56,16 @@ class Source(Protocol):
         ...
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        """Start reading it. Leaving the body ends and removes whatever was started for it.
+        """Start reading. Leaving the context stops all processes and removes temporary files.
 
         Raises:
-            SourceFailed: it cannot be read.
+            SourceFailed: the source cannot be read.
         """
         ...
 
 
 class MemoryStream:
-    """Bytes that are in memory already, as a stream: small things such as descriptors and roles."""
+    """A stream over small in-memory content, such as a descriptor or a role dump."""
 
     def __init__(self, content: bytes, details: dict[str, Any] | None = None) -> None:
         self._details = details or {}
@@ -83,19 +83,17 @@ class MemoryStream:
         os.close(self._descriptor)
 
     def fileno(self) -> int:
-        """The content, from its beginning."""
         return self._descriptor
 
     def finish(self) -> None:
-        """See that the memory was read to its end, and still holds what was put there.
+        """Check that the content was read to its end and is unchanged.
 
         Raises:
-            SourceFailed: something else in this process wrote or read there, by a descriptor that was not its own.
+            SourceFailed: other code in this process used the file descriptor by mistake.
         """
-        at = os.lseek(self._descriptor, 0, os.SEEK_CUR)
-        if at != len(self._content) or os.pread(self._descriptor, at + 1, 0) != self._content:
-            raise SourceFailed("what was to be stored has changed in memory", "try again; please report it")
+        position = os.lseek(self._descriptor, 0, os.SEEK_CUR)
+        if position != len(self._content) or os.pread(self._descriptor, position + 1, 0) != self._content:
+            raise SourceFailed("the data to store has changed in memory", "try again, and report this bug")
 
     def details(self) -> dict[str, Any]:
-        """As given."""
         return self._details

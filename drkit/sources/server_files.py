@@ -1,4 +1,4 @@
-"""Source ``server-files``: what k3s on one node cannot be rebuilt without, and what the user names beside it."""
+"""Source ``server-files``: the files needed to rebuild k3s on a node, plus configured extra files."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 _SECONDS = 60.0
 _DEPTH = 10
-"""How many times a file may name further files."""
 # Prints path, mode and content of each regular file, through symbolic links. A file that is too large has no mode.
 _READ = f"""
 IFS=
@@ -41,12 +40,7 @@ done; done
 
 @dataclass(frozen=True)
 class ServerFilesSource:
-    """One node, a server or an agent.
-
-    Args:
-        node: the node.
-        extra: ``server_files.extra``, absolute paths.
-    """
+    """The files of one server or agent. ``extra`` holds the absolute paths from ``server_files.extra``."""
 
     node: Node
     extra: tuple[str, ...] = ()
@@ -56,7 +50,6 @@ class ServerFilesSource:
 
     @property
     def name(self) -> str:
-        """One for each node."""
         return f"server-files/{self.node.name}"
 
     @contextmanager
@@ -64,7 +57,7 @@ class ServerFilesSource:
         """Start reading the files.
 
         Raises:
-            SourceFailed: the node cannot be reached, or a file that must be there cannot be read.
+            SourceFailed: the node cannot be reached, or a required file cannot be read.
         """
         inputs = _Inputs(self.node)
         try:
@@ -121,10 +114,10 @@ class _Inputs:
             yield from reference.patterns
 
     def _fetch(self, patterns: Sequence[str]) -> None:
-        done = self._node.run(["sh", "-c", _READ, "sh", *patterns], deadline=_SECONDS)
-        if done.status != 0:
-            raise SourceFailed(f"{process.tail(done.stderr)} (drkit must log in as root)")
-        fields = done.stdout.decode(errors="surrogateescape").split("\0")[:-1]
+        result = self._node.run(["sh", "-c", _READ, "sh", *patterns], deadline=_SECONDS)
+        if result.status != 0:
+            raise SourceFailed(f"{process.tail(result.stderr)} (drkit must log in as root)")
+        fields = result.stdout.decode(errors="surrogateescape").split("\0")[:-1]
         try:
             for path, mode, content in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
                 if mode:

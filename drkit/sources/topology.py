@@ -1,4 +1,4 @@
-"""Source ``topology``: the servers and what stands around them, as one JSON document."""
+"""Source ``topology``: the nodes and the infrastructure around them, as one JSON document."""
 
 from __future__ import annotations
 
@@ -26,13 +26,7 @@ _SIDE_BY_SIDE = 8
 
 @dataclass(frozen=True)
 class TopologySource:
-    """What can be asked: the cluster's API, its hosts, and Hetzner's API, each where there is one.
-
-    Args:
-        kube: the cluster's API.
-        hosts: the hosts that can be logged in to.
-        project: reads the Hetzner Cloud project.
-    """
+    """The topology as reported by the cluster's API, its hosts and the Hetzner Cloud API, where available."""
 
     kube: Kube | None
     hosts: Sequence[Node]
@@ -44,18 +38,15 @@ class TopologySource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Ask all of them.
-
-        A host that does not answer is named in the document and in a warning: losing one must not keep a backup from
-        saying what the others are.
+        """Collect the topology. An unreachable host is listed in the document and causes only a warning.
 
         Raises:
-            SourceFailed: the cluster's API or Hetzner's does not answer; or no host does, where only they can be asked.
+            SourceFailed: an API request failed, or neither the cluster's API nor any host provided data.
         """
         nodes = self._nodes()
-        hosts, missing = self._looked_at({each for node in nodes for each in node["pod_cidrs"]})
+        hosts, missing = self._looked_at({cidr for node in nodes for cidr in node["pod_cidrs"]})
         if missing and not hosts and not nodes:
-            raise SourceFailed("no host answers: " + "; ".join(missing.values()))
+            raise SourceFailed("no host is reachable: " + "; ".join(missing.values()))
         document: dict[str, Any] = {"format": FORMAT, "nodes": nodes, "hosts": hosts, "missing": missing}
         if self.project is not None:
             names = {node["name"] for node in nodes} | {host.name for host in self.hosts}
@@ -67,18 +58,18 @@ class TopologySource:
     def _nodes(self) -> list[dict[str, Any]]:
         if self.kube is None:
             return []
-        found = [node for page in self.kube.pages("/api/v1/nodes") for node in page["items"]]
-        return sorted((topology_nodes.from_api(node) for node in found), key=lambda node: str(node["name"]))
+        nodes = [node for page in self.kube.pages("/api/v1/nodes") for node in page["items"]]
+        return sorted((topology_nodes.from_api(node) for node in nodes), key=lambda node: str(node["name"]))
 
     def _looked_at(self, pod_ranges: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
-        """All hosts side by side: what each says of itself, and why the others did not."""
+        """Inspect all hosts in parallel and return the results and the errors, by host name."""
         hosts: dict[str, Any] = {}
         missing: dict[str, str] = {}
         with ThreadPoolExecutor(_SIDE_BY_SIDE, "topology") as pool:
-            asked = {host.name: pool.submit(topology_nodes.look, host) for host in self.hosts}
-        for name, answer in asked.items():
+            futures = {host.name: pool.submit(topology_nodes.look, host) for host in self.hosts}
+        for name, future in futures.items():
             try:
-                hosts[name] = topology_nodes.without_pods(answer.result(), pod_ranges)
+                hosts[name] = topology_nodes.without_pods(future.result(), pod_ranges)
             except DrkitError as error:
                 missing[name] = error.message
         return hosts, missing
@@ -89,10 +80,10 @@ class TopologySource:
 
 
 def details(document: dict[str, Any]) -> dict[str, Any]:
-    """What the descriptor says of a topology: how many of each, and who did not answer."""
+    """Return the descriptor details of a topology: counts, and a warning for each unreachable host."""
     collections = document.get("hetzner", {})
-    counted = {"nodes": len(document["nodes"]), "hosts": len(document["hosts"])}
+    counts = {"nodes": len(document["nodes"]), "hosts": len(document["hosts"])}
     return {
-        "counts": {**counted, **{f"hetzner {name}": len(each) for name, each in collections.items()}},
-        "warnings": [f"topology: {name} was not asked: {why}" for name, why in document["missing"].items()],
+        "counts": {**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
+        "warnings": [f"topology: {name} could not be inspected: {reason}" for name, reason in document["missing"].items()],
     }

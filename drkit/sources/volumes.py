@@ -19,18 +19,17 @@ if TYPE_CHECKING:
 
 
 def uncovered(sources: Collection[Source]) -> tuple[list[Volume], list[str]]:
-    """The volumes, and what to warn of: that they could not be listed.
+    """Return the volumes that no source backs up, and a warning if they could not be listed.
 
-    Args:
-        sources: all that the configuration means; where no API is among them, there are no volumes to speak of.
+    Both lists are empty if no source has access to the cluster's API.
     """
-    kube = next((each.api for each in sources if isinstance(each, ManifestsSource)), None)
+    kube = next((source.api for source in sources if isinstance(source, ManifestsSource)), None)
     if kube is None:
         return [], []
-    # A database that cannot be read this time is a source all the same, and its failure is said elsewhere.
-    owners = [each.cluster for each in sources if isinstance(each, CnpgDatabaseSource | FailedSource)]
+    # A failed database source still covers its volumes. The failure is reported separately.
+    owners = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
     covered = None if None in owners else {owner for owner in owners if owner is not None}
-    backed_up = {each.claim for each in sources if isinstance(each, ClaimSource)}
+    backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
     try:
         return volumes.uncovered(
             _all(kube, "/api/v1/persistentvolumes"),
@@ -41,8 +40,8 @@ def uncovered(sources: Collection[Source]) -> tuple[list[Volume], list[str]]:
             backed_up,
         ), []
     except SourceFailed as error:
-        return [], [f"which volumes no source covers is not known: {error.message}"]
+        return [], [f"cannot determine which volumes are not backed up: {error.message}"]
 
 
-def _all(kube: Api, path: str) -> list[Object]:
-    return [each for page in kube.pages(path) for each in page["items"]]
+def _all(api: Api, path: str) -> list[Object]:
+    return [item for page in api.pages(path) for item in page["items"]]

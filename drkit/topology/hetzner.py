@@ -1,6 +1,6 @@
-"""A Hetzner Cloud project as its API describes it, raw: what a library's model does not know yet is kept too.
+"""Reading a Hetzner Cloud project, and selecting the resources that belong to a cluster.
 
-Source: Hetzner Cloud API, https://docs.hetzner.cloud/ (pagination: ``meta.pagination``).
+Resources stay raw API documents (https://docs.hetzner.cloud/), because library models drop unknown fields.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import hcloud
 
 Project = dict[str, list[dict[str, Any]]]
-"""The project's things, as the API gives them, by collection: ``servers``, ``networks``, …"""
+"""Raw resources by collection, such as ``servers`` or ``networks``."""
 
 COLLECTIONS = (
     "servers",
@@ -33,33 +33,31 @@ COLLECTIONS = (
 _ENDPOINT = "https://api.hetzner.cloud/v1"
 _VARIABLE = "HCLOUD_ENDPOINT"
 _PER_PAGE = 50
-"""The most that the API gives at once."""
+"""The API's maximum page size."""
 _MOST_PAGES = 1000
 _SECONDS = 30.0
-_HINT = "check cluster.token: it must be a token of the project that the servers are in; reading is enough"
+_HINT = "check cluster.token: it must be a token of the project that the servers are in; read permission is enough"
 
 
 def endpoint() -> str:
-    """The API's address; $HCLOUD_ENDPOINT names another, as for the ``hcloud`` command: a proxy, or the stand-in."""
+    """Return the API's address. As with the ``hcloud`` command, $HCLOUD_ENDPOINT overrides it."""
     return os.environ.get(_VARIABLE, _ENDPOINT)
 
 
 def is_hetzners_own() -> bool:
-    """Whether that is Hetzner, and no proxy or stand-in."""
+    """Return whether the endpoint is Hetzner's own, and not a proxy or stand-in."""
     return endpoint() == _ENDPOINT
 
 
 def read(token: str, endpoint: str) -> Project:
-    """Read the whole project; primary zones come with their record sets under ``rrsets``.
+    """Read all resources of a project. A read-only token is enough.
 
-    Args:
-        token: an API token; a read-only one is enough.
-        endpoint: the API's address.
+    Primary zones include their record sets under ``rrsets``.
 
     Raises:
-        SourceFailed: the API does not answer, or refuses.
+        SourceFailed: the API is unreachable or rejects a request.
     """
-    import hcloud  # noqa: PLC0415 - a third of a second that only this source pays
+    import hcloud  # noqa: PLC0415 - takes 0.3 s to import
     import requests  # noqa: PLC0415 - see above
 
     client = hcloud.Client(token=token, api_endpoint=endpoint, application_name="drkit", timeout=_SECONDS)
@@ -69,20 +67,20 @@ def read(token: str, endpoint: str) -> Project:
             if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
                 zone["rrsets"] = list(_pages(client, f"/zones/{zone['id']}/rrsets", "rrsets"))
     except hcloud.APIException as error:
-        raise SourceFailed(f"Hetzner's API refused: {error.message} ({error.code})", _HINT) from None
+        raise SourceFailed(f"Hetzner's API refused: {error.message} ({error.code})", _HINT) from error
     except (requests.RequestException, OSError) as error:
-        raise SourceFailed(f"Hetzner's API at {endpoint} does not answer: {error}") from None
+        raise SourceFailed(f"Hetzner's API at {endpoint} does not answer: {error}") from error
     except (KeyError, TypeError, AttributeError) as error:
-        raise SourceFailed(f"Hetzner's API answered with what is not understood: {error!r}") from None
+        raise SourceFailed(f"unexpected response from Hetzner's API: {error!r}") from error
     return project
 
 
 def _pages(client: hcloud.Client, path: str, key: str) -> Iterator[dict[str, Any]]:
     page: int | None = 1
     for _ in range(_MOST_PAGES):
-        answer = client.request("GET", path, params={"page": page, "per_page": _PER_PAGE})
-        yield from answer[key]
-        page = answer["meta"]["pagination"]["next_page"]
+        response = client.request("GET", path, params={"page": page, "per_page": _PER_PAGE})
+        yield from response[key]
+        page = response["meta"]["pagination"]["next_page"]
         if page is None:
             return
     raise SourceFailed(f"Hetzner's API has more than {_MOST_PAGES} pages of {key}")

@@ -16,22 +16,15 @@ _FLEETING = {
     "servers": ("status", "outgoing_traffic", "ingoing_traffic", "included_traffic", "rescue_enabled", "locked"),
     "load_balancers": ("outgoing_traffic", "ingoing_traffic", "included_traffic"),
 }
-"""What changes by itself, and would make each point differ from the one before."""
+"""Fields that change on their own and would make every recovery point differ from the previous one."""
 
 
 def belonging(project: Project, names: Collection[str], addresses: Collection[str]) -> dict[str, Any]:
-    """The cluster's part of the project.
+    """Return the project's resources that belong to the nodes with these names and addresses.
 
-    Args:
-        project: the whole, as ``hetzner.read`` gives it.
-        names: of the cluster's nodes.
-        addresses: of the cluster's nodes, public and private.
-
-    Returns:
-        The same collections. A server belongs to the cluster by one of its addresses, or by its name where no address
-        is known. Networks, firewalls, placement groups, volumes and addresses belong to it through a server, load
-        balancers through a target, zones through a record with the address of one of these. SSH keys all do: the API
-        does not tell which server was made with which.
+    Servers are matched by address, or by name if no addresses are known. Networks, firewalls, placement groups, volumes
+    and IPs are matched through a server, load balancers through a target, and zones through a record that points to any
+    of these. All SSH keys are included, because the API does not link them to servers.
     """
     servers = [
         server
@@ -39,17 +32,17 @@ def belonging(project: Project, names: Collection[str], addresses: Collection[st
         if addresses_of(server) & set(addresses) or (not addresses and server["name"] in names)
     ]
     ids = {server["id"] for server in servers}
-    balancers = [each for each in project["load_balancers"] if _leads_to(each, servers)]
+    balancers = [balancer for balancer in project["load_balancers"] if _leads_to(balancer, servers)]
     balancer_ids = {balancer["id"] for balancer in balancers}
-    networks = {each["network"] for owner in (*servers, *balancers) for each in owner.get("private_net", [])}
-    floating = [each for each in project["floating_ips"] if each.get("server") in ids]
-    reached_by = {address for owner in (*servers, *balancers) for address in addresses_of(owner)}
-    reached_by |= {each["ip"] for each in floating}
-    zones = [zone for zone in project["zones"] if reached_by & set(_record_values(zone))]
-    found = {
+    networks = {attachment["network"] for owner in (*servers, *balancers) for attachment in owner.get("private_net", [])}
+    floating = [floating_ip for floating_ip in project["floating_ips"] if floating_ip.get("server") in ids]
+    entry_addresses = {address for owner in (*servers, *balancers) for address in addresses_of(owner)}
+    entry_addresses |= {floating_ip["ip"] for floating_ip in floating}
+    zones = [zone for zone in project["zones"] if entry_addresses & set(_record_values(zone))]
+    selected = {
         "servers": servers,
-        "networks": [each for each in project["networks"] if each["id"] in networks],
-        "firewalls": [each for each in project["firewalls"] if _applies(each, servers)],
+        "networks": [network for network in project["networks"] if network["id"] in networks],
+        "firewalls": [firewall for firewall in project["firewalls"] if _applies(firewall, servers)],
         "load_balancers": balancers,
         "floating_ips": floating,
         "primary_ips": [
@@ -57,12 +50,12 @@ def belonging(project: Project, names: Collection[str], addresses: Collection[st
             for address in project["primary_ips"]
             if assignee(address) in ids or assignee(address, "load_balancer") in balancer_ids
         ],
-        "placement_groups": [each for each in project["placement_groups"] if ids & set(each.get("servers", []))],
+        "placement_groups": [group for group in project["placement_groups"] if ids & set(group.get("servers", []))],
         "ssh_keys": project["ssh_keys"],
-        "volumes": [each for each in project["volumes"] if assignee(each) in ids],
+        "volumes": [volume for volume in project["volumes"] if assignee(volume) in ids],
         "zones": zones,
     }
-    return {collection: _lasting(collection, each) for collection, each in found.items()}
+    return {collection: _lasting(collection, resources) for collection, resources in selected.items()}
 
 
 def assignee(resource: Mapping[str, Any], kind: str = "server") -> int | None:
@@ -78,9 +71,9 @@ def assignee(resource: Mapping[str, Any], kind: str = "server") -> int | None:
 
 
 def addresses_of(thing: Any) -> set[str]:
-    """The addresses of a server or load balancer, public and private."""
+    """Return the public and private addresses of a server or load balancer."""
     public = [fields.text(thing, "public_net", family, "ip") for family in ("ipv4", "ipv6")]
-    private = [fields.text(each, "ip") for each in fields.items(thing, "private_net")]
+    private = [fields.text(attachment, "ip") for attachment in fields.items(thing, "private_net")]
     return {*public, *private} - {""}
 
 
@@ -101,11 +94,11 @@ def _is_target(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
 
 
 def _applies(firewall: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
-    return any(_is_target(each, server) for each in firewall.get("applied_to", []) for server in servers)
+    return any(_is_target(target, server) for target in firewall.get("applied_to", []) for server in servers)
 
 
 def matches(selector: str, labels: Mapping[str, str]) -> bool:
-    """Whether a label selector means a thing with these labels.
+    """Return whether a label selector matches these labels.
 
     Source: Hetzner Cloud API, "Label Selector": ``k==v``, ``k=v``, ``k!=v``, ``k``, ``!k``, ``k in (v,w)``,
     ``k notin (v,w)``, joined by commas.
@@ -114,25 +107,25 @@ def matches(selector: str, labels: Mapping[str, str]) -> bool:
 
 
 def _terms(selector: str) -> Iterator[str]:
-    depth = begin = 0
+    depth = start = 0
     for position, character in enumerate(selector):
         depth += {"(": 1, ")": -1}.get(character, 0)
         if character == "," and depth == 0:
-            yield selector[begin:position]
-            begin = position + 1
-    yield selector[begin:]
+            yield selector[start:position]
+            start = position + 1
+    yield selector[start:]
 
 
 def _term(term: str, labels: Mapping[str, str]) -> bool:
-    for word, wanted in ((" notin ", False), (" in ", True)):
+    for word, expected in ((" notin ", False), (" in ", True)):
         key, found, values = term.partition(word)
         if found:
             listed = {value.strip() for value in values.strip().strip("()").split(",")}
-            return (labels.get(key.strip()) in listed) is wanted
-    for sign, wanted in (("!=", False), ("==", True), ("=", True)):
+            return (labels.get(key.strip()) in listed) is expected
+    for sign, expected in (("!=", False), ("==", True), ("=", True)):
         key, found, value = term.partition(sign)
         if found:
-            return (labels.get(key.strip()) == value.strip()) is wanted
+            return (labels.get(key.strip()) == value.strip()) is expected
     return term[1:].strip() not in labels if term.startswith("!") else term in labels
 
 
@@ -143,17 +136,17 @@ def _record_values(zone: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _lasting(collection: str, found: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Without what changes by itself, in an order that does not depend on the API's."""
-    fleeting = _FLEETING.get(collection, ())
-    kept = [{key: value for key, value in each.items() if key not in fleeting} for each in found]
-    for balancer in kept if collection == "load_balancers" else ():
+    """Drop volatile fields and sort the resources, so that the result is stable."""
+    volatile = _FLEETING.get(collection, ())
+    stable = [{key: value for key, value in resource.items() if key not in volatile} for resource in found]
+    for balancer in stable if collection == "load_balancers" else ():
         balancer["targets"] = [_without_health(target) for target in balancer.get("targets", [])]
-    return sorted(kept, key=lambda each: (str(each.get("name")), json.dumps(each.get("id"))))
+    return sorted(stable, key=lambda resource: (str(resource.get("name")), json.dumps(resource.get("id"))))
 
 
 def _without_health(target: Mapping[str, Any]) -> dict[str, Any]:
-    kept = {key: value for key, value in target.items() if key != "health_status"}
-    # What a label selector means at the moment is a consequence, with its own health.
-    if "targets" in kept:
-        kept["targets"] = [_without_health(each) for each in kept["targets"]]
-    return kept
+    stable = {key: value for key, value in target.items() if key != "health_status"}
+    # A label selector lists the targets that it matches, each with its own health status.
+    if "targets" in stable:
+        stable["targets"] = [_without_health(nested) for nested in stable["targets"]]
+    return stable

@@ -1,1 +1,1 @@
-"""The vault: a Borg repository, and the port through which the rest of drkit sees it."""
+"""The ``Vault`` interface and its implementation on a Borg repository."""

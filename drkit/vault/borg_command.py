@@ -1,4 +1,4 @@
-"""How Borg is called: argument lists and environment, as pure functions of what is wanted."""
+"""Pure functions that build Borg's arguments and environment."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15
 ALIVE_COUNT = 4
 FILES_IN_ARGV = 400
-"""Archives named in one call; well below what the kernel takes as arguments."""
+"""Keeps the command line well below the kernel's limit."""
 
 
 def identity_of(url: str) -> str:
-    """A short stable name of a repository's address; see ``Vault.identity``."""
+    """Return a short, stable hash of a repository URL; see ``Vault.identity``."""
     return hashlib.sha256(url.encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
 class Repository:
-    """Where a repository is and how Borg reaches it."""
+    """The address and connection settings of a Borg repository."""
 
     url: str
     ssh: VaultSsh
@@ -40,12 +40,12 @@ class Repository:
 
     @property
     def location(self) -> str:
-        """The address as an argument."""
+        """The URL, escaped for Borg's command line."""
         return escape(self.url)
 
 
 def escape(text: str) -> str:
-    """``text`` with braces doubled: Borg expands ``{now}`` and the like (``borg help placeholders``)."""
+    """Escape braces, because Borg expands ``{now}`` and the like (``borg help placeholders``)."""
     return text.replace("{", "{{").replace("}", "}}")
 
 
@@ -57,22 +57,22 @@ def _common(repository: Repository) -> list[str]:
 
 
 def create_repository(repository: Repository) -> list[str]:
-    """``borg init``: the key in the repository, under the passphrase; BLAKE2b as the hash."""
+    """Build ``borg init``, with BLAKE2b and a passphrase-protected key in the repository."""
     return ["init", *_common(repository), "--encryption", "repokey-blake2", "--make-parent-dirs", repository.location]
 
 
 def set_additional_free_space(repository: Repository, size: int) -> list[str]:
-    """``borg config``: room kept free, so that a full disk can still be pruned. Local repositories only."""
+    """Build ``borg config`` to reserve space for pruning. Works for local repositories only."""
     return ["config", *_common(repository), repository.location, "additional_free_space", str(size)]
 
 
 def list_archives(repository: Repository) -> list[str]:
-    """``borg list``: what the index holds, which needs no archive to be opened; checkpoints too, which take room."""
+    """Build ``borg list``, which opens no archive. Checkpoints are included because they use space."""
     return ["list", *_common(repository), "--consider-checkpoints", "--json", repository.location]
 
 
 def list_comments(repository: Repository, glob: str) -> list[str]:
-    """``borg list`` with comments, which opens every archive that matches."""
+    """Build ``borg list`` with comments, which opens every archive that matches."""
     return [
         "list",
         *_common(repository),
@@ -88,14 +88,14 @@ def list_comments(repository: Repository, glob: str) -> list[str]:
 def create_archive(
     repository: Repository, name: str, *, file_name: str, comment: str, command: Sequence[str]
 ) -> list[str]:
-    """``borg create``: one archive with one file, the output of ``command``, kept only if that exits with 0."""
+    """Build ``borg create`` to store the output of ``command``, but only if it exits with 0."""
     return [
         "create",
         *_common(repository),
         "--json",
         "--compression",
         repository.compression,
-        # There is one nameless stream and no file to recognise again.
+        # The files cache cannot help with a stream.
         "--files-cache",
         "disabled",
         "--stdin-name",
@@ -110,41 +110,41 @@ def create_archive(
 
 
 def extract(repository: Repository, name: str) -> list[str]:
-    """``borg extract``: the archive's content to stdout."""
+    """Build ``borg extract`` to stdout."""
     return ["extract", *_common(repository), "--stdout", _archive(repository, name)]
 
 
 def delete(repository: Repository, names: Sequence[str]) -> list[str]:
-    """``borg delete``: archives, in this order."""
+    """Build ``borg delete`` for the archives in this order."""
     return ["delete", *_common(repository), _archive(repository, names[0]), *map(escape, names[1:])]
 
 
 def compact(repository: Repository) -> list[str]:
-    """``borg compact``: free the room of deleted archives."""
+    """Build ``borg compact``."""
     return ["compact", *_common(repository), repository.location]
 
 
 def check(repository: Repository) -> list[str]:
-    """``borg check``: all segments read, all archives' metadata resolved."""
+    """Build ``borg check``, which reads all segments and archive metadata."""
     return ["check", *_common(repository), "--info", repository.location]
 
 
 def export_key(repository: Repository) -> list[str]:
-    """``borg key export``: the key to stdout, under its passphrase still."""
+    """Build ``borg key export``, which prints the encrypted key."""
     return ["key", "export", *_common(repository), repository.location]
 
 
 def change_passphrase(repository: Repository) -> list[str]:
-    """``borg key change-passphrase``: the same key under another one, which replaces the old in one rename."""
+    """Build ``borg key change-passphrase``, which replaces the encrypted key atomically."""
     return ["key", "change-passphrase", *_common(repository), repository.location]
 
 
 def ask_for(line: Path) -> dict[str, str]:
-    """Where Borg gets passphrases from when it needs two, the old and the new: the next line each time, from a pipe.
+    """Return variables that make Borg read the old and new passphrase as two lines from a pipe.
 
-    It asks here before it looks at BORG_PASSPHRASE_FD, where it could ask once alone; BORG_NEW_PASSPHRASE would stand
-    in the environment. The shell reads byte by byte, so the second line stays for the second call; where there is no
-    line, Borg gets an error, and never takes nothing for a passphrase.
+    BORG_PASSCOMMAND takes precedence over BORG_PASSPHRASE_FD, which can be read only once, and BORG_NEW_PASSPHRASE
+    would expose the secret. The shell reads byte by byte, leaving the second line for the second call. A missing line
+    is an error, never an empty passphrase.
     """
     return {"BORG_PASSCOMMAND": shlex.join(["sh", "-c", 'IFS= read -r line <"$0" && printf %s "$line"', str(line)])}
 
@@ -155,7 +155,7 @@ def _archive(repository: Repository, name: str) -> str:
 
 @dataclass(frozen=True)
 class Places:
-    """Where Borg keeps what it remembers, its cache of one repository, and that one's key where it is in a file."""
+    """Borg's local base directory, and the cache and optional key file of one repository."""
 
     base: Path
     cache: Path
@@ -169,9 +169,9 @@ class Places:
 
 
 def environment(inherited: Mapping[str, str], shell: str, places: Places, passphrase_fd: int) -> dict[str, str]:
-    """Borg's environment: what programs need of ours, and no secret; the passphrase comes through a descriptor.
+    """Return Borg's environment. It contains no secret: the passphrase comes through a file descriptor.
 
-    Borg's own files are kept apart from those of a Borg that the user runs by hand.
+    Borg's local files are kept separate from those of a Borg that the user runs by hand.
     """
     return {
         **inherited,
@@ -182,7 +182,7 @@ def environment(inherited: Mapping[str, str], shell: str, places: Places, passph
         "BORG_EXIT_CODES": "modern",
         "BORG_PASSPHRASE_FD": str(passphrase_fd),
         "BORG_RSH": shell,
-        # A rebuilt machine reaches the vault by another path; descriptors pin every archive's id, so nothing is lost.
+        # A rebuilt machine may use another path. That is safe, because descriptors record every archive id.
         "BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes",
         "BORG_UNKNOWN_UNENCRYPTED_REPO_ACCESS_IS_OK": "no",
         "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "no",
@@ -192,7 +192,7 @@ def environment(inherited: Mapping[str, str], shell: str, places: Places, passph
 
 
 def remote_shell(ssh: VaultSsh) -> str:
-    """The SSH command line: no questions, pinned host keys, and a cipher that the processor has instructions for."""
+    """Return a non-interactive SSH command with strict host key checking and an accelerated cipher."""
     options = [
         "BatchMode=yes",
         "StrictHostKeyChecking=yes",
@@ -200,7 +200,7 @@ def remote_shell(ssh: VaultSsh) -> str:
         f"ConnectTimeout={CONNECT_SECONDS}",
         f"ServerAliveInterval={ALIVE_SECONDS}",
         f"ServerAliveCountMax={ALIVE_COUNT}",
-        # Borg has compressed and encrypted already; AES-GCM is the quickest of OpenSSH's defaults, the others remain.
+        # Borg compresses already. Prefer AES-GCM, the fastest of OpenSSH's default ciphers.
         "Compression=no",
         "Ciphers=^aes128-gcm@openssh.com",
         *openssh.trust(ssh),

@@ -1,7 +1,7 @@
-"""What Borg's exit status and last words mean, as pure functions.
+"""Translation of Borg's exit status and stderr into drkit errors.
 
 The codes are those of ``BORG_EXIT_CODES=modern`` (Borg 1.4, "Return codes"): 0 success, 1 to 99 errors,
-100 to 127 warnings. ssh's own words come through Borg's log as ``Remote: …``.
+100 to 127 warnings. Messages from ssh appear in Borg's log as ``Remote: …``.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from drkit.process import tail
 
 WARNINGS = range(100, 128)
 UNSPECIFIC = 2
-DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook not-as-sealed"
+DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook verification-failed"
 
 
 @dataclass(frozen=True)
 class _Rule:
-    """One meaning: it applies to these statuses, or where one of these signs stands in Borg's or ssh's words."""
+    """The error for a set of exit statuses or of substrings in stderr."""
 
     error: type[errors.DrkitError]
     says: str
@@ -29,11 +29,11 @@ class _Rule:
     signs: tuple[str, ...] = ()
 
     def applies(self, status: int, text: str) -> bool:
-        return status in self.statuses or any(sign in text for sign in self.signs)
+        return status in self.statuses or any(pattern in text for pattern in self.signs)
 
 
 _OWN_DISK = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
-"""Borg's own cache, on this machine: the box may have all the room there is."""
+"""A failed write to Borg's local cache, which does not mean that the vault is full."""
 _NO_ROOM = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
 _CRASH_REPORT = re.compile(
     r"^(Traceback \(|During handling |The above exception |  |"
@@ -42,36 +42,36 @@ _CRASH_REPORT = re.compile(
 )
 """The stack and system information that Borg prints around the reason for an error."""
 _RULES = (
-    # Room first: the far side reports it as a broken call, with whatever status.
+    # This rule is first because the server reports a full disk as a failed call with an arbitrary status.
     _Rule(
         errors.VaultFull,
         "is full",
-        "make room (`drkit prune`), or enlarge it; nothing half-written is kept",
+        "free space (`drkit prune`) or enlarge the storage; nothing half-written is kept",
         frozenset({14, 20}),
         ("No space left on device", "Errno 28", "Disk quota exceeded", "StorageQuotaExceeded", "InsufficientFreeSpace"),
     ),
     _Rule(
         errors.HostKeyError,
-        "has another host key than known_hosts",
+        "has a host key that does not match known_hosts",
         "compare the fingerprints: drkit check",
         signs=("Host key verification failed", "REMOTE HOST IDENTIFICATION HAS CHANGED", "host key is known for"),
     ),
     _Rule(
         errors.WrongKey,
-        "is not opened by the passphrase or key",
-        "check the vault's passphrase in drkit.yaml; where its rotation was cut short, run that again",
+        "rejected the passphrase or key",
+        "check the vault's passphrase in drkit.yaml; if a rotation was interrupted, run it again",
         frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
     ),
     _Rule(
         errors.VaultLocked,
         "is locked by another process",
-        "wait for it, or raise lock_wait; if its holder is surely dead: drkit runbook vault-does-not-open",
+        "wait for it, or raise lock_wait; if you are sure that the process is dead: drkit runbook vault-does-not-open",
         frozenset({70, 71, 72, 73}),
     ),
     _Rule(
         errors.VaultUnreachable,
         "refused the login",
-        "check the vault's ssh.key and the far side's authorized_keys",
+        "check the vault's ssh.key and the server's authorized_keys",
         signs=("Permission denied (", "Too many authentication failures"),
     ),
     _Rule(
@@ -97,14 +97,14 @@ _RULES = (
     ),
     _Rule(
         errors.NoSuchPoint,
-        "does not hold an archive that it should",
-        "list what there is: drkit points; look at the vault: drkit verify",
+        "is missing an expected archive",
+        "list the points: drkit points; check the vault: drkit verify",
         frozenset({31}),
     ),
     _Rule(
         errors.NoRepository,
         "holds no Borg repository",
-        "check the path; the first `drkit backup` makes the repository",
+        "check the path; the first `drkit backup` creates the repository",
         frozenset({13, 15, 18}),
     ),
     _Rule(
@@ -133,11 +133,11 @@ _RULES = (
         ("MAC Authentication failed", "IntegrityError"),
     ),
 )
-"""What Borg's endings mean; the first that applies counts."""
+"""The first matching rule wins."""
 
 
 def read_log(stderr: str) -> str:
-    """The messages in a ``--log-json`` stream; lines that are not JSON (argument errors, ssh) are kept as they are."""
+    """Return the messages in ``--log-json`` output. Other lines (argument errors, ssh) are kept."""
     lines: list[str] = []
     for line in stderr.splitlines():
         try:
@@ -151,29 +151,24 @@ def read_log(stderr: str) -> str:
 
 
 def succeeded(status: int) -> bool:
-    """Whether Borg did what it was asked; warnings are for things that happened beside it."""
+    """Return whether an exit status means success, with or without warnings."""
     return status == 0 or status in WARNINGS
 
 
 def interpret(vault: str, url: str, status: int, stderr: str, *, own_disk_full: bool = False) -> errors.DrkitError:
-    """The error that fits a failed call.
+    """Return the error for a failed Borg call.
 
-    Args:
-        vault: the vault's name in the configuration.
-        url: its address.
-        status: Borg's exit status.
-        stderr: what it printed there.
-        own_disk_full: whether the state directory has next to no free space.
+    ``own_disk_full`` is whether the local state directory has almost no free space.
     """
-    words = read_log(stderr)
-    last = tail(_CRASH_REPORT.sub("", words))
+    log = read_log(stderr)
+    last_lines = tail(_CRASH_REPORT.sub("", log))
     # A failed write() names no file. Borg calls an error local if it did not come from the server.
-    is_local = own_disk_full or (url.startswith("ssh://") and "Local Exception" in words)
-    if _OWN_DISK.search(words) or (is_local and _NO_ROOM.search(words)):
+    is_local = own_disk_full or (url.startswith("ssh://") and "Local Exception" in log)
+    if _OWN_DISK.search(log) or (is_local and _NO_ROOM.search(log)):
         return errors.PreflightFailed(
-            f"this machine's disk is full, where Borg has its cache\n{last}", "make room here: df -h"
+            f"this machine's disk is full, so Borg cannot write its cache\n{last_lines}", "free some space: df -h"
         )
     for rule in _RULES:
-        if rule.applies(status, words):
-            return rule.error(f"vault {vault} ({url}) {rule.says}\n{last}".rstrip(), rule.hint)
-    return errors.DrkitError(f"vault {vault} ({url}): borg ended with status {status}\n{last}")
+        if rule.applies(status, log):
+            return rule.error(f"vault {vault} ({url}) {rule.says}\n{last_lines}".rstrip(), rule.hint)
+    return errors.DrkitError(f"vault {vault} ({url}): borg exited with status {status}\n{last_lines}")

@@ -1,4 +1,4 @@
-"""What Borg records about a repository on this machine, and how it is changed after a rollback.
+"""A vault's state on this machine: drkit's writer lock, Borg's cache, and their repair after a rollback.
 
 Borg 1 encrypts with AES-CTR. It takes the next free counter value (nonce) from the repository or from its security
 directory, whichever is higher (``borg/crypto/nonces.py``). A rollback resets the repository's value, and this machine

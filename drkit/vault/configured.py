@@ -1,4 +1,4 @@
-"""The vaults that a configuration names."""
+"""Construction of the vaults in ``drkit.yaml``."""
 
 from __future__ import annotations
 
@@ -16,12 +16,7 @@ if TYPE_CHECKING:
 
 
 def repository(vault: VaultConfig, *, pruning: bool = False) -> Repository:
-    """Where the vault's repository is and how Borg reaches it.
-
-    Args:
-        vault: it.
-        pruning: whether with the key that prunes, where there is one.
-    """
+    """Return a vault's connection settings. With ``pruning``, use its prune key if it has one."""
     ssh = vault.ssh
     if pruning and ssh.prune_key is not None:
         ssh = ssh.model_copy(update={"key": ssh.prune_key})
@@ -29,14 +24,10 @@ def repository(vault: VaultConfig, *, pruning: bool = False) -> Repository:
 
 
 def vaults(config: Config, *, pruning: bool = False) -> Named[BorgVault]:
-    """All of them by name, with their passphrases fetched; they are being connected to, and asked nothing yet.
-
-    Args:
-        config: names them.
-        pruning: see ``repository``.
+    """Fetch the passphrases, start connecting in the background, and return all vaults by name.
 
     Raises:
-        ConfigurationError: a passphrase is not where the configuration says.
+        ConfigurationError: a passphrase cannot be read.
     """
     opened = Named(
         {

@@ -1,4 +1,4 @@
-"""One ``borg create``: started at once or held back, fed through the gate, and ended by a verdict."""
+"""One ``borg create`` process: optionally started early, fed through the gate, then committed or aborted."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
     from drkit.vault.port import Stream
 
 STALL_SECONDS = 900.0
-"""How long a stream may stand still, once Borg has the repository's lock. Also the bound for a far side that died."""
+"""How long a stream may stall once Borg has the lock. Also bounds the wait for a dead server."""
 _END_SECONDS = 600.0
-"""For what Borg does after its last word: it saves its cache."""
+"""How long Borg may take to save its cache after printing its result."""
 
 
 class Hold:
-    """The drkit side of ``drkit.vault.hold``: a FIFO into which the two words are written."""
+    """The FIFO through which drkit sends two signals to ``drkit.vault.hold``."""
 
     def __init__(self, directory: Path, number: int) -> None:
         self.path = directory / f"hold-{number}"
         os.mkfifo(self.path, 0o600)
-        # Both ways, so that neither end waits for the other, and a word given early stays until it is read.
+        # O_RDWR, so that open() does not block and an early signal stays buffered until it is read.
         self._fifo = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
 
     def next(self) -> None:
-        """Give the first word, which lets ssh connect, or the second, which lets Borg speak."""
+        """Send the next signal. The first starts ssh; the second releases Borg's requests."""
         os.write(self._fifo, b"!")
 
     def close(self) -> None:
@@ -47,7 +47,7 @@ class Hold:
 
 @dataclass(frozen=True)
 class Ended:
-    """How the stream went: its size and SHA-256 where it came to its end, and whether it began at all."""
+    """Whether a transfer started, and its size and SHA-256 if it finished."""
 
     size: int
     sha256: str
@@ -66,55 +66,53 @@ class Creation:
         self._stdout: IO[bytes] = borg.stdout
 
     def alive(self) -> bool:
-        """Whether it can still be used."""
         return self.borg.poll() is None
 
     def feed(self, stream: Stream, progress: Callable[[int], None], lock_wait: float) -> tuple[Ended, bytes]:
-        """Hand over the stream, follow it to its end, give the verdict; returns how it went and what Borg printed.
+        """Transfer the stream, commit it if it is complete, and return the result and Borg's output.
 
         Args:
-            stream: what is stored.
-            progress: told of the bytes so far.
-            lock_wait: seconds that Borg waits for the repository's lock, before anything moves.
+            progress: called with the number of bytes so far.
+            lock_wait: seconds that Borg may wait for the repository's lock before the transfer starts.
 
         Raises:
-            ConnectionCut: nothing moved any more.
-            SourceFailed: the stream was not whole; nothing is kept.
+            ConnectionCut: the transfer stalled.
+            SourceFailed: the stream was incomplete; nothing was stored.
         """
         with suppress(ConnectionError):
             socket.send_fds(self._control, [b"fd"], [stream.fileno()])
         if self._hold is not None:
             self._hold.next()
-        ended = self._follow(stream, progress, lock_wait)
+        transfer = self._follow(stream, progress, lock_wait)
         ready, _, _ = select.select([self._stdout], [], [], STALL_SECONDS)
-        printed = self._stdout.read() if ready else b""
+        stdout = self._stdout.read() if ready else b""
         with suppress(Exception):
             self.borg.wait(_END_SECONDS)
-        return ended, printed
+        return transfer, stdout
 
     def close(self) -> None:
-        """End it, whatever it is doing; without a verdict nothing is kept."""
-        self._control.close()  # first, so that a gate without a verdict ends by itself
+        """Stop Borg. An uncommitted archive is discarded."""
+        self._control.close()  # first, so that a waiting gate exits by itself
         process.stop(self.borg)
         if self._hold is not None:
             self._hold.close()
 
     def _follow(self, stream: Stream, progress: Callable[[int], None], lock_wait: float) -> Ended:
-        patience, began = lock_wait + STALL_SECONDS, False
+        timeout, started = lock_wait + STALL_SECONDS, False
         with suppress(ConnectionError):
             while True:
-                self._control.settimeout(patience)
+                self._control.settimeout(timeout)
                 try:
                     report = self._control.recv(256)
-                except TimeoutError:
-                    raise ConnectionCut(f"nothing moved for {patience:.0f} s") from None
-                if not report:  # Borg and the gate are gone
+                except TimeoutError as error:
+                    raise ConnectionCut(f"made no progress for {timeout:.0f} s") from error
+                if not report:  # Borg and the gate have exited
                     break
-                patience, began = STALL_SECONDS, True
+                timeout, started = STALL_SECONDS, True
                 count, _, digest = report.decode().partition(" ")
                 progress(int(count))
                 if digest:
                     stream.finish()
                     self._control.send(gate.SEAL)
                     return Ended(int(count), digest, began=True)
-        return Ended(0, "", began)
+        return Ended(0, "", started)

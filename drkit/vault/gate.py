@@ -1,12 +1,11 @@
-"""The gate between a stream and ``borg create --content-from-command``; run by Borg, as a program of its own.
+"""The gate between a stream and ``borg create --content-from-command``, run by Borg as a separate program.
 
-Borg keeps what the gate prints only if the gate exits with 0, so the decision to keep it is one exit status, and it
-falls only after drkit has seen that the stream was whole. If drkit dies, at any instant, the gate's socket closes,
-the gate exits with 1 and Borg stores nothing.
+Borg keeps the gate's output only if the gate exits with 0, which happens only after drkit has confirmed that the stream
+is complete. If drkit dies at any instant, the socket closes, the gate exits with 1 and Borg stores nothing.
 
-The gate's stdin is a socket to drkit. It receives the descriptor to read from, reports the bytes so far, then their
-size and SHA-256, and waits for the verdict. Only the standard library, and only what starts fast: it is run with
-``python -I -S`` for every archive.
+The gate's stdin is a socket to drkit. It receives the file descriptor to read, reports progress, then size and SHA-256,
+and waits for the confirmation. It runs with ``python -I -S`` for every archive, so it imports only a few standard
+library modules and duplicates two helpers of ``drkit.sources.passing``.
 """
 
 import fcntl
@@ -20,11 +19,11 @@ SEAL = b"seal"
 REPORT_SECONDS = 0.2
 BLOCK = 1024 * 1024
 PIPE_BYTES = 1024 * 1024
-"""The most that Linux gives an unprivileged pipe (pipe(7)); fewer switches between the programs at its ends."""
+"""The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
 
 def widen(descriptor: int) -> None:
-    """Give a pipe more room, where it is a pipe and the system allows it."""
+    """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except (AttributeError, OSError):
@@ -32,13 +31,13 @@ def widen(descriptor: int) -> None:
 
 
 def write_all(descriptor: int, block: memoryview) -> None:
-    """Write the whole block."""
+    """Write the entire block, continuing after short writes."""
     while block:
         block = block[os.write(descriptor, block) :]
 
 
 def main() -> int:
-    """Copy, report, wait for the verdict. 0 seals the archive, anything else leaves nothing."""
+    """Copy the stream and wait for confirmation. Only exit status 0 commits the archive."""
     control = socket.socket(fileno=0)
     _, descriptors, _, _ = socket.recv_fds(control, 16, 1)
     if not descriptors:

@@ -1,12 +1,11 @@
-"""Holds back Borg's connection, and then what Borg says, until drkit gives the word; run by Borg in place of ssh.
+"""An ssh wrapper, run by Borg, that delays the connection and Borg's requests until drkit signals.
 
-Starting ``borg create``, its ssh and the far side's ``borg serve`` takes most of a second, in which a repository is
-only waited for. Started through this program the next one is ready while the one before still writes: Borg's first
-request, the one that takes the repository's lock, waits here.
+Starting ``borg create``, ssh and ``borg serve`` takes almost a second. With this wrapper, the next Borg starts while
+the previous one is still writing, and its first request, which locks the repository, waits here.
 
-``python -I -S hold.py FIFO ssh …``. The words are bytes in FIFO: the first starts ssh, once the connection that it
-shares is there; the second lets Borg speak. Only the standard library, and only what starts fast. If Borg ends before
-a word, so does this program, and ssh with it.
+Usage: ``python -I -S delayed_ssh.py FIFO ssh …``. The first byte in FIFO starts ssh, once the shared connection is up.
+The second releases Borg's requests. If Borg exits earlier, so do this program and ssh. For a fast start, it imports
+only a few standard library modules.
 """
 
 import os
@@ -19,16 +18,16 @@ BLOCK = 1024 * 1024
 
 
 def word(fifo: int) -> bool:
-    """Wait for a word; whether it came before Borg ended."""
+    """Wait for a byte in the FIFO. Return False if Borg exits first."""
     poll = select.poll()
     poll.register(fifo, select.POLLIN)
-    poll.register(sys.stdin.fileno(), 0)  # nothing but its other end's closing
+    poll.register(sys.stdin.fileno(), 0)  # report only a hang-up
     ready = dict(poll.poll())
     return bool(ready.get(fifo, 0) & select.POLLIN and os.read(fifo, 1))
 
 
 def relay(source: int, to: int) -> None:
-    """Move all that comes from one pipe into another, inside the kernel (splice(2))."""
+    """Copy one pipe into another inside the kernel (splice(2))."""
     with suppress(BrokenPipeError):
         while os.splice(source, to, BLOCK):
             pass
@@ -39,19 +38,19 @@ def main() -> int:
     fifo = os.open(sys.argv[1], os.O_RDONLY | os.O_NONBLOCK)
     if not word(fifo):
         return 1
-    reading, writing = os.pipe()
+    read_end, write_end = os.pipe()
     ssh = os.posix_spawnp(
         sys.argv[2],
         sys.argv[2:],
         os.environ,
-        file_actions=[(os.POSIX_SPAWN_DUP2, reading, 0)],
-        setsigdef=[signal.SIGPIPE],  # Python ignores it, and children would
+        file_actions=[(os.POSIX_SPAWN_DUP2, read_end, 0)],
+        setsigdef=[signal.SIGPIPE],  # Python ignores it, and ssh would inherit that
     )
-    os.close(reading)
-    os.close(sys.stdout.fileno())  # ssh's alone: Borg must see it end with ssh
+    os.close(read_end)
+    os.close(sys.stdout.fileno())  # Borg must see EOF when ssh exits
     if word(fifo):
-        relay(sys.stdin.fileno(), writing)
-    os.close(writing)
+        relay(sys.stdin.fileno(), write_end)
+    os.close(write_end)
     return os.waitstatus_to_exitcode(os.waitpid(ssh, 0)[1])
 
 

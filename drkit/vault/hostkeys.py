@@ -1,4 +1,4 @@
-"""Host keys of the vault: what the far side offers, what is pinned, and accepting exactly one that was compared."""
+"""SSH host keys: scanning, pinning in known_hosts, and the OpenSSH options that enforce them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _KEY_LINE_FIELDS = 3
 
 @dataclass(frozen=True)
 class HostKey:
-    """One line of known_hosts: the host's name there, the key's type and the key (base64)."""
+    """One line of known_hosts: host name, key type and base64 key."""
 
     host: str
     kind: str
@@ -29,7 +29,7 @@ class HostKey:
 
     @property
     def fingerprint(self) -> str:
-        """As OpenSSH prints it: ``SHA256:…``."""
+        """The fingerprint in OpenSSH's format, ``SHA256:…``."""
         digest = hashlib.sha256(base64.b64decode(self.key)).digest()
         return "SHA256:" + base64.b64encode(digest).decode().rstrip("=")
 
@@ -40,7 +40,7 @@ class HostKey:
 
 
 def parse(text: str) -> tuple[HostKey, ...]:
-    """The keys in ``ssh-keyscan`` or ``ssh-keygen -F`` output; comments and what is malformed are passed over."""
+    """Parse ``ssh-keyscan`` or ``ssh-keygen -F`` output, skipping comments and malformed lines."""
     keys = []
     for line in text.splitlines():
         fields = line.split()
@@ -59,24 +59,24 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 
 def offered(url: str) -> tuple[HostKey, ...]:
-    """The keys that the far side offers now; none where it cannot be asked."""
+    """Return the keys that the host offers; none if it is unreachable."""
     host, port = _host_and_port(url)
     try:
-        done = process.run(["ssh-keyscan", "-T", "10", "-p", str(port), host], deadline=_SCAN_SECONDS)
+        result = process.run(["ssh-keyscan", "-T", "10", "-p", str(port), host], deadline=_SCAN_SECONDS)
     except (OSError, process.DeadlineExceeded):
         return ()
-    return parse(done.stdout.decode(errors="replace"))
+    return parse(result.stdout.decode(errors="replace"))
 
 
 def pinned(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
-    """The keys that known_hosts has for the host."""
+    """Return the host's keys in known_hosts."""
     host, port = _host_and_port(url)
-    name = host if port == 22 else f"[{host}]:{port}"  # noqa: PLR2004 - SSH's own port, which known_hosts leaves out
+    name = host if port == 22 else f"[{host}]:{port}"  # noqa: PLR2004 - known_hosts omits the default port
     file = _known_hosts(ssh)
     if not file.exists():
         return ()
-    done = process.run(["ssh-keygen", "-F", name, "-f", str(file)], deadline=_SCAN_SECONDS)
-    return parse(done.stdout.decode(errors="replace"))
+    result = process.run(["ssh-keygen", "-F", name, "-f", str(file)], deadline=_SCAN_SECONDS)
+    return parse(result.stdout.decode(errors="replace"))
 
 
 def _known_hosts(ssh: VaultSsh) -> Path:
@@ -84,35 +84,35 @@ def _known_hosts(ssh: VaultSsh) -> Path:
 
 
 def explain(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
-    """The error for a key that is unknown or changed: both fingerprints, and the command that accepts the new one."""
-    now, before = offered(url), pinned(url, ssh)
-    known = {key.kind: key for key in before}
-    shown = [f"  offered now: {key.fingerprint} ({key.kind})" for key in now]
-    shown += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in before]
-    what = "has changed" if known else "is unknown"
-    new = next((key for key in now if key.kind == "ssh-ed25519"), now[0] if now else None)
+    """Return the error for an unknown or changed key, with fingerprints and the command to accept it."""
+    scanned, recorded = offered(url), pinned(url, ssh)
+    known = {key.kind: key for key in recorded}
+    lines = [f"  offered now: {key.fingerprint} ({key.kind})" for key in scanned]
+    lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
+    problem = "has changed" if known else "is unknown"
+    new = next((key for key in scanned if key.kind == "ssh-ed25519"), scanned[0] if scanned else None)
     hint = "compare the fingerprint with the one that the provider shows"
     if known:
         hint += "; a changed key can be an attack"
     if new is not None:
         hint += f"; if it is right: drkit check --accept-host-key {new.fingerprint}"
-    return HostKeyError("\n".join([f"vault {vault} ({url}): the host key {what} ({_known_hosts(ssh)})", *shown]), hint)
+    return HostKeyError("\n".join([f"vault {vault} ({url}): the host key {problem} ({_known_hosts(ssh)})", *lines]), hint)
 
 
 def accept(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
-    """Pin the offered key that has this fingerprint, in place of those that known_hosts has for the host.
+    """Replace the host's keys in known_hosts with the offered key that has this fingerprint.
 
     Raises:
         VaultUnreachable: the host offers no key now.
-        HostKeyError: it offers others; nothing is changed.
+        HostKeyError: no offered key has this fingerprint; nothing was changed.
         ConfigurationError: known_hosts cannot be written.
     """
-    now = offered(url)
-    if not now:
+    scanned = offered(url)
+    if not scanned:
         raise VaultUnreachable(f"{url}: the host offers no key", "check address, port and network")
-    key = next((key for key in now if key.fingerprint == fingerprint), None)
+    key = next((key for key in scanned if key.fingerprint == fingerprint), None)
     if key is None:
-        listed = ", ".join(f"{key.fingerprint} ({key.kind})" for key in now)
+        listed = ", ".join(f"{key.fingerprint} ({key.kind})" for key in scanned)
         raise HostKeyError(f"{url} does not offer {fingerprint} but {listed}", "nothing was changed")
     file = _known_hosts(ssh)
     try:
@@ -122,5 +122,5 @@ def accept(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
         with file.open("a", encoding="utf-8") as lines:
             lines.write(key.line + "\n")
     except OSError as error:
-        raise ConfigurationError(f"{file}: cannot be written: {error.strerror}") from None
+        raise ConfigurationError(f"{file}: cannot be written: {error.strerror}") from error
     return key

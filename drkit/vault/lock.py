@@ -21,17 +21,17 @@ _HOST_ID = "BORG_HOST_ID"
 
 @contextmanager
 def hold(vault: Vault, doing: str, wait: float, reporter: Reporter) -> Iterator[None]:
-    """Hold ``vault`` for a ``with`` body, after waiting up to ``wait`` seconds for another holder.
+    """Lock a vault against other writers on this machine. The lock is released if the process dies.
 
     Raises:
-        VaultLocked: it is still held then.
+        VaultLocked: another process still holds the lock after ``wait`` seconds.
     """
     with state.exclusive(
         _name(vault),
         doing,
         wait,
         lambda holder: VaultLocked(
-            f"vault {vault.name} is in use by {holder}", "wait for it to end, or raise lock_wait"
+            f"vault {vault.name} is in use by {holder}", "wait for it to finish, or raise lock_wait"
         ),
         lambda holder: reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}"),
     ):
@@ -40,10 +40,10 @@ def hold(vault: Vault, doing: str, wait: float, reporter: Reporter) -> Iterator[
 
 
 def clear_dead(vault: Vault) -> None:
-    """Do away with what ``hold`` would, where nobody holds ``vault``: for those who only read it."""
+    """Remove stale Borg cache locks for a reader, which does not call ``acquire_vault_lock``."""
     if _HOST_ID in os.environ:
-        held = state.exclusive(_name(vault), "clearing dead locks", 0, VaultLocked, lambda _: None)
-        with suppress(VaultLocked), held:  # where there is a holder it has done that, and is alive
+        lock = state.exclusive(_name(vault), "clearing dead locks", 0, VaultLocked, lambda _: None)
+        with suppress(VaultLocked), lock:  # a live holder has already removed them
             _clear(vault)
 
 
@@ -52,24 +52,19 @@ def _name(vault: Vault) -> str:
 
 
 def cache_of(identity: str) -> Path:
-    """Where Borg keeps its cache of a vault.
-
-    Args:
-        identity: see ``Vault.identity``.
-    """
+    """Return Borg's cache directory for the vault with this ``Vault.identity``."""
     return state.state_dir() / "borg" / ".cache" / "borg" / identity
 
 
 def _clear(vault: Vault) -> None:
-    """Remove the locks of pods that are no more from Borg's cache. Only for the holder of drkit's own lock.
+    """Remove the locks that other pods left in Borg's cache. The caller must hold drkit's lock.
 
-    Borg clears those of dead processes of its own host, by their number. In pods numbers begin anew, and another
-    process or thread has it soon: so each pod is a host to Borg, and what another one left is judged here. The lock in
-    the repository is not touched: that one is held by the Borg on the far side.
+    Borg detects stale locks of its own host by PID, but pods reuse PIDs. Each pod therefore has its own Borg host id,
+    and drkit removes the locks of the others. The repository lock belongs to ``borg serve`` and is not touched.
     """
-    own = os.environ.get(_HOST_ID)
+    host_id = os.environ.get(_HOST_ID)
     for lock in cache_of(vault.identity).glob("*/lock.exclusive/*"):
-        if own and lock.name.rpartition(".")[0] != own:
+        if host_id and lock.name.rpartition(".")[0] != host_id:
             with suppress(OSError):
                 lock.unlink()
                 lock.parent.with_name("lock.roster").unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""One SSH connection for all of a run's calls: Borg connects anew for each, and a handshake costs half a second."""
+"""One shared SSH connection for all Borg calls of a run, because each handshake takes half a second."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _SSH_FAILED = 255
 """ssh's own exit status, as opposed to that of what it ran (ssh, "EXIT STATUS")."""
 _SOCKET = "ssh"
 _LONGEST_SOCKET_PATH = 90
-"""A Unix socket's path ends at 108 bytes, and ssh adds some while it makes one."""
+"""Unix socket paths are limited to 108 bytes, and ssh appends a temporary suffix."""
 
 
 class Multiplexer:
-    """Keeps a connection open that ssh shares (ssh_config, ControlMaster). Without it everything works, more slowly."""
+    """An SSH master connection (ssh_config, ControlMaster). If it fails, each call connects by itself."""
 
     def __init__(self, url: str, ssh: VaultSsh) -> None:
         parts = urlsplit(url)
@@ -48,7 +48,7 @@ class Multiplexer:
         self._holds = itertools.count(1)
 
     def shell(self) -> str:
-        """The SSH command line to use now; the first call makes the connection that the others share."""
+        """Return the SSH command for Borg. The first call opens the shared connection."""
         with self._lock:
             if self._master is None:
                 self._start()
@@ -57,47 +57,46 @@ class Multiplexer:
             return self._sharing(self._socket)
 
     def held(self) -> tuple[str, Hold]:
-        """An SSH command line that waits for two words, and what gives them; the connection need not be there yet.
+        """Return a delayed SSH command and its control, without waiting for the shared connection.
 
-        Where it comes to nothing, ssh makes one of its own (ssh_config, ControlPath), and says what is wrong.
+        If that connection fails, ssh opens its own (ssh_config, ControlPath) and reports the error.
         """
         with self._directory_lock:
             directory = self._workspace()
-            hold = Hold(directory, next(self._holds))
-        holding = shlex.join([sys.executable, "-I", "-S", hold_program.__file__, str(hold.path)])
-        return f"{holding} {self._sharing(directory / _SOCKET)}", hold
+            delay = Hold(directory, next(self._holds))
+        wrapper = shlex.join([sys.executable, "-I", "-S", hold_program.__file__, str(delay.path)])
+        return f"{wrapper} {self._sharing(directory / _SOCKET)}", delay
 
     def complaint(self) -> str:
-        """What ssh says of a connection of its own, and nothing where it can be made.
+        """Try a new connection and return ssh's error, or an empty string on success.
 
-        Borg may end before it has read why ssh did.
+        Borg may exit before it has read the reason from ssh.
         """
         argv = [*shlex.split(self._plain), *self._target, "true"]
         try:
-            done = process.run(argv, deadline=2 * borg_command.CONNECT_SECONDS, env=process.clean_environment())
+            result = process.run(argv, deadline=2 * borg_command.CONNECT_SECONDS, env=process.clean_environment())
         except process.DeadlineExceeded:
             return ""
-        return done.stderr if done.status == _SSH_FAILED else ""
+        return result.stderr if result.status == _SSH_FAILED else ""
 
     def begin(self) -> None:
-        """Start connecting, in the background."""
         threading.Thread(target=self._connect, name="connect", daemon=True).start()
 
     def _connect(self) -> None:
-        with suppress(RuntimeError, KeyboardInterrupt):  # drkit ends already, and starts nothing any more
+        with suppress(RuntimeError, KeyboardInterrupt):  # drkit is shutting down
             self.shell()
 
     def _start(self) -> None:
         with self._directory_lock:
             socket = self._workspace() / _SOCKET
         argv = [*shlex.split(self._plain), "-M", "-N", "-S", str(socket), *self._target]
-        # Its complaints are those of the plain connection that is tried next, which reports them.
+        # Errors are discarded here, because the unshared connection that is tried next reports them.
         self._master = process.spawn(
             argv, env=process.clean_environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
-        until = time.monotonic() + borg_command.CONNECT_SECONDS
-        while not socket.exists() and self._master.poll() is None and time.monotonic() < until:
-            time.sleep(0.005)  # ssh says nowhere when it is ready, other than by making its socket
+        deadline = time.monotonic() + borg_command.CONNECT_SECONDS
+        while not socket.exists() and self._master.poll() is None and time.monotonic() < deadline:
+            time.sleep(0.005)  # the socket is the only sign that ssh is ready
         if socket.exists() and len(str(socket)) < _LONGEST_SOCKET_PATH:
             self._socket = socket
 
@@ -111,7 +110,7 @@ class Multiplexer:
         return self._directory
 
     def close(self) -> None:
-        """End the connection, or the attempt to make one."""
+        """Close the connection, or cancel the attempt to open it."""
         if self._master is not None:
             process.stop(self._master)
         self._cleanup.close()

@@ -10,20 +10,15 @@ V = TypeVar("V")
 
 
 class Named(dict[str, V]):
-    """Those that the configuration names."""
+    """Vaults by name. An unknown name, which an old point may refer to, raises ``ConfigurationError``."""
 
     def __missing__(self, name: str) -> Never:
-        """Refuse another one.
-
-        Raises:
-            ConfigurationError: always.
-        """
-        raise not_configured(name, "what is asked for")
+        raise not_configured(name, "the requested data")
 
 
 def not_configured(vault: str, holds: str) -> ConfigurationError:
-    """Why something cannot be read that is in a vault which the configuration does not name."""
+    """Return the error for data that exists only in a vault that is no longer configured."""
     return ConfigurationError(
-        f"vault {vault} alone has {holds}, and drkit.yaml does not name it any more",
-        f"put vaults.{vault} back, with the address and the passphrase that it had",
+        f"only vault {vault} has {holds}, but it is no longer in drkit.yaml",
+        f"add vaults.{vault} again, with its original address and passphrase",
     )

@@ -1,4 +1,4 @@
-"""The port: what drkit asks of a vault, and the plain values that go through it."""
+"""The ``Vault`` interface and its value types."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Archive:
-    """One archive in the vault's index: its name and Borg's id for it (hex; it changes with any of its content)."""
+    """An archive's name and Borg id (a hex hash of its content)."""
 
     name: str
     archive_id: str
@@ -20,7 +20,7 @@ class Archive:
 
 @dataclass(frozen=True)
 class StoredArchive:
-    """What was stored: the archive, the stream's size in bytes, its SHA-256 (hex), and the bytes new to the vault."""
+    """A new archive, the size and SHA-256 (hex) of its stream, and the bytes added to the vault."""
 
     archive: Archive
     size: int
@@ -29,71 +29,71 @@ class StoredArchive:
 
 
 class Stream(Protocol):
-    """Bytes on their way into the vault. Nothing is sealed unless ``finish`` returned."""
+    """The data to store in an archive. Nothing is committed unless ``finish`` returns."""
 
     def fileno(self) -> int:
-        """The descriptor to read from, to its end."""
+        """Return the file descriptor to read until EOF."""
         ...
 
     def finish(self) -> None:
-        """Called at the end of the bytes, before they are sealed.
+        """Confirm that the data is complete. Called after EOF and before the commit.
 
         Raises:
-            SourceFailed: what was read is not the whole; the vault then keeps none of it.
+            SourceFailed: the data is incomplete; the vault discards it.
         """
         ...
 
 
 class Reader(Protocol):
-    """Bytes on their way out of the vault."""
+    """The content of an archive."""
 
     def read(self, size: int) -> bytes:
-        """Up to ``size`` bytes; empty at the end.
+        """Return up to ``size`` bytes, or no bytes at the end.
 
         Raises:
-            DrkitError: the archive is damaged or the vault went away; seen at the latest at the end.
+            DrkitError: the archive is damaged or the connection was lost. Raised at EOF at the latest.
         """
         ...
 
 
 class Vault(Protocol):
-    """A place for archives. Every method raises the ``DrkitError`` that fits what went wrong."""
+    """A store for archives. Every method raises a ``DrkitError`` on failure."""
 
     @property
     def name(self) -> str:
-        """The name in the configuration: ``cluster`` or ``databases``."""
+        """The name in the configuration, such as ``cluster`` or ``databases``."""
         ...
 
     @property
     def identity(self) -> str:
-        """A short stable name of the place, fit for a file name: for locks and records."""
+        """A short, stable id of the vault's address, used in the names of lock and state files."""
         ...
 
     def create(self) -> bool:
-        """Make the repository unless there is one; whether it was made."""
+        """Create the repository unless it exists, and return whether it was created."""
         ...
 
     def archives(self) -> tuple[Archive, ...]:
-        """All archives, oldest first.
+        """Return all archives, oldest first.
 
         Raises:
-            NoRepository: the place answers and holds none.
+            NoRepository: the address is reachable but has no repository.
         """
         ...
 
     def comments(self, names: Iterable[str]) -> Mapping[str, str]:
-        """The comment of each named archive, by name; names that are not there are left out."""
+        """Return the comments of the named archives, omitting archives that do not exist."""
         ...
 
     def prepare(self, name: str, *, file_name: str) -> None:
-        """Start what can be started of a later ``store`` without a comment, while others are stored.
+        """Do the start-up work for a later ``store`` without a comment, while other archives are stored.
 
-        It takes no lock, and what is prepared and never stored leaves nothing.
+        Preparing takes no lock, and an archive that is never stored leaves nothing behind.
         """
         ...
 
     def drop_prepared(self) -> None:
-        """End what was prepared and is not wanted any more."""
+        """Discard prepared archives that were not stored."""
         ...
 
     def store(
@@ -105,33 +105,28 @@ class Vault(Protocol):
         comment: str = "",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Store a stream as an archive of one file: wholly, or not at all.
+        """Atomically store a stream as an archive with one file.
 
-        Args:
-            name: the archive's name.
-            stream: where the bytes come from.
-            file_name: the name of the file in the archive.
-            comment: kept with the archive and read by ``comments``.
-            progress: told the number of bytes so far, now and then.
+        ``progress`` is called periodically with the number of bytes so far.
         """
         ...
 
     def open(self, name: str) -> AbstractContextManager[Reader]:
-        """The content of an archive's files, one after the other."""
+        """Open the concatenated contents of an archive's files. Leaving the context stops the transfer."""
         ...
 
     def delete(self, names: Sequence[str]) -> None:
-        """Remove archives in the given order; those that are not there are no error. Frees no room yet."""
+        """Remove archives in the given order, ignoring missing ones. Only ``compact`` frees the space."""
         ...
 
     def compact(self) -> None:
-        """Free the room of what was deleted."""
+        """Free the space of deleted archives."""
         ...
 
     def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
         """Read the whole repository and every archive's metadata.
 
         Raises:
-            VerificationFailed: something is damaged.
+            VerificationFailed: the repository is damaged.
         """
         ...

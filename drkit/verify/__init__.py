@@ -1,1 +1,1 @@
-"""``drkit verify``: is what the vaults hold what was sealed, and can it be restored."""
+"""Verification that the vaults hold what was sealed and that it can be restored."""

@@ -1,4 +1,4 @@
-"""Track when the contents of each archive were last read, and choose what a verification reads next.
+"""Verification results over time: open problems, when each archive was last read, and what to read next.
 
 ``borg check`` compares only CRCs, which the owner of the storage can correct; reading authenticates every chunk.
 
@@ -96,7 +96,6 @@ def choose(reads: Sequence[LastRead], now: datetime, within: float) -> list[Poin
 
     Args:
         reads: newest point first.
-        now: the current time.
         within: the period less the lead time.
     """
     newest = {read.source.name: read for read in reversed(reads)}
@@ -127,7 +126,7 @@ def measure(reads: Sequence[LastRead], now: datetime, period: float) -> Coverage
 
 
 def load_log(cluster: str) -> dict[str, str]:
-    """Return this machine's log: a time or ``DAMAGED`` for each ``key``."""
+    """Return this machine's log: a time or ``DAMAGED`` for each ``read_log_key``."""
     return state.read_strings(_file(cluster))
 
 

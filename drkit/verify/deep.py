@@ -33,14 +33,11 @@ _BLOCK = 256 * 1024
 
 
 def restore(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) -> list[str]:
-    """Restore ``source`` into ``scratch``, which is untrusted afterwards, and compare.
-
-    Returns:
-        What is not as it should be, as sentences; empty where everything is.
+    """Restore ``source`` into ``scratch``, which is untrusted afterwards, and return the differences.
 
     Raises:
-        PreflightFailed: the scratch server lacks an extension, or a program is missing.
-        VerificationFailed: the archive is not what was sealed, or cannot be restored.
+        PreflightFailed: an extension, a locale or a program is missing.
+        VerificationFailed: the archive does not match its descriptor, or cannot be restored.
     """
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
@@ -61,32 +58,32 @@ def _database(vault: Vault, source: SourceEntry, scratch: Scratch, task: Task) -
     with scratch.dsn("postgres").connect() as server:
         _see_extensions(server, source)
         _make_roles(server, source.details["roles"])
-        lacks = create(server, name, source.details)
+        locale_error = create(server, name, source.details)
     pg_restore = scratch.client("pg_restore")
     try:
         archived = _load(vault, source, pg_restore, scratch, name, task)
     except RestoreFailed as error:
-        if lacks:
+        if locale_error:
             raise PreflightFailed(
-                f"{source.name}: the scratch PostgreSQL lacks the original's locale, and without it the dump is not"
-                f" loaded: {lacks}; {error.message}",
+                f"{source.name}: cannot load the dump because the scratch PostgreSQL is missing the original's"
+                f" locale: {locale_error}; {error.message}",
                 "install the locale (locale-gen), or name an image that has it in postgresql.scratch_image",
-            ) from None
-        raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from None
+            ) from error
+        raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from error
     with target.connect() as connection:
         proof.settle(connection)
         content = any("checksum" in table for table in source.details["proof"]["tables"].values())
-        found = {**proof.take(PsycopgSession(connection), content=content), **proof.take_sequences(connection)}
-    wrong = proof.differences(source.details["proof"], found)
+        actual = {**proof.take(PsycopgSession(connection), content=content), **proof.take_sequences(connection)}
+    problems = proof.differences(source.details["proof"], actual)
     restored = _server_script(scratch, source, name, scratch.client("pg_dump"))
-    return wrong + script.differences(archived, restored)
+    return problems + script.differences(archived, restored)
 
 
 def create(server: psycopg.Connection[tuple[Any, ...]], name: str, details: Mapping[str, Any]) -> str:
-    """Make the scratch database as the original was: constraints and partitions may depend on its locale.
+    """Create the database with its original locale, on which constraints and partitions may depend.
 
     Returns:
-        What the server said where it does not have that locale, and the database has ``C``; else nothing.
+        The server's error if the locale ``C`` had to be used instead; otherwise an empty string.
     """
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
@@ -94,8 +91,8 @@ def create(server: psycopg.Connection[tuple[Any, ...]], name: str, details: Mapp
     try:
         server.execute(properties.creation(name, encoding, details["properties"]))
     except psycopg.Error as error:
-        plain = {"collate": "C", "ctype": "C", "provider": "libc", "locale": None}
-        server.execute(properties.creation(name, encoding, plain))
+        c_locale = {"collate": "C", "ctype": "C", "provider": "libc", "locale": None}
+        server.execute(properties.creation(name, encoding, c_locale))
         return str(error).partition("\n")[0]
     return ""
 
@@ -105,25 +102,25 @@ def _see_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceE
     missing = sorted(set(source.details["versions"]["extensions"]) - available)
     if missing:
         raise PreflightFailed(
-            f"{source.name}: the scratch PostgreSQL lacks the extensions {', '.join(missing)}",
+            f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
             "install their packages for this version; for a container, name an image in postgresql.scratch_image",
         )
 
 
 def _make_roles(server: psycopg.Connection[tuple[Any, ...]], wanted: Iterable[str]) -> None:
-    """Roles own things and are granted things: those of the original server, without the right to log in.
+    """Create the original server's roles without login, so that ownership and grants can be restored.
 
-    Superusers all of them, as some were there: refreshing a materialized view takes its owner's rights.
+    All are superusers, as some may have been: refreshing a materialized view uses its owner's privileges.
     """
     from psycopg import sql  # noqa: PLC0415 - see Dsn.connect
 
-    there = {str(name) for (name,) in server.execute("select rolname from pg_catalog.pg_roles")}
-    for role in sorted(set(wanted) - there):
+    existing = {str(name) for (name,) in server.execute("select rolname from pg_catalog.pg_roles")}
+    for role in sorted(set(wanted) - existing):
         server.execute(sql.SQL("create role {} superuser nologin").format(sql.Identifier(role)))
 
 
 class _Digesting:
-    """Reads a program's data script in a thread and digests it."""
+    """A thread that digests the data script that a program prints."""
 
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream = stream
@@ -136,7 +133,7 @@ class _Digesting:
         try:
             while block := self._stream.read(_BLOCK):
                 self._digester.feed(block)
-        except Exception as error:  # noqa: BLE001 - carried to result(), which raises it where it can be acted on
+        except Exception as error:  # noqa: BLE001 - raised again by result()
             self._error = error
 
     def result(self) -> dict[str, script.Digest]:
@@ -154,24 +151,24 @@ def _load(
     target = scratch.dsn(name)
     if dump_format == CUSTOM:
         with ExitStack() as sinks:
-            loading = sinks.enter_context(load.loader(pg_restore, target))
-            writing = sinks.enter_context(load.to_script(pg_restore, process.clean_environment()))
-            assert writing.child.stdout is not None  # noqa: S101 - asked for
-            digesting = _Digesting(writing.child.stdout)
+            database_sink = sinks.enter_context(load.loader(pg_restore, target))
+            script_sink = sinks.enter_context(load.to_script(pg_restore, process.clean_environment()))
+            assert script_sink.child.stdout is not None  # noqa: S101 - started with a pipe
+            digester = _Digesting(script_sink.child.stdout)
 
             def write(block: bytes) -> None:
-                loading.write(block)
-                writing.write(block)
+                database_sink.write(block)
+                script_sink.write(block)
 
             feed(vault, source, write, task)
-            writing.finish()
-            archived = digesting.result()
-            loading.finish()
+            script_sink.finish()
+            archived = digester.result()
+            database_sink.finish()
         return archived
     if dump_format != DIRECTORY:
         raise VerificationFailed(f"{source.name}: unknown dump format {dump_format}")
     with unpacked(vault, source, scratch.dumps, task) as dump:
-        # Who reads it may be the server's user; the directory around it is private.
+        # pg_restore may run as the server's user. The enclosing directory is private.
         process.run(["chmod", "--recursive", "a+rX", str(dump.parent)], deadline=load.DEADLINE)
         load.directory(pg_restore, target, dump)
         return _digest(
@@ -184,7 +181,7 @@ def _load(
 def _server_script(
     scratch: Scratch, source: SourceEntry, name: str, pg_dump: Sequence[str]
 ) -> dict[str, script.Digest]:
-    """The restored database's data, written under the settings under which the archive was."""
+    """Dump and digest the restored data with the session settings of the original dump."""
     with libpq_environment(scratch.dsn(name)) as (env, _):
         session: dict[str, str] = source.details["session"]
         env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in session.items())
@@ -194,10 +191,10 @@ def _server_script(
 def _digest(name: str, argv: list[str], env: dict[str, str]) -> dict[str, script.Digest]:
     sink = Sink(argv, env, output=True, name=name)
     try:
-        assert sink.child.stdout is not None  # noqa: S101 - asked for
-        digesting = _Digesting(sink.child.stdout)
-        found = digesting.result()
+        assert sink.child.stdout is not None  # noqa: S101 - started with a pipe
+        digester = _Digesting(sink.child.stdout)
+        digests = digester.result()
         sink.finish()
     finally:
         sink.stop()
-    return found
+    return digests

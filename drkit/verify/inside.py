@@ -1,4 +1,8 @@
-"""Deep verification of what is no database: each archive is opened, and what it holds compared with its descriptor."""
+"""Deep verification of one source.
+
+A database or a role dump is restored into a scratch PostgreSQL server and compared with the archive. Every other
+archive is parsed, and its contents are compared with the fingerprint in the descriptor.
+"""
 
 from __future__ import annotations
 
@@ -27,80 +31,76 @@ if TYPE_CHECKING:
 
 _BLOCK = 256 * 1024
 _SHOWN = 20
-"""How many refused objects are named."""
 
 
 @dataclass(frozen=True)
 class Seen:
-    """What is wrong, as sentences, and what a user may want to know though it is not."""
+    """The problems and informational notes about an archive's contents."""
 
     wrong: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 
 
 def look(vault: Vault, source: SourceEntry, api: Api | None) -> Seen | None:
-    """Open an archive and compare; nothing for kinds of which only the bytes can be compared.
+    """Compare an archive's contents with its descriptor entry. Return None for other kinds of source.
 
-    Args:
-        vault: where it is.
-        source: as the descriptor has it.
-        api: a cluster on which every object of the manifests is tried as a dry run.
+    If ``api`` is given, manifests are also applied to that cluster as a dry run.
 
     Raises:
-        VerificationFailed: it is not what was sealed.
+        VerificationFailed: the archive does not match its descriptor.
     """
-    looker = _LOOKERS.get(source.kind)
-    return looker(vault, source, api) if looker else None
+    check = _LOOKERS.get(source.kind)
+    return check(vault, source, api) if check else None
 
 
 def _manifests(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:
     with open_checked(vault, source) as reader:
-        found = exports.objects(reader.read, source.details)
+        exported = exports.objects(reader.read, source.details)
         if api is None:
-            for _ in found:
+            for _ in exported:
                 pass
             return Seen()
-        tried = rehearse(api, exports.wished(found))
-    refused = [f"{api.server} refuses {each.kind} {each.namespace}/{each.name}: {each.why}" for each in tried.refused]
-    notes = [f"{source.name}: {tried.taken} objects are accepted by {api.server}"]
-    if tried.untried:
-        notes.append(f"{source.name}: {len(tried.untried)} could not be tried: their namespace or kind is not there")
+        result = rehearse(api, exports.wished(exported))
+    refused = [f"{api.server} refuses {item.kind} {item.namespace}/{item.name}: {item.why}" for item in result.refused]
+    notes = [f"{source.name}: {result.taken} objects are accepted by {api.server}"]
+    if result.untried:
+        notes.append(f"{source.name}: {len(result.untried)} objects skipped: their namespace or kind does not exist")
     return Seen(tuple(first_lines(refused, _SHOWN)), tuple(notes))
 
 
-def _topology(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - one signature for all kinds
+def _topology(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - shared signature
     blocks: list[bytes] = []
     feed(vault, source, blocks.append)
     try:
         counts = topologies.details(json.loads(b"".join(blocks)))["counts"]
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no topology") from None
-    sealed = source.details.get("counts")
-    return Seen() if counts == sealed else Seen((f"it has {counts}; sealed were {sealed}",))
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no topology") from error
+    expected = source.details.get("counts")
+    return Seen() if counts == expected else Seen((f"found {counts}, expected {expected}",))
 
 
-def _datastore(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
-    with open_checked(vault, source) as whole:
+def _datastore(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - shared signature
+    with open_checked(vault, source) as reader:
         if source.details.get("datastore") == Kind.SQLITE:
-            found = asdict(sqlite.facts(whole, Path(gettempdir())))
+            actual = asdict(sqlite.facts(reader, Path(gettempdir())))
         else:
-            found = asdict(status.facts(whole))
-        while whole.read(_BLOCK):
+            actual = asdict(status.facts(reader))
+        while reader.read(_BLOCK):
             pass
-    found = {name: list(value) if isinstance(value, tuple) else value for name, value in found.items()}
-    return Seen(tuple(status.differences({name: source.details.get(name) for name in found}, found)))
+    actual = {name: list(value) if isinstance(value, tuple) else value for name, value in actual.items()}
+    return Seen(tuple(status.differences({name: source.details.get(name) for name in actual}, actual)))
 
 
-def _server_files(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
+def _server_files(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - shared signature
     with open_checked(vault, source) as reader:
-        found = files.listing(reader)
-    return Seen(tuple(files.differences(source.details.get("files", {}), found)))
+        actual = files.listing(reader)
+    return Seen(tuple(files.differences(source.details.get("files", {}), actual)))
 
 
-def _volume(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - see _topology
+def _volume(vault: Vault, source: SourceEntry, api: Api | None) -> Seen:  # noqa: ARG001 - shared signature
     with open_checked(vault, source) as reader:
-        found = volume_files.listing(reader).details()
-    return Seen(tuple(status.differences({name: source.details.get(name) for name in found}, found)))
+        actual = volume_files.listing(reader).details()
+    return Seen(tuple(status.differences({name: source.details.get(name) for name in actual}, actual)))
 
 
 _LOOKERS: dict[str, Callable[[Vault, SourceEntry, Api | None], Seen]] = {

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Wrong:
-    """Something that is not as it was sealed: what, when that was found (RFC 3339, UTC), and whether by a restore."""
+    """A verification failure, its time (RFC 3339, UTC), and whether a deep verification found it."""
 
     text: str
     at: str
@@ -28,39 +28,36 @@ class Wrong:
 def after(
     before: Mapping[str, Wrong], items: Iterable[Finding], at: str, *, deep: bool, point: str = ""
 ) -> dict[str, Wrong]:
-    """What is known to be wrong after a verification. Pure.
+    """Return the known problems after a verification. A problem stays until its subject passes.
 
     Args:
-        before: what was, by what was looked at.
-        items: what was looked at now.
-        at: the time, RFC 3339 in UTC.
-        deep: whether it was by restores.
-        point: the only point that was looked at; left out where all were.
+        before: the earlier problems, by subject.
+        point: the only point that was verified; empty if all were.
     """
-    seen = {f"{point} {item.what}".strip(): item.wrong for item in items}
-    # All of it says what there is: a point that has gone since has nothing wrong any more.
-    left = {key: each for key, each in before.items() if key not in seen and (point or (each.deep and not deep))}
-    return left | {key: Wrong("; ".join(wrong), at, deep) for key, wrong in seen.items() if wrong}
+    checked = {f"{point} {item.what}".strip(): item.wrong for item in items}
+    # Verifying all points also clears the problems of pruned points, but only a deep run clears deep problems.
+    remaining = {key: problem for key, problem in before.items() if key not in checked and (point or (problem.deep and not deep))}
+    return remaining | {key: Wrong("; ".join(messages), at, deep) for key, messages in checked.items() if messages}
 
 
 def note(cluster: str, items: Iterable[Finding], at: str, *, deep: bool, point: str = "") -> None:
-    """Remember what came of a verification; see ``after``."""
+    """Record the results of a verification; see ``merge_known_problems``."""
     write(cluster, after(read(cluster), items, at, deep=deep, point=point))
 
 
 def read(cluster: str) -> dict[str, Wrong]:
-    """What is known to be wrong of a cluster's backups; nothing where no verification ran here."""
+    """Return the open problems that verifications on this machine have found, by subject."""
     try:
         document: Any = json.loads(_file(cluster).read_text(encoding="utf-8"))
-        return {key: Wrong(str(each["text"]), str(each["at"]), bool(each["deep"])) for key, each in document.items()}
+        return {key: Wrong(str(entry["text"]), str(entry["at"]), bool(entry["deep"])) for key, entry in document.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return {}
 
 
 def write(cluster: str, wrong: Mapping[str, Wrong]) -> None:
-    """Keep this, and nothing else."""
+    """Replace the recorded problems."""
     if wrong or _file(cluster).exists():
-        state.write_durably(_file(cluster), json.dumps({key: asdict(each) for key, each in wrong.items()}))
+        state.write_durably(_file(cluster), json.dumps({key: asdict(problem) for key, problem in wrong.items()}))
 
 
 def _file(cluster: str) -> Path:

@@ -31,7 +31,7 @@ def databases_of(source: SourceEntry, sources: Sequence[SourceEntry]) -> list[So
 
 
 def load(script: str, scratch: Scratch) -> list[str]:
-    """Create the roles of a script and return what is wrong with it."""
+    """Create the roles of a script and return any problems."""
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
     if not roles.created_by(roles.statements(script)):

@@ -1,4 +1,4 @@
-"""The steps of a verification. Everything found wrong is collected: one damaged archive must not hide another."""
+"""One run of ``drkit verify``. All problems are collected, so one damaged archive cannot hide another."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that was looked at, and what is wrong with it; an empty ``wrong`` means it is as sealed."""
+    """The problems found in one point, archive or vault; none if it is intact."""
 
     what: str
     wrong: tuple[str, ...] = ()
@@ -46,28 +46,27 @@ class Finding:
 
 @dataclass
 class Findings:
-    """All that was looked at."""
+    """The results of one verification."""
 
     items: list[Finding] = field(default_factory=list)
 
     @property
     def wrong(self) -> list[str]:
-        """Everything that is not as it should be."""
         return [f"{item.what}: {text}" for item in self.items for text in item.wrong]
 
     @contextmanager
     def looking_at(self, what: str) -> Iterator[list[str]]:
-        """One thing that is looked at in the body, which adds to the list what is wrong.
+        """Yield a list for the subject's problems and record it on exit.
 
-        Damage is kept and the verification goes on. What keeps it from looking at all, such as a vault that does not
-        answer or a missing program, ends it: it says nothing about what was backed up.
+        Errors that mean damage are recorded too. Other errors, such as an unreachable vault or a missing program,
+        propagate, because they say nothing about the backup.
         """
-        wrong: list[str] = []
+        problems: list[str] = []
         try:
-            yield wrong
+            yield problems
         except (VerificationFailed, RestoreFailed, NoSuchPoint, WrongKey) as error:
-            wrong.append(error.message)
-        self.items.append(Finding(what, tuple(wrong)))
+            problems.append(error.message)
+        self.items.append(Finding(what, tuple(problems)))
 
 
 class Verify:
@@ -90,9 +89,9 @@ class Verify:
         self._reporter = reporter
         self.findings = Findings()
         self.unreached: list[DrkitError] = []
-        """Why vaults could not be looked at, where others could."""
+        """The errors of vaults that could not be checked while others could."""
         self._excused = 0
-        """How much of what is wrong keeps no point from being restored whole."""
+        """The number of problems that do not prevent a complete restore of any point."""
         self._descriptors: dict[str, Descriptor | None] = {}
         self._from_vault = from_vault
         self._checked = [from_vault] if from_vault else list(vaults)
@@ -102,18 +101,17 @@ class Verify:
         """Vaults that get no routine records: a write can destroy what is needed to repair them."""
 
     def everything(self, catalogue: Catalogue) -> None:
-        """Signatures of all points, the ids of all archives that they pin, and ``borg check`` of all vaults.
+        """Check all signatures and archive ids, and run ``borg check`` on every vault.
 
-        Args:
-            catalogue: as ``vanished.judged`` gives it: what retention removed is no damage.
+        The catalog must come from ``explain_missing_archives``, so that pruned archives do not count as damage.
 
         Raises:
-            NoSuchPoint: nothing is wrong, for there is no point.
+            NoSuchPoint: there are no points and no problems.
         """
         problems = catalogue.problems
         if self._from_vault:
-            alone = {self._from_vault: self._vaults[self._from_vault]}
-            problems = catalogues.read(self._config.cluster.name, alone, self._verifier).problems
+            single_vault = {self._from_vault: self._vaults[self._from_vault]}
+            problems = catalogues.read(self._config.cluster.name, single_vault, self._verifier).problems
         for problem in problems:
             with self._past("list of points"):
                 raise problem
@@ -128,63 +126,59 @@ class Verify:
                     self._suspect.add(name)
                     raise
         if not (catalogue.points or self.findings.wrong or self.unreached):
-            raise NoSuchPoint("there is no recovery point that could be verified", "make one: drkit backup")
+            raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
 
     def _see_vanished(self, listed: Sequence[Point]) -> None:
-        """What only this machine remembers, or another vault: whole points, descriptors, notes of verifications.
+        """Report missing archives that only this machine's records or another vault know of.
 
-        Where a point has lost archives of sources in a vault, that was told, and its descriptor there went with them.
+        A vault in which a point has lost source archives is skipped, because that loss is already reported.
         """
         cluster = names.slug(self._config.cluster.name)
-        # Read before the vaults are: a backup that ends meanwhile is remembered, and not in the listing yet.
-        known = pins.read_all(self._vaults, cluster)
+        # Read the records first. Otherwise a backup that ends in between would be recorded but not listed.
+        recorded = pins.read_all(self._vaults, cluster)
         listings = catalogues.ask(cluster, self._vaults).listings
-        looked = vanished.look(cluster, listings, known, self._config.retention, self._verifier)
-        known_of = {point.id for point in listed}
-        told = {(point.id, vault) for point in listed for _, vault in point.lost}
-        for vault, found in looked.items():
-            whole = sorted({each.point for each in found.vanished if each.point not in known_of})
-            parts = [each for each in found.vanished if each.point in known_of and (each.point, vault) not in told]
-            if found.vanished:
+        checks = vanished.look(cluster, listings, recorded, self._config.retention, self._verifier)
+        listed_ids = {point.id for point in listed}
+        reported = {(point.id, vault) for point in listed for _, vault in point.lost}
+        for vault, check in checks.items():
+            point_ids = sorted({item.point for item in check.vanished if item.point not in listed_ids})
+            archives = [item for item in check.vanished if item.point in listed_ids and (item.point, vault) not in reported]
+            if check.vanished:
                 self._suspect.add(vault)
-            if (whole or parts) and vault in self._checked:
-                with self.findings.looking_at(f"what this machine remembers of vault {vault}") as wrong:
-                    wrong.extend(f"recovery point {point} is gone, and no retention removed it" for point in whole)
-                    wrong.extend(f"{each.archive} of recovery point {each.point} {each.what}" for each in parts)
-                self._excused += len(whole) + len(parts)
+            if (point_ids or archives) and vault in self._checked:
+                with self.findings.looking_at(f"local records of vault {vault}") as messages:
+                    messages.extend(f"recovery point {point} is missing, but was not pruned" for point in point_ids)
+                    messages.extend(f"{item.archive} of recovery point {item.point} {item.what}" for item in archives)
+                self._excused += len(point_ids) + len(archives)
 
     @contextmanager
     def _past(self, what: str) -> Iterator[list[str]]:
-        """Something of one vault that is looked at; what keeps it from being so is kept where there are more vaults."""
+        """Collect problems. If there are several vaults, record an access error instead of raising it."""
         try:
-            with self.findings.looking_at(what) as wrong:
-                yield wrong
+            with self.findings.looking_at(what) as messages:
+                yield messages
         except DrkitError as error:
             if len(self._vaults) == 1:
                 raise
-            if error.message not in {each.message for each in self.unreached}:
+            if error.message not in {earlier.message for earlier in self.unreached}:
                 self._reporter.warn(f"{what}: {error.message}")
                 self.unreached.append(error)
 
     def _descriptor(self, point: Point, *, out_of_the_vault: bool = False) -> Descriptor | None:
-        """The point's descriptor, where its signature is right; and whether the archives that it pins are there.
+        """Check a point's signature and archive ids, and return its descriptor if the point is usable.
 
-        An archive that is gone in one vault and there in another is found wrong, and keeps nothing from being read. One
-        that went with its whole part, as retention has it, is not wrong.
-
-        Args:
-            point: whose.
-            out_of_the_vault: whether to see that each vault gives it, where no ``borg check`` does.
+        A missing archive is reported unless it was pruned, but the point stays usable if another vault has a copy. With
+        ``bypass_cache``, the descriptor is also read from each vault.
         """
         if point.id in self._descriptors:
             return self._descriptors[point.id]
         lost = sorted(copy for copy in point.lost if copy[1] in self._checked)
-        with self.findings.looking_at(f"point {point.id}") as wrong:
-            wrong.extend(
-                f"the archive of {source} in vault {vault} is gone or is not the one that was sealed"
+        with self.findings.looking_at(f"point {point.id}") as messages:
+            messages.extend(
+                f"the archive of {source} in vault {vault} is missing or was replaced"
                 for source, vault in lost
             )
-            wrong.extend(self._unreadable(point, self._checked) if out_of_the_vault else ())
+            messages.extend(self._unreadable(point, self._checked) if out_of_the_vault else ())
             self._descriptors[point.id] = catalogues.open_descriptor(point, self._vaults, self._verifier)
         if {source for source, _ in lost}.intersection(point.missing):
             self._descriptors[point.id] = None
@@ -193,7 +187,7 @@ class Verify:
         return self._descriptors.setdefault(point.id)
 
     def _unreadable(self, point: Point, vaults: Iterable[str]) -> Iterator[str]:
-        """Why other machines would not have the descriptor: this one may know it by heart."""
+        """Read the descriptor from each vault and yield the errors, which the local cache would hide."""
         name = str(names.ArchiveName(names.slug(point.summary.cluster), point.id, names.DESCRIPTOR))
         for vault in sorted(point.vaults.keys() & vaults):
             try:
@@ -203,12 +197,12 @@ class Verify:
                 yield f"its descriptor in vault {vault}: {error.message}"
 
     def checksums(self, point: Point) -> None:
-        """Signature and archive ids of one point, and every byte of its archives against its SHA-256."""
+        """Check a point's signature and archive ids, and read every archive to compare its SHA-256."""
         descriptor = self._descriptor(point, out_of_the_vault=True)
-        there = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._checked}
+        present = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._checked}
         if descriptor is not None:
             for source in descriptor.sources:
-                if (source.name, source.vault) in there:
+                if (source.name, source.vault) in present:
                     self._read(point, source, descriptor.called(source))
         intact = [copy for copy in point.copies if self._intact.get((copy.vault, copy.archive))]
         if not self._out_of_reach(point.sources) and len(self.findings.wrong) == self._excused and intact:
@@ -217,19 +211,19 @@ class Verify:
                 self._log_if_intact(point, vault)
 
     def read_due(self, catalogue: Catalogue) -> dict[str, coverage.Coverage]:
-        """Read the archives whose turn it is, and return the coverage of each vault that answers."""
+        """Read the archives that are due, and return the coverage of each reachable vault."""
         cluster, now = self._config.cluster.name, self._clock.now()
-        silent = {vault for point in catalogue.points for vault in point.silent}
+        unreachable = {vault for point in catalogue.points for vault in point.silent}
         if not catalogue.problems:
             coverage.prune_log(cluster, catalogue.points)
         covered = {}
-        for vault in (name for name in self._checked if name not in silent):
+        for vault in (name for name in self._checked if name not in unreachable):
             period = self._config.vaults[vault].read_every
             reads = coverage.last_reads(catalogue.points, vault, coverage.load_log(cluster), now)
-            unreached = len(self.unreached)
+            errors_before = len(self.unreached)
             for point in coverage.choose(reads, now, period - coverage.lead_time(self._config.schedule)):
                 self._read_part(point, vault)
-                if len(self.unreached) > unreached:
+                if len(self.unreached) > errors_before:
                     break
             reads = coverage.last_reads(catalogue.points, vault, coverage.load_log(cluster), self._clock.now())
             covered[vault] = coverage.measure(reads, now, period)
@@ -239,13 +233,13 @@ class Verify:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
         unread = {copy.archive for copy in point.part(vault) if (vault, copy.archive) not in self._intact}
         sources: Sequence[SourceEntry] = ()
-        with self._past(f"descriptor of {point.id} in vault {vault}") as wrong:
-            wrong.extend(self._unreadable(point, [vault]))
+        with self._past(f"descriptor of {point.id} in vault {vault}") as messages:
+            messages.extend(self._unreadable(point, [vault]))
             sources = catalogues.open_descriptor(point, self._vaults, self._verifier).sources
         for source in sources:
             if source.vault == vault and source.archive in unread:
                 self._read(point, source, f"{source.name} of {point.id} in vault {vault}")
-        if not wrong and self._log_if_intact(point, vault) and unread and vault not in self._suspect:
+        if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect:
             self._record(point, READ, point.part(vault), point.vaults.keys() & {vault})
 
     def _log_if_intact(self, point: Point, vault: str) -> bool:
@@ -255,7 +249,7 @@ class Verify:
         return intact
 
     def _out_of_reach(self, sources: Iterable[SourceEntry]) -> bool:
-        """Whether some are in vaults alone that the configuration does not name; which is kept for the end."""
+        """Record an error for each needed vault that is not configured, and return whether there is any."""
         absent: dict[str, list[str]] = {}
         for source in sources:
             if source.stored and source.vault not in self._vaults and not self._from_vault:
@@ -270,9 +264,9 @@ class Verify:
     @contextmanager
     def _reading(self, point: Point, source: SourceEntry, called: str) -> Iterator[list[str]]:
         """Collect the findings of one archive, and track whether it could be read."""
-        wrong: list[str] = []
+        messages: list[str] = []
         try:
-            yield wrong
+            yield messages
         except DrkitError as error:
             if error.unreadable:
                 self._intact[source.vault, source.archive] = False
@@ -282,14 +276,12 @@ class Verify:
                 raise
         else:
             self._intact[source.vault, source.archive] = True
-            self.findings.items.append(Finding(called, tuple(wrong)))
+            self.findings.items.append(Finding(called, tuple(messages)))
 
     def restored(self, recovery_set: RecoverySet, api: Api | None = None) -> None:
-        """Restore every source of a recovery set into scratch and compare the contents with the archives.
+        """Restore every source into a scratch server and compare the contents with the archives.
 
-        Args:
-            recovery_set: what to restore.
-            api: a cluster on which manifests are tried as a dry run.
+        If ``api`` is given, manifests are applied to that cluster as a dry run.
         """
         chosen = [choice for choice in recovery_set.chosen if self._from_vault in {"", choice.source.vault}]
         points = {choice.point.id: choice.point for choice in chosen}
@@ -300,8 +292,8 @@ class Verify:
             if descriptor is not None and (copy := self._restore(choice, descriptor, api)):
                 used.setdefault(choice.point.id, []).append(copy)
         for point in points.values():
-            out_of_reach = self._out_of_reach(choice.source for choice in chosen if choice.point.id == point.id)
-            if not out_of_reach and len(self.findings.wrong) == self._excused and point.id in used:
+            unconfigured = self._out_of_reach(choice.source for choice in chosen if choice.point.id == point.id)
+            if not unconfigured and len(self.findings.wrong) == self._excused and point.id in used:
                 self._record(point, RESTORED, used[point.id], point.vaults)
 
     def _restore(self, choice: Chosen, descriptor: Descriptor, api: Api | None) -> SourceEntry | None:
@@ -311,16 +303,16 @@ class Verify:
         )
         before = len(self.findings.wrong)
         for copy in choice.point.usable(copies):
-            damaged_copies, called = len(self.findings.wrong) - before, descriptor.called(copy)
+            damaged_copies, label = len(self.findings.wrong) - before, descriptor.called(copy)
             with (
                 self._scratch_server(copy, descriptor) as scratch,
-                self._reading(choice.point, copy, called) as wrong,
-                self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {called}") as task,
+                self._reading(choice.point, copy, label) as messages,
+                self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {label}") as task,
             ):
                 if scratch is None:
-                    wrong.extend(self._look_inside(copy, api, task))
+                    messages.extend(self._look_inside(copy, api, task))
                 else:
-                    wrong.extend(deep.restore(self._vaults[copy.vault], copy, scratch, task))
+                    messages.extend(deep.restore(self._vaults[copy.vault], copy, scratch, task))
             if self._intact.get((copy.vault, copy.archive)) is not False:
                 self._excused += damaged_copies
                 return copy
@@ -340,25 +332,25 @@ class Verify:
 
     def _look_inside(self, source: SourceEntry, api: Api | None, task: Task) -> Sequence[str]:
         vault = self._vaults[source.vault]
-        seen = inside.look(vault, source, api)
-        if seen is None:
+        report = inside.look(vault, source, api)
+        if report is None:
             feed(vault, source, discard, task)
             return ()
-        for note in seen.notes:
+        for note in report.notes:
             self._reporter.note(note)
-        return seen.wrong
+        return report.wrong
 
     def _record(self, point: Point, level: str, taken: Iterable[SourceEntry], vaults: Iterable[str]) -> None:
-        """Seal into the vault, signed, that these sources of the point were verified, where whoever looks finds it."""
+        """Store a signed record in each vault that these sources of the point were verified."""
         signer = signing.existing_signer(self._config)
         if signer is None:
-            self._reporter.note("not noted in the vault: the signing key is not on this machine")
+            self._reporter.note("not recorded in the vault: the signing key is not on this machine")
             return
         at = self._clock.now()
         record = point.verification(to_text(at), level, taken)
         if not point.may_note(record):
             self._reporter.note(
-                f"not noted in the vault: retention has removed a part of {point.id}, and would want it"
+                f"not recorded in the vault: {point.id} is partly pruned, and retention would expect all of it"
             )
             return
         part = names.routine_read(at) if level == READ else names.verification(at)
@@ -371,7 +363,7 @@ class Verify:
                     self._vaults[vault].store(str(name), stream, file_name="verification.json", comment=comment)
             except DrkitError as error:
                 self._reporter.warn(
-                    f"vault {vault}: it could not be noted that {point.id} was verified: {error.message}"
+                    f"vault {vault}: could not record that {point.id} was verified: {error.message}"
                 )
 
 

@@ -1,1 +1,1 @@
-"""What every implementation of a port has to keep to."""
+"""Contract tests for the implementations of each port, and tests built on those implementations."""

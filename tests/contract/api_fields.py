@@ -1,7 +1,7 @@
-"""Server-side apply in memory: who owns which fields of an object, as far as drkit's patches go.
+"""In-memory field ownership for server-side apply.
 
-Maps are merged, lists whose elements all have names by these, and other lists are one value, as the API's own schemas
-have it for what is patched here.
+Maps are merged by key and lists of named elements by name. Other lists are atomic. This matches the API's schemas for
+the fields that drkit patches.
 """
 
 from __future__ import annotations
@@ -20,48 +20,45 @@ _IDENTITY = ({"apiVersion"}, {"kind"}, {"metadata", "name"}, {"metadata", "names
 
 
 class Fields:
-    """The managers of all objects, each with the leaves that it set."""
+    """The leaf fields that each field manager owns, per object."""
 
     def __init__(self) -> None:
         self.owned: dict[Key, dict[str, set[Leaf]]] = {}
 
     def set(self, key: Key, manager: str, obj: Object) -> None:
-        """Say that a manager set all that is in an object."""
+        """Record ``manager`` as the owner of every field in ``obj``."""
         self.owned.setdefault(key, {})[manager] = {leaf for leaf, _ in _leaves(obj)}
 
     def apply(
         self, key: Key, live: Object | None, applied: Object, manager: str, force: bool, *, kept: bool
     ) -> Object | list[dict[str, str]]:
-        """The object as it is then, or the causes of a conflict.
+        """Return the merged object, or the causes of a conflict.
 
         Args:
-            key: of the object: the path of its list, its namespace, its name.
-            live: as it is.
-            applied: what is wished of it.
-            manager: who wishes it.
-            force: whether others lose what they own.
-            kept: whether it is no dry run.
+            key: list path, namespace and name of the object.
+            force: take ownership of conflicting fields.
+            persist: record the new ownership; false for a dry run.
         """
         owned = {name: set(leaves) for name, leaves in self.owned.get(key, {}).items()}
-        wished = dict(_leaves(applied))
-        is_now = dict(_leaves(live)) if live else {}
-        changed = {leaf for leaf, value in wished.items() if leaf not in is_now or is_now[leaf] != value}
-        others = {name: changed & leaves for name, leaves in owned.items() if name != manager and changed & leaves}
-        if others and not force:
+        desired = dict(_leaves(applied))
+        current = dict(_leaves(live)) if live else {}
+        changed = {leaf for leaf, value in desired.items() if leaf not in current or current[leaf] != value}
+        conflicts = {name: changed & leaves for name, leaves in owned.items() if name != manager and changed & leaves}
+        if conflicts and not force:
             return [
                 {"reason": "FieldManagerConflict", "message": f'conflict with "{name}"', "field": "." + ".".join(leaf)}
-                for name, leaves in others.items()
+                for name, leaves in conflicts.items()
                 for leaf in sorted(leaves)
             ]
         result = deepcopy(live) if live else {}
-        for leaf in owned.get(manager, set()) - set(wished):
+        for leaf in owned.get(manager, set()) - set(desired):
             if not any(leaf in leaves for name, leaves in owned.items() if name != manager):
                 _remove(result, leaf)
         _merge(result, deepcopy(applied))
         if kept:
-            for name, leaves in others.items():
+            for name, leaves in conflicts.items():
                 owned[name] -= leaves
-            self.owned[key] = {**owned, manager: set(wished)}
+            self.owned[key] = {**owned, manager: set(desired)}
         return result
 
 
@@ -77,21 +74,21 @@ def _leaves(value: Any, path: Leaf = ()) -> Iterator[tuple[Leaf, Any]]:
 
 
 def _is_named(value: Any) -> bool:
-    return isinstance(value, list) and bool(value) and all(isinstance(each, dict) and "name" in each for each in value)
+    return isinstance(value, list) and bool(value) and all(isinstance(item, dict) and "name" in item for item in value)
 
 
 def _merge(into: dict[str, Any], applied: dict[str, Any]) -> None:
     for name, value in applied.items():
-        there = into.get(name)
-        if isinstance(value, dict) and isinstance(there, dict):
-            _merge(there, value)
-        elif _is_named(value) and _is_named(there):
-            known = {each["name"]: each for each in there or []}
-            for each in value:
-                if each["name"] in known:
-                    _merge(known[each["name"]], each)
+        existing = into.get(name)
+        if isinstance(value, dict) and isinstance(existing, dict):
+            _merge(existing, value)
+        elif _is_named(value) and _is_named(existing):
+            known = {item["name"]: item for item in existing or []}
+            for item in value:
+                if item["name"] in known:
+                    _merge(known[item["name"]], item)
                 else:
-                    (there or []).append(each)
+                    (existing or []).append(item)
         else:
             into[name] = value
 
@@ -100,7 +97,7 @@ def _remove(obj: Any, leaf: Leaf) -> None:
     *above, last = leaf
     for part in above:
         if isinstance(obj, list):
-            obj = next((each for each in obj if f"[{each['name']}]" == part), {})
+            obj = next((item for item in obj if f"[{item['name']}]" == part), {})
         else:
             obj = obj.get(part, {})
     if isinstance(obj, dict):

@@ -1,4 +1,4 @@
-"""The objects of a Kubernetes API in memory: how they are changed, and who is told."""
+"""In-memory store of Kubernetes objects, with a change history for watches."""
 
 from __future__ import annotations
 
@@ -21,50 +21,50 @@ APPLY = "application/apply-patch+yaml"
 
 
 class MemoryObjects:
-    """All objects, each with a version that grows with every change."""
+    """An object store whose resource version increases with every change."""
 
     def __init__(self) -> None:
         self.objects: dict[str, list[Object]] = {}
-        """By the path where all of a kind are listed."""
+        """Objects by the list path of their kind."""
         self.resource_version = 1000
         self.lock = threading.Lock()
-        """Held while a request is answered: each is seen whole or not at all by the others."""
+        """Held for the duration of a request, which makes requests atomic."""
         self.history: list[tuple[int, str, str, Object]] = []
-        """What was changed: version, the path of the list, the word for it, the object as it was then."""
+        """Resource version, list path, event type and object of each change."""
         self.forgotten = 0
-        """Changes up to this version are not told any more."""
+        """Watches that start before this resource version fail as expired."""
         self.changed = threading.Condition(self.lock)
         self.fields: Fields | None = None
-        """Who owns which fields; without it, what is applied takes the whole object's place."""
+        """If None, an applied object replaces the existing one entirely."""
 
     def add(self, kind: Resource, *objects: Object) -> None:
-        """Put objects there, behind those that are, as if they had always been."""
+        """Append objects without notifying watchers."""
         self.objects.setdefault(kind.path, []).extend(objects)
 
     def put(self, kind: Resource, obj: Object) -> None:
-        """Put an object there, in the place of the one of its name; whoever watches is told."""
+        """Create or replace an object and notify watchers."""
         with self.lock:
             self._store(kind.path, obj)
 
     def remove(self, kind: Resource, obj: Object) -> None:
-        """Take the object of this one's name away; whoever watches is told."""
+        """Delete the object with this name and notify watchers."""
         with self.lock:
-            self._take(kind.path, next(each for each in self.objects[kind.path] if key_of(each) == key_of(obj)))
+            self._take(kind.path, next(stored for stored in self.objects[kind.path] if key_of(stored) == key_of(obj)))
 
     def told(self, path: str, after: int) -> tuple[int, list[tuple[str, Object]]]:
-        """Up to which version, and what was changed below a path since another one, waiting a moment for it."""
+        """Wait briefly for changes; return the current version and the events newer than ``after``."""
         with self.changed:
             self.changed.wait_for(lambda: self.resource_version > after, timeout=0.05)
-            found = [(what, obj) for version, at, what, obj in self.history if at == path and version > after]
+            found = [(event_type, obj) for version, at, event_type, obj in self.history if at == path and version > after]
             return self.resource_version, found
 
     def _store(self, path: str, obj: Object) -> None:
-        there = self.objects.setdefault(path, [])
-        place = next((index for index, each in enumerate(there) if key_of(each) == key_of(obj)), None)
+        existing = self.objects.setdefault(path, [])
+        place = next((index for index, stored in enumerate(existing) if key_of(stored) == key_of(obj)), None)
         if place is None:
-            there.append(obj)
+            existing.append(obj)
         else:
-            there[place] = obj
+            existing[place] = obj
         self._note(path, "ADDED" if place is None else "MODIFIED", obj)
 
     def _take(self, path: str, obj: Object) -> None:
@@ -78,35 +78,35 @@ class MemoryObjects:
         self.changed.notify_all()
 
     def create(self, path: str, namespace: str | None, body: bytes) -> Answered:
-        """Make an object where none of its name is."""
+        """Create an object, or answer 409 if the name is taken."""
         obj: Object = json.loads(body)
         obj["metadata"] = {**obj["metadata"], "uid": str(uuid4())} | ({"namespace": namespace} if namespace else {})
-        if any(key_of(each) == key_of(obj) for each in self.objects.get(path, [])):
+        if any(key_of(stored) == key_of(obj) for stored in self.objects.get(path, [])):
             return 409, JSON, failure(409, f'"{obj["metadata"]["name"]}" already exists')
         self._store(path, obj)
         return 201, JSON, obj
 
     def apply(self, kind: Resource, key: tuple[str, str], query: dict[str, str], body: bytes) -> Answered:
-        """Server-side apply: with the ownership of fields where ``fields`` is set."""
+        """Perform a server-side apply, tracking field ownership if ``fields`` is set."""
         applied: Object = yaml.safe_load(body)
         if key_of(applied) != key:
             return 400, JSON, failure(400, "the name of the object does not match the name on the URL")
-        found = next((each for each in self.objects[kind.path] if key_of(each) == key), None)
+        found = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
         if self.fields is not None:
-            manager, kept = query["fieldManager"], query.get("dryRun") != "All"
-            merged = self.fields.apply((kind.path, *key), found, applied, manager, "force" in query, kept=kept)
+            manager, persist = query["fieldManager"], query.get("dryRun") != "All"
+            merged = self.fields.apply((kind.path, *key), found, applied, manager, "force" in query, kept=persist)
             if isinstance(merged, list):
                 return 409, JSON, {**failure(409, "Apply failed with conflicts"), "details": {"causes": merged}}
             applied = merged
         applied["metadata"]["uid"] = found["metadata"].get("uid") if found else str(uuid4())
         if found and "resourceVersion" in found["metadata"]:
             applied["metadata"]["resourceVersion"] = found["metadata"]["resourceVersion"]
-        if query.get("dryRun") != "All" and applied != found:  # what changes nothing leaves the version as it is
+        if query.get("dryRun") != "All" and applied != found:  # a no-op keeps the resource version
             self._store(kind.path, applied)
         return 200 if found else 201, JSON, applied
 
     def delete(self, kind: Resource, found: Object, body: bytes) -> Answered:
-        """Take an object away, where it is the one that is meant."""
+        """Delete an object if its UID matches the precondition."""
         uid = json.loads(body).get("preconditions", {}).get("uid")
         if uid not in {None, found["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
@@ -114,7 +114,7 @@ class MemoryObjects:
         return 200, JSON, found
 
     def merge_into(self, kind: Resource, found: Object, body: bytes) -> Answered:
-        """A merge patch, where the object is the one, and of the version, that is meant."""
+        """Apply a merge patch if UID and resource version match."""
         change: Object = json.loads(body)
         version = change.get("metadata", {}).pop("resourceVersion", None)
         if version not in {None, found["metadata"].get("resourceVersion")}:
@@ -127,7 +127,7 @@ class MemoryObjects:
 
 
 def merge(into: dict[str, Any], change: dict[str, Any]) -> None:
-    """A JSON merge patch (RFC 7386)."""
+    """Apply a JSON merge patch (RFC 7386) in place."""
     for name, value in change.items():
         if value is None:
             into.pop(name, None)
@@ -140,10 +140,10 @@ def merge(into: dict[str, Any], change: dict[str, Any]) -> None:
 
 
 def key_of(obj: Object) -> tuple[str, str]:
-    """Namespace and name."""
+    """Return the object's namespace and name."""
     return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
 
 
 def failure(code: int, message: str) -> Any:
-    """The document of a refusal."""
+    """Return the Status document for a failed request."""
     return {"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": message, "code": code}

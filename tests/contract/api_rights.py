@@ -1,4 +1,4 @@
-"""What a request to an API asks a right for, and whether a set of rights gives it, as Kubernetes has it.
+"""Kubernetes RBAC rules: which permission a request needs, and whether it is granted.
 
 https://kubernetes.io/docs/reference/access-authn-authz/authorization/#determine-the-request-verb
 """
@@ -22,7 +22,7 @@ _VERBS = {"POST": "create", "PATCH": "patch", "DELETE": "delete", "PUT": "update
 
 
 def asked(method: str, target: str) -> Right:
-    """The right that a request needs."""
+    """Return the permission that a request needs."""
     path, _, query = target.partition("?")
     namespace = _NAMESPACE.fullmatch(path)
     match = _PATH.fullmatch(path)
@@ -38,7 +38,7 @@ def asked(method: str, target: str) -> Right:
 
 
 def reviewed(spec: dict[str, Any]) -> Right:
-    """The right that a SelfSubjectAccessReview asks for."""
+    """Return the permission that a SelfSubjectAccessReview checks."""
     other = spec.get("nonResourceAttributes")
     if other is not None:
         return Right(other["verb"], path=other["path"])
@@ -48,8 +48,8 @@ def reviewed(spec: dict[str, Any]) -> Right:
 
 
 def covers(granted: Iterable[Right], wanted: Right) -> bool:
-    """Whether one of these rights is the wanted one, or more."""
-    return any(_covers(each, wanted) for each in granted)
+    """Return whether a granted permission includes the required one."""
+    return any(_covers(grant, wanted) for grant in granted)
 
 
 def _covers(each: Right, wanted: Right) -> bool:

@@ -1,4 +1,4 @@
-"""A small Kubernetes API in memory, over real HTTP on loopback, which can be told to misbehave."""
+"""A small in-memory Kubernetes API server on loopback, with fault injection."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _OBJECT = re.compile(r"(/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/([^/]+))?/([^/]
 
 
 def resource(plural: str, kind: str, group: str = "", version: str = "v1", *, namespaced: bool = True) -> Resource:
-    """A kind with the verbs that most have."""
+    """Return a resource type with the common verbs."""
     return Resource(group, version, plural, kind, namespaced, LIST_VERBS)
 
 
@@ -43,7 +43,7 @@ DEPLOYMENTS = resource("deployments", "Deployment", "apps")
 
 @dataclass
 class Fault:
-    """What a matching request meets instead of its answer, so many times."""
+    """A failure that replaces the response to the first ``times`` matching requests."""
 
     matches: str
     """A regular expression for path and query."""
@@ -52,35 +52,35 @@ class Fault:
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
     cut_after: int | None = None
-    """Bytes of the true answer after which the connection is cut."""
+    """Close the connection after this many bytes of the regular response."""
     seen: int = 0
 
 
 class MemoryApi(MemoryObjects):
-    """What the server serves, and what it was asked."""
+    """The server's state, injected faults and request log."""
 
     def __init__(self) -> None:
         super().__init__()
         self.resources: list[Resource] = [CONFIG_MAPS, DEPLOYMENTS, NAMESPACES]
         self.stale: dict[str, str] = {}
-        """Group versions whose backend is down, with what it says."""
+        """Error message of each group version whose backend is down."""
         self.budgets: set[str] = set()
-        """The names of pods that their disruption budgets keep."""
+        """Names of pods that a disruption budget protects from eviction."""
         self.formats: tuple[str, ...] = ("v2", "v2beta1")
-        """The aggregated documents that it knows; none makes it an old server."""
+        """Supported versions of aggregated discovery; empty to imitate an old server."""
         self.faults: list[Fault] = []
         self.requests: list[str] = []
         self.headers: list[dict[str, str]] = []
         self.granted: tuple[rights.Right, ...] | None = None
-        """What who asks may do; everything, where it is None. Reviews of that are answered in any case."""
+        """The client's permissions; None allows everything. Access reviews are always allowed."""
         self.ignores_limit = False
         self.present = threading.Event()
-        """While it is not set, whoever asks is left without an answer, and whoever watches without changes."""
+        """Clear this event to stall all responses and watches."""
         self.present.set()
         self.closed = False
-        """Whether all watches are to end."""
+        """Set to end all watches."""
         self.watches: set[socket.socket] = set()
-        """Connections over which changes are told now."""
+        """Connections of the open watches."""
         self.on_request: Callable[[str], None] = lambda _: None
         self.url = ""
         self.violations: list[str] = []
@@ -88,32 +88,32 @@ class MemoryApi(MemoryObjects):
 
     @property
     def access(self) -> Access:
-        """How it is reached."""
+        """The client settings for this server."""
         return Access(self.url, b"", "", Credentials(token="of-the-test"))
 
     def fail(self, matches: str, *, times: int = 1, **what: Any) -> Fault:
-        """Let matching requests fail."""
+        """Make matching requests fail."""
         fault = Fault(matches, times, **what)
         self.faults.append(fault)
         return fault
 
     def cut_watches(self) -> None:
-        """Cut the connections of all who watch."""
+        """Drop the connections of all watches."""
         with self.lock:
-            for each in self.watches:
-                each.shutdown(socket.SHUT_RDWR)
+            for connection in self.watches:
+                connection.shutdown(socket.SHUT_RDWR)
 
     def answer(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> tuple[int, str, Any]:
-        """Status, content type and document."""
+        """Return the status, content type and document of the response."""
         if body:
             self._validate(method, urlsplit(target).path, body)
         if urlsplit(target).path == rights.PATH and method == "POST":
             review = json.loads(body)
             allowed = self._may(api_rights.reviewed(review["spec"]))
             return 201, JSON, {**review, "status": {"allowed": allowed}}
-        wanted = api_rights.asked(method, target)
-        if not self._may(wanted):
-            return 403, JSON, failure(403, f"the user of the test cannot {wanted}")
+        required = api_rights.asked(method, target)
+        if not self._may(required):
+            return 403, JSON, failure(403, f"the user of the test cannot {required}")
         return self._allowed(method, target, headers, body)
 
     def _validate(self, method: str, path: str, body: bytes) -> None:
@@ -134,9 +134,9 @@ class MemoryApi(MemoryObjects):
             return self._roots(path, accept)
         if path == "/version":
             return 200, JSON, {"gitVersion": "v1.34.4+memory"}
-        for name, said in self.stale.items():
+        for name, message in self.stale.items():
             if path.startswith(f"/apis/{name}"):
-                return 503, JSON, failure(503, said)
+                return 503, JSON, failure(503, message)
         documents = {root: name for name in self._versions() for root in discovery.roots([name])}
         if path in documents:
             return 200, JSON, self._kinds(documents[path])
@@ -150,15 +150,15 @@ class MemoryApi(MemoryObjects):
         return self.granted is None or api_rights.covers(self.granted, wanted)
 
     def listed(self, path: str) -> tuple[str, str | None] | None:
-        """Where all objects of the kind that is listed at a path are, and the namespace that is meant."""
+        """Return the store key and namespace of a list path, or None for other paths."""
         match = _OBJECT.fullmatch(path)
         if match is None or match[4] is not None:
             return None
         kind = f"{match[1]}/{match[3]}"
-        return (kind, match[2]) if kind in {each.path for each in self.resources} else None
+        return (kind, match[2]) if kind in {served.path for served in self.resources} else None
 
     def _versions(self) -> list[str]:
-        return list(dict.fromkeys(each.api_version for each in self.resources))
+        return list(dict.fromkeys(served.api_version for served in self.resources))
 
     def _roots(self, path: str, accept: str) -> tuple[int, str, Any]:
         chosen = next((form for form in self.formats if f"v={form};as={discovery.AGGREGATED}" in accept), None)
@@ -170,7 +170,7 @@ class MemoryApi(MemoryObjects):
         if chosen is None:
             return 200, JSON, _old_root(path, groups)
         items = [
-            {"metadata": {"name": group}, "versions": [self._aggregated(group, each) for each in versions]}
+            {"metadata": {"name": group}, "versions": [self._aggregated(group, group_version) for group_version in versions]}
             for group, versions in groups.items()
         ]
         kind = f"{JSON};g=apidiscovery.k8s.io;v={chosen};as={discovery.AGGREGATED}"
@@ -181,33 +181,33 @@ class MemoryApi(MemoryObjects):
             return {"version": version, "freshness": "Stale"}
         resources = [
             {
-                "resource": each.plural,
-                "responseKind": {"group": group, "version": version, "kind": each.kind},
-                "scope": "Namespaced" if each.namespaced else "Cluster",
-                "verbs": sorted(each.verbs),
+                "resource": served.plural,
+                "responseKind": {"group": group, "version": version, "kind": served.kind},
+                "scope": "Namespaced" if served.namespaced else "Cluster",
+                "verbs": sorted(served.verbs),
                 "subresources": [{"subresource": "status", "verbs": ["get"]}],
             }
-            for each in self.resources
-            if (each.group, each.version) == (group, version)
+            for served in self.resources
+            if (served.group, served.version) == (group, version)
         ]
         return {"version": version, "freshness": "Current", "resources": resources}
 
     def _kinds(self, group_version: str) -> Any:
         resources = [
             {
-                "name": each.plural + part,
-                "kind": each.kind,
-                "namespaced": each.namespaced,
-                "verbs": sorted(each.verbs),
+                "name": served.plural + part,
+                "kind": served.kind,
+                "namespaced": served.namespaced,
+                "verbs": sorted(served.verbs),
             }
-            for each in self.resources
-            if each.api_version == group_version
+            for served in self.resources
+            if served.api_version == group_version
             for part in ("", "/status")
         ]
         return {"kind": "APIResourceList", "groupVersion": group_version, "resources": resources}
 
     def _list(self, path: str, namespace: str | None, query: dict[str, str]) -> tuple[int, str, Any]:
-        found = [each for each in self.objects.get(path, []) if namespace in {None, each["metadata"].get("namespace")}]
+        found = [obj for obj in self.objects.get(path, []) if namespace in {None, obj["metadata"].get("namespace")}]
         start = int(query.get("continue", "0"))
         end = len(found) if self.ignores_limit else start + (int(query.get("limit", "0")) or len(found))
         metadata: dict[str, Any] = {"resourceVersion": str(self.resource_version)}
@@ -217,14 +217,14 @@ class MemoryApi(MemoryObjects):
 
     def _one(self, method: str, path: str, query: dict[str, str], kind: str, body: bytes) -> tuple[int, str, Any]:
         match = _OBJECT.fullmatch(path)
-        served = next((each for each in self.resources if match and each.path == f"{match[1]}/{match[3]}"), None)
+        served = next((candidate for candidate in self.resources if match and candidate.path == f"{match[1]}/{match[3]}"), None)
         if match is None or served is None or match[4] is None:
             return 404, JSON, failure(404, "the server could not find the requested resource")
         key = unquote(match[2] or ""), unquote(match[4])
-        there = self.objects.setdefault(served.path, [])
+        existing = self.objects.setdefault(served.path, [])
         if method == "PATCH" and kind == APPLY:
             return self.apply(served, key, query, body)
-        found = next((each for each in there if key_of(each) == key), None)
+        found = next((obj for obj in existing if key_of(obj) == key), None)
         if found is None:
             return 404, JSON, failure(404, f'{served.plural} "{key[1]}" not found')
         if method == "GET":
@@ -232,7 +232,7 @@ class MemoryApi(MemoryObjects):
         return self.delete(served, found, body) if method == "DELETE" else self.merge_into(served, found, body)
 
     def _evict(self, path: str, query: dict[str, str], body: bytes) -> tuple[int, str, Any]:
-        """``POST …/pods/NAME/eviction``; of what is below an object, nothing else is posted."""
+        """Handle ``POST …/pods/NAME/eviction``, the only supported subresource."""
         eviction = json.loads(body)
         name = eviction["metadata"]["name"]
         if not path.endswith(f"/namespaces/{eviction['metadata']['namespace']}/pods/{name}/eviction"):
@@ -246,15 +246,15 @@ class MemoryApi(MemoryObjects):
 def _old_root(path: str, groups: dict[str, list[str]]) -> Any:
     if path == "/api":
         return {"kind": "APIVersions", "versions": groups[""]}
-    every = [
+    entries = [
         {
             "name": group,
-            "versions": [{"groupVersion": f"{group}/{each}", "version": each} for each in versions],
+            "versions": [{"groupVersion": f"{group}/{version}", "version": version} for version in versions],
             "preferredVersion": {"groupVersion": f"{group}/{versions[0]}", "version": versions[0]},
         }
         for group, versions in groups.items()
     ]
-    return {"kind": "APIGroupList", "groups": every}
+    return {"kind": "APIGroupList", "groups": entries}
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -275,7 +275,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._serve()
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name of the overridden parameter
-        """Say nothing."""
+        """Suppress the request log."""
 
     def _serve(self) -> None:
         api = self.api
@@ -285,7 +285,7 @@ class _Handler(BaseHTTPRequestHandler):
         api.on_request(self.path)
         api.present.wait()
         fault = next(
-            (each for each in api.faults if each.seen < each.times and re.search(each.matches, self.path)), None
+            (candidate for candidate in api.faults if candidate.seen < candidate.times and re.search(candidate.matches, self.path)), None
         )
         if fault is not None:
             fault.seen += 1
@@ -306,7 +306,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(status, headers, content, None if fault is None else fault.cut_after)
 
     def _watch(self, path: str, namespace: str | None) -> None:
-        """Tell changes, each as one chunk, until nobody listens."""
+        """Stream one chunk per change until the client disconnects."""
         api = self.api
         version = int(parse_qs(urlsplit(self.path).query)["resourceVersion"][0])
         self.send_response(200)
@@ -322,12 +322,12 @@ class _Handler(BaseHTTPRequestHandler):
             while version >= api.forgotten and not api.closed and not _left(self.connection):
                 version, found = api.told(path, version)
                 api.present.wait()
-                for what, obj in found:
+                for event_type, obj in found:
                     if namespace in {None, obj["metadata"].get("namespace")}:
-                        self._chunk({"type": what, "object": obj})
+                        self._chunk({"type": event_type, "object": obj})
             self.wfile.write(b"0\r\n\r\n")
         except OSError:
-            pass  # nobody listens any more
+            pass  # the client disconnected
         finally:
             with api.lock:
                 api.watches.discard(self.connection)
@@ -347,13 +347,12 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _left(connection: socket.socket) -> bool:
-    """Whether nobody is at the other end any more."""
     return bool(select.select([connection], [], [], 0)[0]) and not connection.recv(1, socket.MSG_PEEK)
 
 
 @contextmanager
 def memory_api() -> Iterator[MemoryApi]:
-    """One that is served for the body."""
+    """Run the server, and on exit assert that no request violated a schema."""
     api = MemoryApi()
     server = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (_Handler,), {"api": api}))
     server.daemon_threads = True

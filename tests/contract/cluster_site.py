@@ -1,4 +1,4 @@
-"""A cluster whose API can be told to fail, its topology, and a vault in memory: real runs without a lab."""
+"""An in-memory cluster and vault, for running real backups without a lab."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class ClusterSite:
-    """A cluster and where it is backed up to."""
+    """A cluster and its vault."""
 
     def __init__(self, directory: Path, api: MemoryApi) -> None:
         self.api, self.vault = api, MemoryVault("cluster")
@@ -37,7 +37,7 @@ class ClusterSite:
         self.config = Config(vaults={"cluster": settings}, signing_key=Secret(file=directory / "signing.key"))
 
     def backup(self, *, topology: bool = False, hosts: Sequence[Node] = ()) -> Descriptor:
-        """One run: the manifests, and the topology where that is asked for, with what these hosts say."""
+        """Back up the manifests, and optionally the topology including ``hosts``."""
         sources: list[Source] = [ManifestsSource(connect(self.api.access))]
         if topology:
             sources.append(TopologySource(connect(self.api.access), hosts, None))
@@ -45,13 +45,13 @@ class ClusterSite:
         return run.execute(sources).descriptor
 
     def points(self) -> catalogue.Catalogue:
-        """What the vault holds."""
+        """Return the vault's catalog."""
         return catalogue.read(self.config.cluster.name, {"cluster": self.vault}, verifier(self.config))
 
 
 @contextmanager
 def cluster_site(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
-    """Such a site, with state and cache of its own."""
+    """Yield a site with its own state and cache directories."""
     monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
     with memory_api() as api:

@@ -26,7 +26,7 @@ PASSPHRASE = "correct horse battery staple"
 
 @pytest.fixture(scope="module", autouse=True)
 def _own_state() -> Iterator[None]:
-    """What Borg remembers of these repositories is kept apart."""
+    """Give Borg temporary state and cache directories."""
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="drkit-xdg-") as base:
         patch.setenv("XDG_STATE_HOME", f"{base}/state")
         patch.setenv("XDG_CACHE_HOME", f"{base}/cache")
@@ -35,7 +35,7 @@ def _own_state() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def contract_box() -> Iterator[LabBox]:
-    """One Storage Box stand-in for all tests of the suite."""
+    """Run one Storage Box stand-in per test module."""
     directory = Path(tempfile.mkdtemp(prefix="drkit-contract-"))
     directory.chmod(0o755)
     try:
@@ -46,35 +46,33 @@ def contract_box() -> Iterator[LabBox]:
 
 
 def local_repository(path: Path) -> Repository:
-    """A repository on this machine."""
     return Repository(str(path), VaultSsh(), None, "zstd,1", 5)
 
 
 def remote_repository(box: LabBox, name: str) -> Repository:
-    """A repository in the box."""
     return Repository(box.url(name), VaultSsh(key=box.key, known_hosts=box.known_hosts), None, "zstd,1", 5)
 
 
 @pytest.fixture(scope="module", params=["memory", "local", "ssh"])
 def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Vault:
-    """Each implementation with a repository of its own for the whole suite; a test uses names that no other uses."""
-    made: Vault
+    """Return each implementation. The repository is shared, so tests need unique archive names."""
+    instance: Vault
     match request.param:
         case "memory":
-            made = MemoryVault()
+            instance = MemoryVault()
         case "local":
             path = tmp_path_factory.mktemp("vault") / "re po"
-            made = BorgVault("databases", local_repository(path), PASSPHRASE)
+            instance = BorgVault("databases", local_repository(path), PASSPHRASE)
         case _:
             box: LabBox = request.getfixturevalue("contract_box")
-            made = BorgVault("databases", remote_repository(box, "suite"), PASSPHRASE)
-    made.create()
-    return made
+            instance = BorgVault("databases", remote_repository(box, "suite"), PASSPHRASE)
+    instance.create()
+    return instance
 
 
 @pytest.fixture(params=["memory", "local", "ssh"])
 def empty_place(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
-    """Each implementation at a place without a repository."""
+    """Return each implementation at a location without a repository."""
     match request.param:
         case "memory":
             return MemoryVault()
@@ -87,7 +85,7 @@ def empty_place(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
 
 @pytest.fixture
 def borg_vault(tmp_path: Path) -> BorgVault:
-    """A new local repository, to be broken."""
-    made = BorgVault("databases", local_repository(tmp_path / "vault"), PASSPHRASE)
-    made.create()
-    return made
+    """Return a new local repository that the test may damage."""
+    instance = BorgVault("databases", local_repository(tmp_path / "vault"), PASSPHRASE)
+    instance.create()
+    return instance

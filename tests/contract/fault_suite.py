@@ -1,4 +1,4 @@
-"""What every fault with an effect that lasts does: the suite of the port ``Fault``."""
+"""Contract suite for implementations of ``Fault`` that have a lasting effect."""
 
 from __future__ import annotations
 
@@ -15,30 +15,29 @@ if TYPE_CHECKING:
     from drkit.drill.faults.port import Fault
 
     Make = Callable[[], Fault]
-    """The same fault anew, as another process would have it."""
+    """Creates a new instance of the same fault, as another process would."""
     There = Callable[[], bool]
-    """Whether its effect is there, seen by other means than the fault's own."""
+    """Checks for the fault's effect independently of the fault itself."""
 
 LONG = 120.0
-"""Seconds that no test takes: such a timer does not run out."""
+"""A revert timer, in seconds, that outlasts every test."""
 SHORT = 4.0
 
 
 class FaultSuite:
-    """The suite; a subclass gives the fixtures ``make``, ``there``, ``stirred``, ``no_op`` and ``remains``."""
+    """Subclasses provide the fixtures ``make``, ``there``, ``stirred``, ``no_op`` and ``remains``."""
 
     @pytest.fixture
     def stirred(self) -> Callable[[], object]:
-        """Does what shows the effect, such as a packet that is dropped."""
+        """Return a function that triggers the effect, for example by sending a packet."""
         return lambda: None
 
     @pytest.fixture
     def remains(self) -> Callable[[], str]:
-        """What is left behind, besides the effect; empty where nothing is."""
+        """Return a function that describes leftovers of the fault, or returns an empty string."""
         return lambda: ""
 
     def test_looking_changes_nothing(self, make: Make, there: There, remains: Callable[[], str]) -> None:
-        """A fault that is asked whether it can be done says whom it hits, and leaves all as it is."""
         found = make().prepare()
         assert found.impossible == ""
         assert found.hits
@@ -46,7 +45,6 @@ class FaultSuite:
         assert remains() == ""
 
     def test_unarmed_it_is_refused(self, make: Make, there: There) -> None:
-        """What nobody would undo is not done."""
         fault = make()
         fault.prepare()
         with pytest.raises(FaultFailed):
@@ -56,7 +54,6 @@ class FaultSuite:
     def test_it_is_seen_and_undone(
         self, make: Make, there: There, stirred: Callable[[], object], remains: Callable[[], str]
     ) -> None:
-        """It comes when it is sent, is confirmed by what is seen of it, and is gone after its undo, with all traces."""
         fault = make()
         assert fault.prepare().impossible == ""
         assert fault.arm(LONG)
@@ -73,7 +70,6 @@ class FaultSuite:
         assert not there()
 
     def test_undone_before_it_was_done(self, make: Make, there: There, remains: Callable[[], str]) -> None:
-        """An undo that was armed and never needed goes without a trace."""
         fault = make()
         fault.arm(LONG)
         fault.undo()
@@ -83,7 +79,7 @@ class FaultSuite:
             fault.inject()
 
     def test_another_process_undoes_it(self, make: Make, there: There, remains: Callable[[], str]) -> None:
-        """Whoever comes after a drkit that was killed can undo what that one did."""
+        """This is how a fault is cleaned up after drkit was killed."""
         fault = make()
         fault.arm(LONG)
         fault.inject()
@@ -92,7 +88,6 @@ class FaultSuite:
         assert remains() == ""
 
     def test_the_timer_alone_undoes_it(self, make: Make, there: There, remains: Callable[[], str]) -> None:
-        """Where drkit does nothing any more, the effect is gone when its time is over."""
         fault = make()
         fault.arm(SHORT)
         fault.inject()
@@ -101,7 +96,6 @@ class FaultSuite:
 
     @pytest.mark.usefixtures("no_op")
     def test_what_did_nothing_is_not_confirmed(self, make: Make, there: There, stirred: Callable[[], object]) -> None:
-        """A fault that was acknowledged and did nothing is not taken for one."""
         fault = make()
         fault.arm(LONG)
         fault.inject()

@@ -1,4 +1,4 @@
-"""A kubeconfig that leads to the API in memory."""
+"""A kubeconfig for the in-memory API server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def kubeconfig(directory: Path, url: str, bearer: str = "of-the-test") -> Path:
-    """Such a file."""
+    """Write a kubeconfig into ``directory`` and return its path."""
     document = {
         "apiVersion": "v1",
         "kind": "Config",

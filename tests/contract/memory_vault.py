@@ -1,4 +1,4 @@
-"""A vault in memory: small enough to be read in a minute, and honest about what the port promises."""
+"""An in-memory implementation of ``Vault`` that passes the same contract tests as Borg."""
 
 from __future__ import annotations
 
@@ -39,26 +39,23 @@ class MemoryVault:
         self._kept: dict[str, _Kept] | None = None
 
     def create(self) -> bool:
-        """Make the repository unless there is one."""
         if self._kept is not None:
             return False
         self._kept = {}
         return True
 
     def archives(self) -> tuple[Archive, ...]:
-        """All archives, oldest first."""
-        return tuple(Archive(name, kept.archive_id) for name, kept in self._repository().items())
+        return tuple(Archive(name, entry.archive_id) for name, entry in self._repository().items())
 
     def comments(self, names: Iterable[str]) -> Mapping[str, str]:
-        """The comments of the named archives that are there."""
-        wanted = set(names)
-        return {name: kept.comment for name, kept in self._repository().items() if name in wanted}
+        requested = set(names)
+        return {name: entry.comment for name, entry in self._repository().items() if name in requested}
 
     def prepare(self, name: str, *, file_name: str) -> None:
-        """Nothing here takes time to start."""
+        """Do nothing: this vault has no startup cost."""
 
     def drop_prepared(self) -> None:
-        """Nothing was prepared."""
+        """Do nothing: this vault prepares no archives."""
 
     def store(
         self,
@@ -69,7 +66,6 @@ class MemoryVault:
         comment: str = "",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Read the stream to its end and keep it if ``finish`` lets it."""
         repository = self._repository()
         if name in repository:
             raise DrkitError(f"vault {self.name} holds an archive {name} already")
@@ -80,33 +76,29 @@ class MemoryVault:
         stream.finish()
         sha256 = hashlib.sha256(content).hexdigest()
         archive_id = hashlib.sha256(f"{name}\x00{file_name}\x00{comment}\x00{sha256}".encode()).hexdigest()
-        known = {kept.sha256 for kept in repository.values()}
+        known = {entry.sha256 for entry in repository.values()}
         repository[name] = _Kept(bytes(content), comment, archive_id, sha256)
         added = 0 if sha256 in known else len(content)
         return StoredArchive(Archive(name, archive_id), len(content), sha256, added)
 
     @contextmanager
     def open(self, name: str) -> Iterator[Reader]:
-        """The content of an archive."""
-        kept = self._repository().get(name)
-        if kept is None:
+        entry = self._repository().get(name)
+        if entry is None:
             raise NoSuchPoint(f"vault {self.name} holds no archive {name}")
-        yield io.BytesIO(kept.content)
+        yield io.BytesIO(entry.content)
 
     def delete(self, names: Sequence[str]) -> None:
-        """Remove archives; those that are not there are no error."""
         for name in names:
             self._repository().pop(name, None)
 
     def compact(self) -> None:
-        """There is no room to free."""
         self._repository()
 
     def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
-        """Compare every content with its checksum."""
-        for name, kept in self._repository().items():
+        for name, entry in self._repository().items():
             progress(name)
-            if hashlib.sha256(kept.content).hexdigest() != kept.sha256:
+            if hashlib.sha256(entry.content).hexdigest() != entry.sha256:
                 raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
 
     def _repository(self) -> dict[str, _Kept]:
@@ -116,10 +108,10 @@ class MemoryVault:
 
 
 def stored(vault: MemoryVault, source: Source) -> SourceEntry:
-    """The source, stored as a run does it."""
+    """Store a source and return its descriptor entry."""
     vault.create()
     with source.open() as stream:
-        kept = vault.store("archive", stream, file_name=source.file_name)
+        result = vault.store("archive", stream, file_name=source.file_name)
         details = stream.details()
     return SourceEntry(
         name=source.name,
@@ -128,7 +120,7 @@ def stored(vault: MemoryVault, source: Source) -> SourceEntry:
         status=OK,
         archive="archive",
         file=source.file_name,
-        size=kept.size,
-        sha256=kept.sha256,
+        size=result.size,
+        sha256=result.sha256,
         details=details,
     )

@@ -1,4 +1,4 @@
-"""A pooler of PostgreSQL's sessions, small: it lends them for a transaction, or for as long as its client stays."""
+"""A minimal PostgreSQL connection pooler with transaction and session modes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _ENCRYPTION = (80877103, 80877104)
-"""What asks for TLS and for GSSAPI (PostgreSQL, "Message Formats")."""
+"""The request codes for TLS and GSSAPI (PostgreSQL, "Message Formats")."""
 _FAKE = 7
-"""The session that every client is told of."""
+"""The backend PID that is reported to every client."""
 _TOLD = {"server_version": "17.0", "client_encoding": "UTF8", "standard_conforming_strings": "on"}
 
 
 class Pooler:
-    """Gives the session that was given back last, as PgBouncer does."""
+    """A pool that reuses the most recently released session first, as PgBouncer does."""
 
     def __init__(self, server: Dsn, *, by_transaction: bool) -> None:
         self._server, self._by_transaction = server, by_transaction
@@ -32,7 +32,7 @@ class Pooler:
         self._made: list[psycopg.Connection[tuple[object, ...]]] = []
 
     def serve(self, client: socket.socket) -> None:
-        """Answer a client until it leaves."""
+        """Serve a client until it disconnects."""
         session: socket.socket | None = None
         with client, suppress(EOFError, OSError):
             _welcome(client)
@@ -47,31 +47,30 @@ class Pooler:
 
     def _take(self) -> socket.socket:
         if not self._idle:
-            made = psycopg.connect(password=self._server.password, sslmode="disable", **self._server.parameters)  # type: ignore[arg-type]
-            self._made.append(made)
-            self._idle.append(socket.socket(fileno=os.dup(made.fileno())))
+            connection = psycopg.connect(password=self._server.password, sslmode="disable", **self._server.parameters)  # type: ignore[arg-type]
+            self._made.append(connection)
+            self._idle.append(socket.socket(fileno=os.dup(connection.fileno())))
             self._idle[-1].settimeout(None)
         return self._idle.pop()
 
     def close(self) -> None:
-        """End its sessions."""
-        for made in self._made:
-            made.close()
+        for connection in self._made:
+            connection.close()
         for session in self._idle:
             session.close()
 
 
 @contextmanager
 def pooler(server: Dsn, *, by_transaction: bool) -> Iterator[Dsn]:
-    """A pooler before a database, for the time of the body; how it is reached."""
-    made = Pooler(server, by_transaction=by_transaction)
+    """Run a pooler in front of a database and yield its DSN."""
+    pool = Pooler(server, by_transaction=by_transaction)
     with socket.create_server(("127.0.0.1", 0)) as listening:
 
         def accept() -> None:
             with suppress(OSError):
                 while True:
                     client, _ = listening.accept()
-                    threading.Thread(target=made.serve, args=(client,), daemon=True).start()
+                    threading.Thread(target=pool.serve, args=(client,), daemon=True).start()
 
         threading.Thread(target=accept, daemon=True).start()
         port = str(listening.getsockname()[1])
@@ -79,25 +78,25 @@ def pooler(server: Dsn, *, by_transaction: bool) -> Iterator[Dsn]:
             yield Dsn({**server.parameters, "host": "127.0.0.1", "port": port}, server.password)
         finally:
             listening.shutdown(socket.SHUT_RDWR)
-            made.close()
+            pool.close()
 
 
 def _welcome(client: socket.socket) -> None:
-    """Let it in, without a password."""
+    """Complete the startup exchange without asking for a password."""
     while True:
         (size,) = struct.unpack("!I", _exactly(client, 4))
         (code,) = struct.unpack("!I", _exactly(client, size - 4)[:4])
         if code not in _ENCRYPTION:
             break
         client.sendall(b"N")
-    told = [(b"R", struct.pack("!I", 0))]
-    told += [(b"S", f"{name}\0{value}\0".encode()) for name, value in _TOLD.items()]
-    told += [(b"K", struct.pack("!II", _FAKE, 0)), (b"Z", b"I")]
-    client.sendall(b"".join(kind + struct.pack("!I", len(body) + 4) + body for kind, body in told))
+    messages = [(b"R", struct.pack("!I", 0))]
+    messages += [(b"S", f"{name}\0{value}\0".encode()) for name, value in _TOLD.items()]
+    messages += [(b"K", struct.pack("!II", _FAKE, 0)), (b"Z", b"I")]
+    client.sendall(b"".join(kind + struct.pack("!I", len(body) + 4) + body for kind, body in messages))
 
 
 def _answer(session: socket.socket, client: socket.socket) -> bytes:
-    """Pass the server's answer on to its end; whether it is in a transaction then."""
+    """Relay the server's response and return the transaction status."""
     while True:
         kind, size, body = _message(session)
         client.sendall(kind + size + body)

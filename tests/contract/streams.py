@@ -1,4 +1,4 @@
-"""Streams to store, and reading them back."""
+"""Helpers for storing and reading archives."""
 
 from __future__ import annotations
 
@@ -14,34 +14,32 @@ if TYPE_CHECKING:
     from drkit.vault.port import Vault
 
 NAME = "docfast.20260301T120000Z-abc123.database-billing-0123abcd"
-"""A name as drkit makes it."""
+"""An archive name in drkit's format."""
 
 
 def name(number: int) -> str:
-    """Names as drkit makes them, one for each number, in the order in which runs would make them."""
+    """Return a unique archive name that sorts by ``number``."""
     return f"docfast.20260301T1200{number:02d}Z-abc123.point"
 
 
 class ContentStream:
-    """Bytes that are there already."""
+    """A stream that is backed by a file."""
 
     def __init__(self, file: IO[bytes], *, whole: bool) -> None:
         self._file = file
         self._whole = whole
 
     def fileno(self) -> int:
-        """Where the bytes are."""
         return self._file.fileno()
 
     def finish(self) -> None:
-        """Say that this was all of it, or that it was not."""
         if not self._whole:
             raise SourceFailed("the source went away in the middle")
 
 
 @contextmanager
 def stream(content: bytes, *, whole: bool = True) -> Iterator[ContentStream]:
-    """A stream with this content, the whole of its source or a part."""
+    """Yield a stream of ``content`` whose ``finish`` fails unless ``complete`` is true."""
     with tempfile.TemporaryFile() as file:
         file.write(content)
         file.flush()
@@ -50,7 +48,7 @@ def stream(content: bytes, *, whole: bool = True) -> Iterator[ContentStream]:
 
 
 def read(vault: Vault, archive: str) -> bytes:
-    """All of an archive's content."""
+    """Return the content of an archive."""
     blocks: list[bytes] = []
     with vault.open(archive) as reader:
         while block := reader.read(100_000):

@@ -1,4 +1,4 @@
-"""The audit of a cluster by its API, and of a recovery point of the same cluster."""
+"""Auditing a live cluster and its recovery points."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CLUSTER_WIDE = {"nodes", "persistentvolumes", "namespaces"}
 
 
 def serve(site: ClusterSite) -> None:
-    """Let the API have the reference cluster's objects."""
+    """Load the reference cluster's objects into the API."""
     site.api.resources = []
     for kind, objects in reference().items():
         plural, _, group = kind.partition(".")
@@ -50,14 +50,14 @@ def serve(site: ClusterSite) -> None:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
-    """The reference cluster."""
-    with cluster_site(tmp_path, monkeypatch) as made:
-        serve(made)
-        yield made
+    """Serve the reference cluster."""
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        serve(cluster)
+        yield cluster
 
 
 def test_a_recovery_point_is_judged_like_the_cluster_that_it_is_of(site: ClusterSite) -> None:
-    """Objects and topology come out of the archives; what these do not tell is named."""
+    """Rules that need more than the archived objects and topology are reported as unchecked."""
     sealed = site.backup(topology=True)
     point = site.points().find(sealed.id)
     snapshot = from_point(point, {"cluster": site.vault}, verifier(site.config))
@@ -65,7 +65,7 @@ def test_a_recovery_point_is_judged_like_the_cluster_that_it_is_of(site: Cluster
     ids = {rule.id for rule, _ in found.findings()}
     assert {"one-server", "node-loss-noticed-late", "postgres-isolated-primary"} <= ids
     assert found.level.number == 1
-    unchecked = {each.rule.id for each in found.checked if each.unchecked}
+    unchecked = {result.rule.id for result in found.checked if result.unchecked}
     assert {"etcd-near-quota", "no-firewall", "balancer-checks-slow", "no-escrow"} <= unchecked
     # The Secrets that ingresses name are in the archive as well.
     assert "ingress-certificate-ends" not in unchecked
@@ -73,31 +73,29 @@ def test_a_recovery_point_is_judged_like_the_cluster_that_it_is_of(site: Cluster
 
 
 def test_a_point_without_manifests_is_no_cluster(site: ClusterSite) -> None:
-    """What was backed up without its objects cannot be judged, and that is said; the latest is one that can."""
-    whole = site.backup()
+    complete = site.backup()
     run = Run(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
     sealed = run.execute([TopologySource(connect(site.api.access), (), None)]).descriptor
     with pytest.raises(NoSuchPoint, match="no manifests"):
         from_point(site.points().find(sealed.id), {"cluster": site.vault}, verifier(site.config))
     assert site.points().find("latest").id == sealed.id
-    assert chosen(site.points(), "latest").id == whole.id
+    assert chosen(site.points(), "latest").id == complete.id
 
 
 def test_a_drill_begins_with_what_is_expected_of_it(site: ClusterSite) -> None:
-    """From the cluster's own objects, each probe has a window with its error and parts."""
     page = Probe("page", "http", "", 0.2, 2.0, 15.0, options={"url": "https://docfast.example/"})
     fault = Injection("power-off", "k3s-w1", 1.0, 60.0)
     drill = Drill("worker-down", "", 5.0, (page,), (fault,), 5, 60.0)
     found = expected(connect(site.api.access), (), site.config, drill).windows
     assert set(found) == {"page"}
-    # Half of the questions go lost for up to 57 s, and chance may end an outage before.
+    # Half of the requests fail for up to 57 s, and the outage may end earlier by chance.
     assert (found["page"]["seconds"], found["page"]["error"]) == (28.5, 28.5)
     assert [name for name, _ in found["page"]["parts"]] == ["detection"]
 
 
 def test_pages_are_expected_to_fail_with_the_database_that_a_secret_names(site: ClusterSite) -> None:
-    """Live and out of a recovery point the Secret of a page's workload is read, and only the service in it is kept."""
-    app = next(each for each in site.api.objects["/apis/apps/v1/deployments"] if each["metadata"]["name"] == "docfast")
+    """Only the Service name is kept from the Secret, both live and from a recovery point."""
+    app = next(deployment for deployment in site.api.objects["/apis/apps/v1/deployments"] if deployment["metadata"]["name"] == "docfast")
     key = {"secretKeyRef": {"name": "database", "key": "uri"}}
     app["spec"]["template"]["spec"]["containers"][0]["env"] = [{"name": "URI", "valueFrom": key}]
     uri = base64.b64encode(b"postgresql://u:p@main-db-pooler.postgres/docfast").decode()
@@ -119,14 +117,13 @@ def test_pages_are_expected_to_fail_with_the_database_that_a_secret_names(site: 
 
 
 def _drilled(run: str, cluster: str, predicted: float, outcome: str = "kept") -> None:
-    """Leave the verdict of a drill in which a page failed for 30 s."""
+    """Write the verdict of a drill in which an HTTP probe failed for 30 s."""
     series = {"probe": "page", "session": False, "every": 0.2, "longest": 30.0, "predicted": predicted, "outages": []}
     verdict = {"run": run, "cluster": cluster, "outcome": outcome, "series": [series]}
     (history.directory() / f"{run}{history.VERDICT}").write_text(json.dumps(verdict))
 
 
 def test_the_command_judges_a_live_cluster(site: ClusterSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends with 23 at the severity that was asked for and with 0 below it, and writes the other forms as asked."""
     kubeconfig = tmp_path / "kubeconfig"
     kubeconfig.write_text(
         yaml.safe_dump(
@@ -147,29 +144,29 @@ def test_the_command_judges_a_live_cluster(site: ClusterSite, tmp_path: Path, mo
     )
     monkeypatch.setenv("DRKIT_TEST_PASSPHRASE", "of the test")
     sarif, page = tmp_path / "audit.sarif", tmp_path / "audit.html"
-    words = ["audit", "--json", "--config", str(config), "--sarif", str(sarif), "--html", str(page)]
-    done = CliRunner().invoke(app, words)
+    arguments = ["audit", "--json", "--config", str(config), "--sarif", str(sarif), "--html", str(page)]
+    done = CliRunner().invoke(app, arguments)
     assert done.exit_code == 23, done.output
     found = json.loads(done.stdout)
     assert found["level"]["number"] == 1
-    assert "one-server" in {each["id"] for each in found["findings"]}
-    # No repository is no backup, and that is known; the server's files and the provider are not.
-    assert "no-backup" in {each["id"] for each in found["findings"]}
-    assert {"etcd-near-quota", "no-firewall"} <= {each["id"] for each in found["unchecked"]}
-    assert "prediction-off" in {each["id"] for each in found["unchecked"]}
+    assert "one-server" in {finding["id"] for finding in found["findings"]}
+    # A missing repository is a finding. Rules about server files and the provider remain unchecked.
+    assert "no-backup" in {finding["id"] for finding in found["findings"]}
+    assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in found["unchecked"]}
+    assert "prediction-off" in {rule["id"] for rule in found["unchecked"]}
     assert json.loads(sarif.read_text())["runs"][0]["results"]
     assert page.read_text().startswith("<!DOCTYPE html>")
-    assert CliRunner().invoke(app, [*words, "--fail-on", "never"]).exit_code == 0
+    assert CliRunner().invoke(app, [*arguments, "--fail-on", "never"]).exit_code == 0
     text = CliRunner().invoke(app, ["audit", "--config", str(config), "--what-if", "node.grace=16s"])
-    assert "WINDOWS with node.grace=16s" in text.stdout
+    assert "PREDICTED OUTAGES with node.grace=16s" in text.stdout
     assert CliRunner().invoke(app, ["audit", "--config", str(config), "--what-if", "moon=full"]).exit_code == 2
     _drilled("20260301T030000Z-worker-down", "docfast", predicted=10)
-    # What the same scenario did elsewhere, or did not prove, hides nothing.
+    # Newer drills that are invalid or ran on another cluster do not hide the finding.
     _drilled("20260302T030000Z-worker-down", "lab", predicted=30)
     _drilled("20260303T030000Z-worker-down", "docfast", predicted=30, outcome="invalid")
     off = [
-        each for each in json.loads(CliRunner().invoke(app, words).stdout)["findings"] if each["id"] == "prediction-off"
+        finding for finding in json.loads(CliRunner().invoke(app, arguments).stdout)["findings"] if finding["id"] == "prediction-off"
     ]
-    assert [each["what"] for each in off] == ["drill 20260301T030000Z-worker-down, page"]
+    assert [finding["what"] for finding in off] == ["drill 20260301T030000Z-worker-down, page"]
     nowhere = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
     assert CliRunner().invoke(app, nowhere).exit_code == 2

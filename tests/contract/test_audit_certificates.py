@@ -1,4 +1,4 @@
-"""Which certificates are about to end in what a recovery point would bring back: real ones, in real archives."""
+"""Finding expiring certificates in the archives of a recovery point."""
 
 from __future__ import annotations
 
@@ -41,12 +41,11 @@ FAMILY = {"k3s-certificate-ends", "etcd-certificate-ends", "authority-ends", "in
 
 
 def after(days: float) -> datetime:
-    """So many days from now."""
     return SystemClock().now() + timedelta(days=days)
 
 
 def secret(certificate: bytes) -> dict[str, object]:
-    """The Secret with the certificate that the application's ingress serves."""
+    """Return the TLS Secret of the application's Ingress."""
     data = {"tls.crt": base64.b64encode(certificate).decode(), "tls.key": base64.b64encode(b"hidden").decode()}
     meta = {"namespace": "docfast", "name": "certificate"}
     return {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": meta, "data": data}
@@ -54,8 +53,8 @@ def secret(certificate: bytes) -> dict[str, object]:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
-    """A cluster of one server, whose page has a certificate that ends in 9 days."""
-    with cluster_site(tmp_path, monkeypatch) as made:
+    """Serve a single-server cluster whose Ingress certificate expires in 9 days."""
+    with cluster_site(tmp_path, monkeypatch) as cluster:
         kinds = (
             (resource("nodes", "Node", namespaced=False), reference()["nodes"]),
             (
@@ -64,22 +63,22 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
             ),
             (resource("secrets", "Secret"), [secret(Authority("web", after(900)).sign("docfast.example", after(9)))]),
         )
-        made.api.resources = [served for served, _ in kinds]
+        cluster.api.resources = [served for served, _ in kinds]
         for served, objects in kinds:
-            made.api.add(served, *objects)
-        yield made
+            cluster.api.add(served, *objects)
+        yield cluster
 
 
 @pytest.fixture
 def tls(tmp_path: Path) -> Path:
-    """k3s's directory of certificates on its server, with more than certificates in it."""
-    made = tmp_path / "server" / "tls"
-    (made / "etcd").mkdir(parents=True)
+    """Create a k3s TLS directory with certificates and unrelated files."""
+    directory = tmp_path / "server" / "tls"
+    (directory / "etcd").mkdir(parents=True)
     root = Authority("root", after(100))
     server, etcd = Authority("k3s-server-ca", after(3000), root), Authority("etcd-server-ca", after(3600))
     listening = {"kind": "Secret", "data": {"tls.crt": base64.b64encode(server.sign("k3s", after(5))).decode()}}
     files = {
-        # Itself good for years, below a root that is not: it ends with that one.
+        # This CA is valid for years, but its root expires soon.
         "server-ca.crt": server.pem + root.pem,
         "server-ca.nochain.crt": server.pem,
         "client-ca.crt": Authority("k3s-client-ca", after(3600)).pem,
@@ -93,12 +92,12 @@ def tls(tmp_path: Path) -> Path:
         "temporary.crt": b"-----BEGIN CERTIFICATE-----\nnothing\n-----END CERTIFICATE-----\n",
     }
     for name, content in files.items():
-        (made / name).write_bytes(content)
-    return made
+        (directory / name).write_bytes(content)
+    return directory
 
 
 def stored(site: ClusterSite, *more: Source) -> tuple[Snapshot, Audit]:
-    """What a point of the cluster holds, and its audit; nobody asks the cluster for that."""
+    """Back up the cluster and audit the recovery point without access to the cluster."""
     run = Run(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
     sealed = run.execute([ManifestsSource(connect(site.api.access)), *more]).descriptor
     site.api.resources.clear()
@@ -107,7 +106,6 @@ def stored(site: ClusterSite, *more: Source) -> tuple[Snapshot, Audit]:
 
 
 def test_a_point_tells_which_certificates_are_about_to_end(site: ClusterSite, tls: Path) -> None:
-    """k3s's, etcd's, their authorities' and the ingress's, each where it is; what is good for long is not reported."""
     snapshot, found = stored(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
     ending = {(rule.id, finding.what) for rule, finding in found.findings() if rule.id in FAMILY}
     assert ending == {
@@ -119,15 +117,14 @@ def test_a_point_tells_which_certificates_are_about_to_end(site: ClusterSite, tl
     }
     root = next(finding for rule, finding in found.findings() if rule.id == "authority-ends")
     assert root.said.endswith((", in 99 days", ", in 100 days"))
-    assert not FAMILY & {each.rule.id for each in found.checked if each.unchecked}
+    assert not FAMILY & {result.rule.id for result in found.checked if result.unchecked}
     assert "hidden" not in str(snapshot)
     assert base64.b64encode(b"hidden").decode() not in str(snapshot)
 
 
 def test_what_a_point_cannot_tell_of_certificates_is_said(site: ClusterSite, tls: Path) -> None:
-    """No point holds kubelets' own; that is in every form of the audit."""
     _, found = stored(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
-    assert [each.partition(" are ")[0] for each in found.untold] == ["certificates of kubelets and kube-proxies"]
+    assert [note.partition(" are ")[0] for note in found.untold] == ["kubelet and kube-proxy certificates"]
     assert found.as_json()["untold"] == list(found.untold)
     assert f"  {found.untold[0]}" in list(text.lines(found))
     assert found.untold[0] in page.html(found, {})
@@ -136,35 +133,33 @@ def test_what_a_point_cannot_tell_of_certificates_is_said(site: ClusterSite, tls
 
 
 def test_a_point_without_its_servers_files_tells_of_the_ingress_alone(site: ClusterSite) -> None:
-    """The datastore has the authorities too, but nobody opens it without the token, which those files have: said so."""
+    """The datastore also has the CAs, but they are encrypted with the token from the server files."""
     _, found = stored(site)
-    unchecked = {each.rule.id: each.unchecked for each in found.checked if each.unchecked}
+    unchecked = {result.rule.id: result.unchecked for result in found.checked if result.unchecked}
     assert FAMILY & unchecked.keys() == FAMILY - {"ingress-certificate-ends"}
-    assert "k3s-mgr: its certificates are among the server's files" in unchecked["authority-ends"]
+    assert "k3s-mgr: certificates not checked: this point has no server files" in unchecked["authority-ends"]
     assert "encrypted with the cluster's token" in unchecked["authority-ends"]
     assert "ingress-certificate-ends" in {rule.id for rule, _ in found.findings()}
 
 
 def test_one_of_several_servers_without_files_is_named(site: ClusterSite, tls: Path) -> None:
-    """What the others' files tell is judged all the same."""
     another = {**reference()["nodes"][0], "metadata": {**reference()["nodes"][0]["metadata"], "name": "k3s-s1"}}
     site.api.add(resource("nodes", "Node", namespaced=False), another)
     _, found = stored(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
-    assert found.untold[0].startswith("k3s-s1: its certificates are among")
+    assert found.untold[0].startswith("k3s-s1: certificates not checked")
     assert "authority-ends" in {rule.id for rule, _ in found.findings()}
 
 
 def test_files_that_are_not_what_was_sealed_tell_nothing(
     site: ClusterSite, tls: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An archive that changed after it was sealed ends the audit: its certificates could be anybody's."""
     run = Run(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
     sources: list[Source] = [
         ManifestsSource(connect(site.api.access)),
         ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)),
     ]
     sealed = run.execute(sources).descriptor
-    archive = next(each.archive for each in sealed.sources if each.kind == "server-files")
+    archive = next(source.archive for source in sealed.sources if source.kind == "server-files")
     opened = site.vault.open
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""What only the real Borg can show."""
+"""Vault behavior that is specific to Borg."""
 
 from __future__ import annotations
 
@@ -26,12 +26,11 @@ if TYPE_CHECKING:
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:
-    with stream(content) as this:
-        vault.store(NAME, this, file_name="database.dump")
+    with stream(content) as source_stream:
+        vault.store(NAME, source_stream, file_name="database.dump")
 
 
 def test_another_passphrase_does_not_open_it(borg_vault: BorgVault) -> None:
-    """A wrong passphrase is told from every other trouble, whatever is asked."""
     wrong = BorgVault("databases", borg_vault.repository, PASSPHRASE + "!")
     with pytest.raises(WrongKey):
         wrong.archives()
@@ -42,7 +41,6 @@ def test_another_passphrase_does_not_open_it(borg_vault: BorgVault) -> None:
 
 
 def test_a_damaged_segment_is_found(borg_vault: BorgVault) -> None:
-    """One byte that changed on the disk fails the check, and the content is not read as if it were whole."""
     _fill(borg_vault, os.urandom(300_000))
     segments = Path(borg_vault.repository.url).glob("data/*/*")
     largest = max(segments, key=lambda segment: segment.stat().st_size)
@@ -59,7 +57,7 @@ def test_a_damaged_segment_is_found(borg_vault: BorgVault) -> None:
 def test_the_lock_of_a_dead_pod_is_cleared(
     borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch, holding: bool
 ) -> None:
-    """Whoever has its process's number now; who reads does that too, where nobody holds the vault."""
+    """The PID may have been reused. Readers clear the lock too, unless the vault is in use."""
     monkeypatch.setenv("BORG_HOST_ID", "this-pod")
     _fill(borg_vault, b"content")
     _lock(borg_vault, "dead-pod")
@@ -80,7 +78,6 @@ def test_the_lock_of_a_dead_pod_is_cleared(
 
 
 def test_the_lock_of_a_live_process_is_waited_for(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One of this pod that lives keeps its lock, and Borg itself clears that of one that does not."""
     monkeypatch.setenv("BORG_HOST_ID", "this-pod")
     _fill(borg_vault, b"content")
     _lock(borg_vault, "this-pod")
@@ -90,37 +87,35 @@ def test_the_lock_of_a_live_process_is_waited_for(borg_vault: BorgVault, monkeyp
 
 
 def _lock(vault: BorgVault, host: str) -> None:
-    """Borg's cache is locked by a process of a host that has the number of one that lives here."""
-    [cache] = [each.parent for each in cache_of(vault.identity).glob("*/config")]
+    """Lock Borg's cache in the name of ``host``, with a PID that is alive on this machine."""
+    [cache] = [path.parent for path in cache_of(vault.identity).glob("*/config")]
     (cache / "lock.exclusive").mkdir()
     (cache / "lock.exclusive" / f"{host}.{os.getpid()}-0").touch()
     (cache / "lock.roster").write_text(json.dumps({"exclusive": [[host, os.getpid(), 0]]}))
 
 
 def test_a_lock_is_waited_for_as_long_as_was_said(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A vault that is locked for longer than a call takes otherwise is not taken for one that does not answer."""
-    patient = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
+    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
     monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
     timer = _locked(borg_vault, 3)
-    assert patient.archives() == ()
+    assert waiting_vault.archives() == ()
     timer.join()
 
 
 def test_a_lock_is_no_stream_that_stands_still(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who stores and who reads wait for it as long as was said, and not only as long as a stream may stand still."""
-    patient = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
+    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
     for module in (borg, creation):
         monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
     timer = _locked(borg_vault, 8)
-    _fill(patient, b"content")
+    _fill(waiting_vault, b"content")
     timer.join()
     timer = _locked(borg_vault, 8)
-    assert read(patient, NAME) == b"content"
+    assert read(waiting_vault, NAME) == b"content"
     timer.join()
 
 
 def _locked(vault: BorgVault, seconds: float) -> threading.Timer:
-    """Somebody elsewhere has the repository's lock for so long."""
+    """Lock the repository in the name of another host for ``seconds``."""
     lock = Path(vault.repository.url) / "lock.exclusive"
     lock.mkdir()
     (lock / "elsewhere.1-0").touch()
@@ -142,7 +137,6 @@ def _programs_below(parent: int) -> Iterator[int]:
 
 
 def test_the_passphrase_is_in_no_process_list(borg_vault: BorgVault) -> None:
-    """While Borg works, no program that belongs to it has the passphrase in its arguments or its environment."""
     reading, writing = os.pipe()
     moving = threading.Event()
     seen: dict[int, bytes] = {}
@@ -162,13 +156,12 @@ def test_the_passphrase_is_in_no_process_list(borg_vault: BorgVault) -> None:
                 seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
         sink.close()
         storing.join(60)
-    assert any(b"--content-from-command" in words for words in seen.values())
-    assert not any(PASSPHRASE.encode() in words or b"BORG_PASSPHRASE=" in words for words in seen.values())
+    assert any(b"--content-from-command" in text for text in seen.values())
+    assert not any(PASSPHRASE.encode() in text or b"BORG_PASSPHRASE=" in text for text in seen.values())
     assert [archive.name for archive in borg_vault.archives()] == [NAME]
 
 
 def test_the_environment_given_to_borg_is_small(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Secrets that came to drkit through its own environment are not handed on."""
     monkeypatch.setenv("BILLING_DSN", "postgresql://u:secret@h/d")
     assert "BILLING_DSN" not in process.clean_environment()
     assert borg_vault.archives() == ()
@@ -176,7 +169,6 @@ def test_the_environment_given_to_borg_is_small(borg_vault: BorgVault, monkeypat
 
 @pytest.mark.parametrize("directory", ["a:b quote'\" Größe", "-dash"])
 def test_a_local_path_may_have_any_characters(tmp_path: Path, directory: str, borg_vault: BorgVault) -> None:
-    """A vault's directory is called what its owner calls it."""
     from tests.contract.conftest import local_repository  # noqa: PLC0415 - fixtures have no module of their own
 
     vault = BorgVault("databases", local_repository(tmp_path / directory), PASSPHRASE)

@@ -1,4 +1,4 @@
-"""``drkit check`` against real things on loopback: an API, an sshd, Borg, a provider's API."""
+"""``drkit check`` against a Kubernetes API, an sshd, Borg and a provider API on loopback."""
 
 from __future__ import annotations
 
@@ -43,14 +43,13 @@ AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="machines are logged in t
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[LabBox]:
-    """An sshd that gives a shell."""
     with shell_host() as running:
         yield running
 
 
 @pytest.fixture
 def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
-    """An API with an agent, which is this machine over SSH."""
+    """Serve a cluster whose only agent is this machine, reached over SSH."""
     monkeypatch.setattr("drkit.cluster.reach.is_here", lambda _: False)
     with memory_api() as running:
         running.resources += [NODES, SECRETS, CLUSTERS]
@@ -59,7 +58,7 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
 
 
 class Config:
-    """A ``drkit.yaml`` to be changed, and what the command says of it."""
+    """An editable ``drkit.yaml`` to run the command with."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -69,24 +68,24 @@ class Config:
         (directory / "passphrase").write_text("correct horse battery staple")
 
     def cluster(self, api: MemoryApi, host: LabBox, **ssh: Any) -> None:
-        """Name the cluster."""
+        """Add the ``cluster`` section."""
         login = {"user": USER, "key": str(host.key), "known_hosts": str(host.known_hosts), "port": host.port}
         self.document["cluster"] = {"kubeconfig": str(kubeconfig(self.directory, api.url)), "ssh": {**login, **ssh}}
 
     def check(self, *, expect: int = 0) -> dict[str, dict[str, Any]]:
-        """Each check by its name."""
+        """Run ``drkit check`` and return the results by name."""
         file = self.directory / "drkit.yaml"
         file.write_text(yaml.safe_dump(self.document))
-        ran = CliRunner().invoke(app, ["check", "--config", str(file), "--json"])
-        assert ran.exit_code == expect, ran.output
-        document = json.loads(ran.stdout)
+        result = CliRunner().invoke(app, ["check", "--config", str(file), "--json"])
+        assert result.exit_code == expect, result.output
+        document = json.loads(result.stdout)
         assert document["ok"] == (expect == 0)
-        return {each["name"]: each for each in document["checks"]}
+        return {check["name"]: check for check in document["checks"]}
 
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
-    """One with a vault on this machine alone."""
+    """Return a configuration with only a local vault."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return Config(tmp_path)
@@ -94,21 +93,20 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
 
 @AS_ROOT
 def test_a_cluster_that_is_well_passes_and_is_left_as_it_is(config: Config, api: MemoryApi, host: LabBox) -> None:
-    """API, rights, machine, vault and clock are all told to be well, and nothing but reviews was posted."""
     config.cluster(api, host)
     checks = config.check()
     assert checks["cluster API"]["status"] == "ok"
     assert checks["node k3s-w1"]["status"] == "ok"
-    assert "its clock agrees with ours" in checks["node k3s-w1"]["said"]
-    assert checks["rights to read the cluster"]["status"] == "ok"
-    assert checks["rights to read its databases"]["status"] == "skipped"
-    assert checks["rights to drill"]["status"] == "skipped"
+    assert "clock is in sync" in checks["node k3s-w1"]["said"]
+    assert checks["permissions to read the cluster"]["status"] == "ok"
+    assert checks["permissions to read databases"]["status"] == "skipped"
+    assert checks["permissions to drill"]["status"] == "skipped"
     assert "no repository yet" in checks["vault cluster"]["said"]
-    assert "free" in checks["place of vault cluster"]["said"]
+    assert "free" in checks["storage of vault cluster"]["said"]
     assert not (config.directory / "vault").exists()
-    asked = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
-    assert asked == {f"POST {rights.PATH}"}
-    # What scripts have read since there is this command.
+    writes = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
+    assert writes == {f"POST {rights.PATH}"}
+    # Scripts rely on these keys.
     assert {"what", "ok", "said", "hint", "exit_code"} <= set(checks["cluster API"])
 
 
@@ -116,7 +114,6 @@ def test_a_cluster_that_is_well_passes_and_is_left_as_it_is(config: Config, api:
 def test_the_volumes_that_are_chosen_are_found_before_a_backup_looks_for_them(
     config: Config, api: MemoryApi, host: LabBox
 ) -> None:
-    """Each claim is told with its node; labels that no claim has, and a claim without a volume, are failures."""
     config.cluster(api, host)
     config.document["volumes"] = [{"namespace": "docfast", "labels": {"backup": "files"}}]
     api.resources += [CLAIMS, VOLUMES]
@@ -142,18 +139,16 @@ def test_the_volumes_that_are_chosen_are_found_before_a_backup_looks_for_them(
 def test_rights_that_are_missing_are_named_with_the_file_that_gives_them(
     config: Config, api: MemoryApi, host: LabBox
 ) -> None:
-    """Who may read and not drill is told which rights drills lack, where drills are allowed."""
     config.cluster(api, host)
     config.document["drills"] = {"allow": ["node-drain"], "watchdog": "local"}
     api.granted = rights.read(rights.READING)
-    found = config.check(expect=3)["rights to drill"]
+    found = config.check(expect=3)["permissions to drill"]
     assert found["status"] == "failed"
     assert "create pods/eviction" in found["said"]
     assert "rbac-drills.yaml" in found["hint"]
 
 
 def test_each_failure_of_ssh_says_what_to_do(config: Config, api: MemoryApi, host: LabBox, tmp_path: Path) -> None:
-    """A host key that is unknown or changed, and a key that is refused, are three different hints."""
     other = tmp_path / "known_hosts"
     other.touch()
     config.cluster(api, host, known_hosts=str(other))
@@ -170,12 +165,11 @@ def test_each_failure_of_ssh_says_what_to_do(config: Config, api: MemoryApi, hos
     key.chmod(0o600)
     config.cluster(api, host, key=str(key))
     refused = config.check(expect=3)["node k3s-w1"]
-    assert "refuses the key" in refused["said"]
+    assert "rejected the SSH key" in refused["said"]
     assert "authorized_keys" in refused["hint"]
 
 
 def test_what_is_no_server_says_where_servers_are_named(config: Config, api: MemoryApi, host: LabBox) -> None:
-    """A machine without k3s that is said to be a server fails by itself, and keeps no other check."""
     config.cluster(api, host)
     config.document["cluster"]["servers"] = [{"name": "k3s-1", "address": "127.0.0.1"}]
     checks = config.check(expect=3)
@@ -185,7 +179,6 @@ def test_what_is_no_server_says_where_servers_are_named(config: Config, api: Mem
 
 
 def test_tokens_are_told_to_read_or_to_write(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A token that only reads is enough for a backup and not for a restore; none of them is used to make anything."""
     monkeypatch.setenv("READER", hetzner.READER)
     monkeypatch.setenv("WRITER", hetzner.TOKEN)
     monkeypatch.setenv("WRONG", "nonsense")
@@ -196,7 +189,7 @@ def test_tokens_are_told_to_read_or_to_write(config: Config, monkeypatch: pytest
     with hetzner.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         checks = config.check(expect=16)
-    assert checks["token cluster.token"]["said"] == "valid: a project with 1 servers; it may only read"
+    assert checks["token cluster.token"]["said"] == "valid: a project with 1 servers; read-only"
     assert checks["token clusters.writer.token"]["status"] == "ok"
     assert checks["token clusters.reader.token"]["status"] == "failed"
     assert "Read & Write" in checks["token clusters.reader.token"]["hint"]
@@ -205,7 +198,6 @@ def test_tokens_are_told_to_read_or_to_write(config: Config, monkeypatch: pytest
 
 
 def test_a_labs_token_is_shown_to_nobody_else(config: Config) -> None:
-    """What a lab has for its stand-in is no token of Hetzner's: it is not sent there, and nothing fails for it."""
     config.document["cluster"] = {"name": "lab"}
     config.document["drills"] = {"provider": "lab"}
     config.document["clusters"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}
@@ -216,34 +208,32 @@ def test_a_labs_token_is_shown_to_nobody_else(config: Config) -> None:
 
 
 def test_a_box_says_what_its_key_may_hear(config: Config, box: LabBox, host: LabBox) -> None:
-    """A key that may run Borg alone hears its version; one with a shell hears more, and that it is one."""
     settings = config.document["vaults"]["cluster"]
     settings |= {"url": box.url("db"), "ssh": {"key": str(box.key), "known_hosts": str(box.known_hosts)}}
-    alone = config.check()["place of vault cluster"]
-    assert alone["said"].startswith("Borg 1.")
-    assert "which may run Borg alone" in alone["said"]
+    restricted = config.check()["storage of vault cluster"]
+    assert restricted["said"].startswith("Borg 1.")
+    assert "the key can run only Borg" in restricted["said"]
     settings |= {"url": host.url("db"), "ssh": {"key": str(host.key), "known_hosts": str(host.known_hosts)}}
     settings["remote_path"] = "/usr/bin/env"
     other = config.check(expect=10)
-    assert other["place of vault cluster"]["status"] == "warning"
-    assert "remote_path" in other["place of vault cluster"]["hint"]
+    assert other["storage of vault cluster"]["status"] == "warning"
+    assert "remote_path" in other["storage of vault cluster"]["hint"]
 
 
 def test_drills_are_checked_where_they_are_allowed(config: Config) -> None:
-    """A scenario that is not there is a fault of the configuration; without any, nothing is asked."""
     assert config.check()["drills"]["status"] == "skipped"
     config.document["drills"] = {"allow": ["no-such-thing"], "watchdog": "local"}
     checks = config.check(expect=4)
-    assert "no-such-thing" in checks["drills that are allowed"]["said"]
-    assert checks["watchdog of drills"]["status"] == "ok"
+    assert "no-such-thing" in checks["allowed drills"]["said"]
+    assert checks["drill watchdog"]["status"] == "ok"
     config.document["drills"] = {"allow": ["worker-down", "memory-pressure"], "watchdog": "local"}
-    said = config.check(expect=4)["drills that are allowed"]["said"]
-    assert said == "drills.allow: memory-pressure is for labs alone, and refused here"
+    message = config.check(expect=4)["allowed drills"]["said"]
+    assert message == "drills.allow: memory-pressure can only run in a lab"
 
 
 def test_a_watchdog_without_a_way_to_the_provider_is_found(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would give no machine its power back, and a drill would refuse it at night."""
-    monkeypatch.setattr(armed, "missing", lambda *_: "")  # whoever runs this test may be nobody's root
+    """Such a watchdog could not power a server back on, so the nightly drill would be refused."""
+    monkeypatch.setattr(armed, "missing", lambda *_: "")  # the test may run without root
     monkeypatch.setenv("WRITER", hetzner.TOKEN)
     config.document["drills"] = {
         "allow": ["worker-down"],
@@ -253,14 +243,13 @@ def test_a_watchdog_without_a_way_to_the_provider_is_found(config: Config, monke
     }
     with hetzner.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
-        assert config.check()["watchdog of drills"]["status"] == "ok"
+        assert config.check()["drill watchdog"]["status"] == "ok"
         address = provider.endpoint
-    found = config.check(expect=16)["watchdog of drills"]
-    assert (found["status"], f"does not reach {address}" in found["said"]) == ("failed", True)
+    found = config.check(expect=16)["drill watchdog"]
+    assert (found["status"], f"cannot reach {address}" in found["said"]) == ("failed", True)
 
 
 def test_what_hangs_is_given_up_and_keeps_nothing_else() -> None:
-    """A check without an answer ends when its time is over; what comes after many of them is tried all the same."""
     never = threading.Event()
 
     def hang() -> str:
@@ -270,10 +259,10 @@ def test_what_hangs_is_given_up_and_keeps_nothing_else() -> None:
     code = VaultUnreachable.exit_code
     hanging = [Look(f"hangs {number}", hang, 0.2, late_code=code) for number in range(30)]
     began = time.monotonic()
-    begun = Together().begin([*hanging, Look("answers", lambda: Seen("well"))])
-    results = [each.end() for each in begun]
+    pending = Together().begin([*hanging, Look("answers", lambda: Seen("well"))])
+    results = [check.end() for check in pending]
     never.set()
-    assert [each.status for each in results] == ["failed"] * 30 + ["ok"]
-    assert {each.exit_code for each in results[:30]} == {code}
+    assert [result.status for result in results] == ["failed"] * 30 + ["ok"]
+    assert {result.exit_code for result in results[:30]} == {code}
     assert "no answer within" in results[0].said
     assert time.monotonic() - began < 20

@@ -1,4 +1,4 @@
-"""An external datastore of several hosts, of which k3s uses the first that lets it in."""
+"""An external datastore with several hosts, of which k3s uses the first that accepts it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def down() -> Iterator[int]:
-    """The port of a tunnel to a host that is down: it takes a connection, and ends it."""
+    """Yield a port that accepts connections and closes them, like a tunnel to a dead host."""
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server.server_address[1]
@@ -32,7 +32,6 @@ def down() -> Iterator[int]:
 def test_of_several_hosts_the_first_that_lets_in_is_taken(
     order: str, down: int, postgres: LabPostgres, database: Callable[..., str]
 ) -> None:
-    """By hosts and ports as libpq writes them, one port for each host."""
     name = database()
     up = f"127.0.0.1:{postgres.port}"
     endpoint = postgres.address(name).replace(up, order.format(down=f"127.0.0.1:{down}", up=up))

@@ -1,4 +1,4 @@
-"""``drkit drill run`` as its user runs it, from choice to verdict, on a cluster in memory with one application."""
+"""``drkit drill run`` end to end, on an in-memory cluster with one application."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ settle: 10m
 
 @dataclass
 class World:
-    """A cluster with one pod that answers for a page, and who makes another one.
+    """A cluster with one pod that serves a page, and a controller that replaces the pod.
 
     Attributes:
-        out: seconds until there is another pod; never, where it is None.
+        replace_after: seconds until a deleted pod is replaced; None for never.
     """
 
     kube: MemoryApi
@@ -54,14 +54,13 @@ class World:
     over: threading.Event = field(default_factory=threading.Event)
 
     def make_pod(self, number: int) -> None:
-        """Make the application's pod, as who owns it does."""
         owner = {"kind": "ReplicaSet", "name": "web", "uid": "o", "controller": True}
         metadata = {"namespace": "web", "name": f"web-{number}", "uid": f"u{number}", "labels": {"app": "web"}}
         status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
         self.kube.put(PODS, {"metadata": {**metadata, "ownerReferences": [owner]}, "spec": {}, "status": status})
 
     def own(self) -> None:
-        """Make another pod whenever there is none."""
+        """Replace the pod whenever it is deleted."""
         number = 0
         while not self.over.wait(0.01):
             if not self.kube.objects[PODS.path] and self.out is not None:
@@ -70,10 +69,10 @@ class World:
                 self.make_pod(number)
 
     def start(self, **times: str) -> subprocess.Popen[str]:
-        """Drill it."""
-        wanted = {"steady": "500ms", "lasts": "1s", **times}
+        """Start the drill in a child process."""
+        durations = {"steady": "500ms", "lasts": "1s", **times}
         (self.directory / "chaos").mkdir(exist_ok=True)
-        (self.directory / "chaos/page-lost.yaml").write_text(SCENARIO.format(url=self.url, **wanted))
+        (self.directory / "chaos/page-lost.yaml").write_text(SCENARIO.format(url=self.url, **durations))
         config = ["--config", str(self.directory / "drkit.yaml"), "--force", "backup-age", "--json"]
         return subprocess.Popen(
             ["env", "--default-signal=INT", DRKIT, "drill", "run", "page-lost", *config],
@@ -85,17 +84,17 @@ class World:
         )
 
     def recorded(self) -> str:
-        """The record so far."""
-        return "".join(each.read_text() for each in (self.directory / "state").glob("drkit/drills/*.jsonl"))
+        """Return the drill record written so far."""
+        return "".join(path.read_text() for path in (self.directory / "state").glob("drkit/drills/*.jsonl"))
 
     def holder(self) -> str:
-        """Who has the cluster's Lease."""
-        return "".join(each["spec"].get("holderIdentity", "") for each in self.kube.objects.get(LEASES.path, ()))
+        """Return the holder of the cluster's Lease."""
+        return "".join(lease["spec"].get("holderIdentity", "") for lease in self.kube.objects.get(LEASES.path, ()))
 
 
 @contextmanager
 def page(world: World) -> Iterator[str]:
-    """The application's address: it answers while there is a pod."""
+    """Yield the URL of a page that is available while the pod exists."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -117,7 +116,6 @@ def page(world: World) -> Iterator[str]:
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:
-    """It, well."""
     with memory_api() as kube:
         kube.resources = [*kube.resources, resource("nodes", "Node", namespaced=False), resource("pods", "Pod"), LEASES]
         kube.put(NAMESPACES, {"metadata": {"name": "kube-system"}})
@@ -126,18 +124,17 @@ def world(tmp_path: Path) -> Iterator[World]:
             "drills: {allow: [page-lost]}\n"
             f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{file: {tmp_path / 'passphrase'}}}}}}}\n"
         )
-        made = World(kube, tmp_path)
-        made.make_pod(0)
-        owner = threading.Thread(target=made.own)
+        cluster = World(kube, tmp_path)
+        cluster.make_pod(0)
+        owner = threading.Thread(target=cluster.own)
         owner.start()
-        with page(made) as made.url:
-            yield made
-        made.over.set()
+        with page(cluster) as cluster.url:
+            yield cluster
+        cluster.over.set()
         owner.join()
 
 
 def judged(ran: Ran) -> dict[str, Any]:
-    """The verdict."""
     assert ran.status in {KEPT, EXCEEDED, INVALID}, ran.err
     (verdict,) = ran.json()["verdicts"]
     assert verdict["exit_code"] == ran.status
@@ -147,14 +144,13 @@ def judged(ran: Ran) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("out", "status"), [(0.3, KEPT), (2.0, EXCEEDED)])
 def test_a_drill_ends_with_its_verdict(world: World, out: float, status: int) -> None:
-    """The page was away for as long as there was no pod; the cluster is nobody's afterwards."""
     world.out = out
-    ran = finish(world.start())
-    if ran.status == INVALID:  # this machine itself was short of time for its probes: once more
-        ran = finish(world.start())
-    verdict = judged(ran)
-    assert ran.status == status, verdict["reasons"]
-    (series,) = (each for each in verdict["series"] if each["probe"] == "page")
+    result = finish(world.start())
+    if result.status == INVALID:  # the test machine was too busy to probe on time, so retry
+        result = finish(world.start())
+    verdict = judged(result)
+    assert result.status == status, verdict["reasons"]
+    (series,) = (item for item in verdict["series"] if item["probe"] == "page")
     assert out - 0.1 < series["longest"] < out + 1.0
     assert not world.holder()
 
@@ -169,21 +165,20 @@ def test_a_drill_ends_with_its_verdict(world: World, out: float, status: int) ->
     ids=["steady state", "fault", "settling"],
 )
 def test_a_drill_can_be_interrupted_at_any_time(world: World, moment: str, times: dict[str, str]) -> None:
-    """Ctrl-C ends it with 130, its record says so, and neither the cluster nor this machine is held any longer."""
+    """Ctrl-C exits with 130, is recorded, and releases the Lease."""
     world.out = None
     child = world.start(**times)
     until(lambda: moment in world.recorded() or child.poll() is not None, 60.0, every=0.05)
     assert world.holder()
     child.send_signal(signal.SIGINT)
-    ran = finish(child)
-    assert ran.status == INTERRUPTED, ran.err
-    assert ran.json()["error"]["code"] == INTERRUPTED
+    result = finish(child)
+    assert result.status == INTERRUPTED, result.err
+    assert result.json()["error"]["code"] == INTERRUPTED
     assert '"how":"interrupted"' in world.recorded()
     assert not world.holder()
 
 
 def test_two_drills_of_one_cluster_are_refused(world: World) -> None:
-    """The second one is told who is at work, and touches nothing; the first one goes on."""
     first = world.start(steady="10m")
     until(lambda: '"probe":"page"' in world.recorded() or first.poll() is not None, 60.0, every=0.05)
     second = finish(world.start())

@@ -1,4 +1,4 @@
-"""K3s's token for an escrow, out of recovery points."""
+"""Reading the k3s token for an escrow bundle from recovery points."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ SIGNER = builders.signer()
 
 
 def configured() -> Config:
-    """A cluster whose points are believed."""
+    """Return a configuration that trusts the test's signing key."""
     vault = "{url: v, passphrase: {file: p}}"
     text = f"cluster: {{name: docfast}}\nvaults: {{cluster: {vault}}}\ntrusted_keys: ['{SIGNER.public}']\n"
     return load.parse(Path("drkit.yaml"), text, lambda path: Path("/nowhere") / path)
 
 
 def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]) -> None:
-    """A point with one node's files."""
+    """Seal a recovery point with one node's files."""
     packed = io.BytesIO()
     writer = Writer(packed.write)
     for name, content in files.items():
@@ -55,7 +55,7 @@ def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]
 
 
 def test_the_newest_points_token_is_taken() -> None:
-    """Nodes that are no servers have none, and an older point's may have been changed since."""
+    """Agents have no token, and the token in an older point may have been rotated."""
     vault = MemoryVault("cluster")
     vault.create()
     assert not sealed_token(configured(), {"cluster": vault})
@@ -67,7 +67,6 @@ def test_the_newest_points_token_is_taken() -> None:
 
 
 def test_a_token_that_k3s_was_told_counts_where_no_file_has_it() -> None:
-    """A server that was configured with a token keeps it in its configuration too."""
     vault = MemoryVault("cluster")
     vault.create()
     seal(vault, NOON, "a", {"etc/rancher/k3s/config.yaml": "token: told\n"})

@@ -1,4 +1,4 @@
-"""What a server has beside the one database: its roles, and the other databases."""
+"""Backing up the roles of a PostgreSQL server and discovering its databases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def plain(postgres: LabPostgres) -> Iterator[str]:
-    """A user without rights, and with this word as the password."""
+    """Create an unprivileged user whose password equals its name."""
     with postgres.dsn("postgres").connect() as connection:
         connection.execute("create role plain_reader login password 'plain_reader'")
         yield "plain_reader"
@@ -26,17 +26,17 @@ def plain(postgres: LabPostgres) -> Iterator[str]:
 
 
 def test_who_may_not_read_passwords_is_told(postgres: LabPostgres, plain: str) -> None:
-    """An owner's connection string gives the roles without their passwords: nobody shall learn that after a restore."""
-    own = postgres.dsn("postgres", user=plain, password=plain)
-    with GlobalsSource("globals/shop", (own,), ()).open() as stream:
-        (said,) = stream.details()["warnings"]
-    assert "passwords" in said
+    """The user must find out before a restore that the roles have no passwords."""
+    owner_dsn = postgres.dsn("postgres", user=plain, password=plain)
+    with GlobalsSource("globals/shop", (owner_dsn,), ()).open() as stream:
+        (message,) = stream.details()["warnings"]
+    assert "passwords" in message
     with GlobalsSource("globals/shop", (postgres.dsn("postgres"),), ()).open() as stream:
         assert "warnings" not in stream.details()
 
 
 def test_deep_verification_loads_the_roles(site: Site, small: str, plain: str) -> None:
-    """A setting that PostgreSQL would refuse in a restore is found. A locale that the scratch server lacks is not."""
+    """An invalid role setting is reported. A locale missing from the scratch server is not."""
     with site.connect("postgres") as server:
         server.execute(f"alter role {plain} set work_mem = '1MB'")
         server.execute(
@@ -45,16 +45,13 @@ def test_deep_verification_loads_the_roles(site: Site, small: str, plain: str) -
         )
     site.write({"shop": small})
     site.run("backup")
-    ran = site.run("verify", "--deep", expect=13)
-    assert 'the roles cannot be restored: invalid value for parameter "work_mem"' in ran.out
+    result = site.run("verify", "--deep", expect=13)
+    assert 'the roles cannot be restored: invalid value for parameter "work_mem"' in result.out
 
 
 def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, database: Callable[..., str]) -> None:
-    """Somebody's own template is one of them; what takes no connections is known as such.
-
-    What an interrupted DROP left can be read by nobody.
-    """
-    template, broken, closed, aside = database(), database(), database(), database(name="drkit_drill_x")
+    """User templates are listed, closed databases are flagged, and half-dropped ones are skipped."""
+    template, broken, closed, drill_database = database(), database(), database(), database(name="drkit_drill_x")
     with postgres.dsn("postgres").connect() as connection:
         connection.execute(f"alter database {template} is_template true")
         connection.execute("update pg_database set datconnlimit = -2 where datname = %s", [broken])
@@ -62,4 +59,4 @@ def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, databas
         found = dict(connection.execute(DATABASES_THERE).fetchall())
         connection.execute(f"alter database {template} is_template false")
     assert (found["postgres"], found[template], found[closed]) == (True, True, False)
-    assert not found.keys() & {broken, aside, "template0", "template1"}
+    assert not found.keys() & {broken, drill_database, "template0", "template1"}

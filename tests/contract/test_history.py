@@ -1,4 +1,4 @@
-"""What changed between two recovery points of a cluster, seen inside their archives."""
+"""Comparing, verifying and extracting the archive contents of recovery points."""
 
 from __future__ import annotations
 
@@ -36,48 +36,44 @@ SECRETS = resource("secrets", "Secret")
 
 
 def config_map(name: str, **data: str) -> Object:
-    """A small object."""
     return {"metadata": {"name": name, "namespace": "shop"}, "data": data}
 
 
 def node(name: str, zone: str) -> Object:
-    """A node, of which only a rebuild's part is kept."""
     return {"metadata": {"name": name, "labels": {"zone": zone}}, "spec": {}, "status": {"conditions": []}}
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
-    """A cluster with two nodes and a few objects."""
-    with cluster_site(tmp_path, monkeypatch) as made:
-        made.api.resources = [CONFIG_MAPS, NAMESPACES, NODES, SECRETS]
-        made.api.add(NAMESPACES, {"metadata": {"name": "shop"}})
-        for each in (config_map("hours", sunday="closed", monday="open"), config_map("old")):
-            made.api.add(CONFIG_MAPS, each)
-        made.api.add(SECRETS, {"metadata": {"name": "key", "namespace": "shop"}, "data": {"key": "aHVzaA=="}})
+    """Serve a cluster with two nodes and a few objects."""
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        cluster.api.resources = [CONFIG_MAPS, NAMESPACES, NODES, SECRETS]
+        cluster.api.add(NAMESPACES, {"metadata": {"name": "shop"}})
+        for obj in (config_map("hours", sunday="closed", monday="open"), config_map("old")):
+            cluster.api.add(CONFIG_MAPS, obj)
+        cluster.api.add(SECRETS, {"metadata": {"name": "key", "namespace": "shop"}, "data": {"key": "aHVzaA=="}})
         for name in ("w1", "w2"):
-            made.api.add(NODES, node(name, "a"))
-        yield made
+            cluster.api.add(NODES, node(name, "a"))
+        yield cluster
 
 
 def changes(site: ClusterSite, old: Descriptor, new: Descriptor) -> list[tuple[Any, ...]]:
-    """What ``points diff`` says of the archives."""
+    """Return the differences that ``points diff`` finds inside the archives."""
     found = inside(old, new, {"cluster": site.vault})
-    return [(each.source, each.what, each.change, each.before, each.after) for each in found]
+    return [(change.source, change.what, change.change, change.before, change.after) for change in found]
 
 
 def replace(site: ClusterSite, listed: str, name: str, obj: Object | None) -> None:
-    """Put another object in an object's place, or take it away."""
-    kept = [each for each in site.api.objects[listed] if each["metadata"]["name"] != name]
-    site.api.objects[listed] = kept + ([obj] if obj else [])
+    """Replace an object, or remove it if ``obj`` is None."""
+    others = [item for item in site.api.objects[listed] if item["metadata"]["name"] != name]
+    site.api.objects[listed] = others + ([obj] if obj else [])
 
 
 def test_a_cluster_that_nobody_touched_has_not_changed(site: ClusterSite) -> None:
-    """Two points of the same cluster show no difference."""
     assert changes(site, site.backup(topology=True), site.backup(topology=True)) == []
 
 
 def test_exactly_what_was_changed_is_shown(site: ClusterSite) -> None:
-    """Objects that came, went and changed, field by field; nodes likewise; a secret's value never."""
     old = site.backup(topology=True)
     kinds = CONFIG_MAPS.path
     replace(site, kinds, "hours", config_map("hours", sunday="open", monday="open"))
@@ -97,22 +93,21 @@ def test_exactly_what_was_changed_is_shown(site: ClusterSite) -> None:
 
 
 def test_an_archive_that_is_not_what_was_sealed_is_not_compared(site: ClusterSite) -> None:
-    """A damaged archive is an error, not a difference."""
     old = site.backup()
     site.api.add(CONFIG_MAPS, config_map("new"))
     new = site.backup()
     other = replace_in(new, sha256="0" * 64)
-    with pytest.raises(VerificationFailed, match="not what was sealed"):
+    with pytest.raises(VerificationFailed, match="does not match its checksum"):
         inside(old, other, {"cluster": site.vault})
 
 
 def replace_in(sealed: Descriptor, **changed: Any) -> Descriptor:
-    """The same point with another entry for its first source."""
+    """Return the descriptor with only a modified copy of its first source."""
     return dataclasses.replace(sealed, sources=(dataclasses.replace(sealed.sources[0], **changed),))
 
 
 def verified(site: ClusterSite) -> tuple[list[str], list[str]]:
-    """What a deep verification, with the cluster's API to try objects on, looked at, and what is wrong."""
+    """Run a deep verification against the API; return the checked items and the problems."""
     vaults = {"cluster": site.vault}
     work = Verify(site.config, vaults, verifier(site.config), SystemClock(), PlainReporter())
     work.restored(recovery_set(site.points().points), connect(site.api.access))
@@ -132,19 +127,18 @@ def test_deep_verification_opens_the_archives(site: ClusterSite) -> None:
 
 
 class Tomorrow(SystemClock):
-    """The next day: of one second a vault has one record of a verification."""
+    """A clock one day ahead, because a vault holds only one verification record per second."""
 
     def now(self) -> datetime:
-        """Wall-clock time, UTC."""
         return super().now() + timedelta(days=1)
 
 
 def test_a_point_is_proven_as_far_as_it_was_drawn_on(site: ClusterSite) -> None:
-    """The newest of each source may come from several points: of the older one only that much was restored."""
+    """The newest copies of the sources may come from several recovery points."""
     old, new = site.backup(topology=True).id, site.backup().id
     assert verified(site) == ([f"point {new}", f"point {old}", "manifests", "topology"], [])
     points = site.points()
-    assert [bool(points.find(each).verified) for each in (new, old)] == [True, False]
+    assert [bool(points.find(point_id).verified) for point_id in (new, old)] == [True, False]
     assert points.find(old).proofs("restored").keys() == {"topology"}
     work = Verify(site.config, {"cluster": site.vault}, verifier(site.config), Tomorrow(), PlainReporter())
     work.restored(exactly(points.find(old), accept_incomplete=False))
@@ -152,11 +146,10 @@ def test_a_point_is_proven_as_far_as_it_was_drawn_on(site: ClusterSite) -> None:
 
 
 def test_a_host_that_does_not_answer_is_said(site: ClusterSite) -> None:
-    """The topology is whole without it, and the descriptor's warnings name the host and why it was not asked."""
     sealed = site.backup(topology=True, hosts=[SshNode("w1", "127.0.0.1", Ssh(port=1))])
     assert sealed.complete
     (warning,) = sealed.warnings
-    assert warning.startswith("topology: w1 was not asked: ")
+    assert warning.startswith("topology: w1 could not be inspected: ")
 
 
 def test_manifests_are_written_out_as_a_tree(site: ClusterSite, tmp_path: Path) -> None:

@@ -39,7 +39,6 @@ SERVER = {
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[LabBox]:
-    """An sshd that gives a shell."""
     with shell_host() as running:
         key = running.known_hosts.read_text()
         running.known_hosts.write_text(key + key.replace("127.0.0.1", "localhost"))
@@ -48,7 +47,7 @@ def host() -> Iterator[LabBox]:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
-    """An API with a server, an agent, a PostgreSQL without a primary, and an Ingress; this machine is none of it."""
+    """Serve a remote cluster with a server, an agent, a PostgreSQL without primary and an Ingress."""
     monkeypatch.setattr("drkit.cluster.reach.is_here", lambda _: False)
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
     monkeypatch.delenv("KUBECONFIG", raising=False)
@@ -71,13 +70,12 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
 
 
 def init(directory: Path, *words: str) -> tuple[int, str]:
-    """Run it, with the file in ``directory``; how it ended, and what it said."""
-    ran = CliRunner().invoke(app, ["init", "--to", str(directory / "drkit.yaml"), *words])
-    return ran.exit_code, ran.output
+    """Run ``drkit init`` and return its exit code and output."""
+    result = CliRunner().invoke(app, ["init", "--to", str(directory / "drkit.yaml"), *words])
+    return result.exit_code, result.output
 
 
 def login(host: LabBox) -> list[str]:
-    """The words by which the sshd lets us in."""
     user = pwd.getpwuid(os.geteuid()).pw_name
     known = ["--ssh-key", str(host.key), "--ssh-known-hosts", str(host.known_hosts)]
     return ["--ssh-user", user, "--ssh-port", str(host.port), *known]
@@ -87,7 +85,6 @@ def login(host: LabBox) -> list[str]:
 def test_a_cluster_is_found_whole(
     cluster: MemoryApi, host: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """API, machines over SSH, databases, pages and the provider's project come into one file, without a secret."""
     monkeypatch.setenv("KUBECONFIG", str(kubeconfig(tmp_path, cluster.url)))
     monkeypatch.setenv("HCLOUD_TOKEN", hetzner.TOKEN)
     project: dict[str, list[dict[str, object]]] = {
@@ -96,18 +93,18 @@ def test_a_cluster_is_found_whole(
     project |= {"servers": [SERVER], "placement_groups": [], "ssh_keys": [], "volumes": []}
     with hetzner.serving(project) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
-        status, said = init(tmp_path, "--make-passphrase", "--vault", str(tmp_path / "vault"), *login(host), "--json")
-    assert status == 0, said
-    document = json.loads(said)
-    assert [each["trouble"] for each in document["found"]["machines"]] == ["", ""]
-    assert [each["what"] for each in document["found"]["missing"]] == []
+        status, output = init(tmp_path, "--make-passphrase", "--vault", str(tmp_path / "vault"), *login(host), "--json")
+    assert status == 0, output
+    document = json.loads(output)
+    assert [machine["trouble"] for machine in document["found"]["machines"]] == ["", ""]
+    assert [item["what"] for item in document["found"]["missing"]] == []
     text = (tmp_path / "drkit.yaml").read_text()
     passphrase = (tmp_path / "cluster.passphrase").read_text().strip()
     for secret in (hetzner.TOKEN, "of-the-test", passphrase):
         assert secret not in text
-        assert secret not in said
+        assert secret not in output
     config = load(tmp_path / "drkit.yaml")
-    assert [each.name for each in config.cluster.servers] == ["k3s-mgr"]
+    assert [server.name for server in config.cluster.servers] == ["k3s-mgr"]
     assert config.clusters["new-cluster"].server_type == "cax11"
     assert config.drills.database == "postgres/main-db"
     assert config.health == []
@@ -119,18 +116,17 @@ def test_a_cluster_is_found_whole(
 def test_what_is_written_passes_the_check(
     cluster: MemoryApi, host: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was found can be backed up: `drkit check` has nothing against it, before anybody has changed a line."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     cluster.resources.append(resource("secrets", "Secret"))
     cluster.objects[CLUSTERS.path].clear()
     cluster.objects[NODES.path].pop(0)  # no k3s runs here, as `drkit check` would see
     file = str(kubeconfig(tmp_path, cluster.url))
     vault = ["--vault", str(tmp_path / "vault"), "--make-passphrase"]
-    status, said = init(tmp_path, "--kubeconfig", file, *vault, *login(host))
-    assert status == 0, said
-    ran = CliRunner().invoke(app, ["check", "--config", str(tmp_path / "drkit.yaml"), "--json"])
-    checks = {each["name"]: each["status"] for each in json.loads(ran.stdout)["checks"]}
-    assert ran.exit_code == 0, ran.output
+    status, output = init(tmp_path, "--kubeconfig", file, *vault, *login(host))
+    assert status == 0, output
+    result = CliRunner().invoke(app, ["check", "--config", str(tmp_path / "drkit.yaml"), "--json"])
+    checks = {check["name"]: check["status"] for check in json.loads(result.stdout)["checks"]}
+    assert result.exit_code == 0, result.output
     assert checks["cluster API"] == checks["node k3s-w1"] == checks["vault databases"] == "ok"
     assert checks["shared credentials"] == "ok"
 
@@ -138,40 +134,37 @@ def test_what_is_written_passes_the_check(
 def test_what_is_not_there_is_said_with_its_reason(
     cluster: MemoryApi, host: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A key that is refused and a token that is not set are named in the file, which loads all the same."""
     other = tmp_path / "known_hosts"
     other.touch()
-    words = [*login(host)[:-1], str(other), "--kubeconfig", str(kubeconfig(tmp_path, cluster.url))]
-    status, said = init(tmp_path, *words)
-    assert status == 0, said
-    assert "not found: SSH to k3s-mgr" in said
-    assert "its host key is unknown" in said
-    assert "$HCLOUD_TOKEN is not set" in said
+    arguments = [*login(host)[:-1], str(other), "--kubeconfig", str(kubeconfig(tmp_path, cluster.url))]
+    status, output = init(tmp_path, *arguments)
+    assert status == 0, output
+    assert "not found: SSH to k3s-mgr" in output
+    assert "its host key is unknown" in output
+    assert "$HCLOUD_TOKEN is not set" in output
     text = (tmp_path / "drkit.yaml").read_text()
     assert "# - Hetzner Cloud project: $HCLOUD_TOKEN is not set" in text
     assert load(tmp_path / "drkit.yaml").clusters == {}
 
 
 def test_without_anything_there_is_still_a_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a machine that knows no cluster the file has places for everything; it is not written over."""
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
-    status, said = init(tmp_path)
+    status, output = init(tmp_path)
     assert status == 0
-    assert f"looked for {tmp_path / 'none'}" in said
+    assert f"looked for {tmp_path / 'none'}" in output
     assert load(tmp_path / "drkit.yaml").cluster.kubeconfig is None
     before = (tmp_path / "drkit.yaml").read_text()
-    status, said = init(tmp_path)
+    status, output = init(tmp_path)
     assert status == 2
-    assert "--force" in said
+    assert "--force" in output
     assert (tmp_path / "drkit.yaml").read_text() == before
     assert init(tmp_path, "--vault", "ftp://somewhere")[0] == 2
 
 
 def test_an_api_that_is_silent_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A kubeconfig of a cluster that is gone is named, and used for nothing."""
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
-    status, said = init(tmp_path, "--kubeconfig", str(kubeconfig(tmp_path, "http://127.0.0.1:9")))
+    status, output = init(tmp_path, "--kubeconfig", str(kubeconfig(tmp_path, "http://127.0.0.1:9")))
     assert status == 0
-    assert "not found: kubeconfig" in said
+    assert "not found: kubeconfig" in output
     assert load(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "kubeconfig"

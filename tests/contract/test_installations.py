@@ -60,7 +60,7 @@ def test_files_and_settings_are_restored(name: str, datastore: str, tmp_path: Pa
 
 def test_the_documented_table_is_the_tested_one() -> None:
     """The page claims no cell that the fixtures do not have."""
-    lines = (Path(__file__).parents[2] / "docs/installations.md").read_text().splitlines()
+    lines = (Path(__file__).parents[3] / "docs/installations.md").read_text().splitlines()
     for name, row in INSTALLATIONS.items():
         (line,) = [line for line in lines if line.startswith(f"| `{name}`")]
         levels = {(datastore, mode): "files" for datastore in row.datastores for mode in MODES} | {row.booted: "booted"}

@@ -1,4 +1,4 @@
-"""Traffic to the new cluster through Hetzner's API, whose stand-in has machines in memory: fence, balancer, dns."""
+"""Traffic cutover against the Hetzner API stand-in: fencing, load balancer, DNS, health checks."""
 
 from __future__ import annotations
 
@@ -55,37 +55,36 @@ clusters:
 
 @dataclass
 class Restore:
-    """A restore whose machines are made, and whose databases are proven."""
+    """A restore that is ready for cutover."""
 
     shared: Ground
     results: dict[str, dict[str, Any]]
     attempt: journal.Attempt
 
     def call(self, action: str) -> Call:
-        """What its step is given."""
-        step = next(each for each in self.shared.means.plan.steps if each.action == action)
+        """Return the call for the step with this action."""
+        step = next(candidate for candidate in self.shared.means.plan.steps if candidate.action == action)
         return Call(step, self.attempt, begun_before=False, results=self.results, task=Heard())
 
     def leading(self) -> Leading:
-        """The actions; a short patience, because the machines are healthy at once or never."""
+        """Return the cutover actions. Targets are healthy at once or never, so the timeout is short."""
         return Leading(self.shared, patience=0.2)
 
     @property
     def told(self) -> list[tuple[str, Any]]:
-        """What its steps told so far."""
+        """The messages that the steps have written to the journal."""
         lines = [json.loads(line) for line in self.attempt.journal.path.read_text().splitlines()]
-        return [(each["told"], each["value"]) for each in lines if "told" in each]
+        return [(entry["told"], entry["value"]) for entry in lines if "told" in entry]
 
 
 @pytest.fixture
 def machines() -> MemoryMachines:
-    """Where the stand-in's servers are."""
     return MemoryMachines()
 
 
 @pytest.fixture
 def api(machines: MemoryMachines, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[StandIn]:
-    """A stand-in with the old cluster, as the configuration finds it."""
+    """Run the stand-in and point the environment at it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with serving(machines, TOKEN) as running:
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
@@ -95,18 +94,18 @@ def api(machines: MemoryMachines, monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """Where somebody listens, as an old machine would."""
+    """Yield a listening port that imitates a live old server."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield int(listening.getsockname()[1])
 
 
 def restore(api: StandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
-    """With all machines made."""
+    """Return a restore whose servers are already created."""
     document = build(api)
     (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
     config = load(tmp_path / "drkit.yaml")
-    wanted = Wanted(
+    spec = Wanted(
         "new",
         MANIFESTS,
         HETZNER,
@@ -116,47 +115,47 @@ def restore(api: StandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> R
         health=True,
         dns=("docfast.dev", "shop.example.org", "www.example.org"),
     )
-    plan = Plan("new", rebuild_plan.steps(wanted), (), mode=MANIFESTS)
+    plan = Plan("new", rebuild_plan.steps(spec), (), mode=MANIFESTS)
     clock = SystemClock()
-    means = Means(plan, config, {}, {}, {}, old_is_dead=False, clock=clock, reporter=Heard(), switch_off=True)
-    begun = journal.begin("new", "restore-1", plan.as_json())
-    found = ground(means, Machines(plan, config), begun.restore)
-    # As if it stood in the backup.
-    shared = Ground(means, found.machines, quick(api), old_cluster.asked(document, restore_id=begun.restore), document)
+    context = Means(plan, config, {}, {}, {}, old_is_dead=False, clock=clock, reporter=Heard(), switch_off=True)
+    restore_journal = journal.begin("new", "restore-1", plan.as_json())
+    found = ground(context, Machines(plan, config), restore_journal.restore)
+    # Use this topology as if it came from the backup.
+    shared = Ground(context, found.machines, quick(api), old_cluster.asked(document, restore_id=restore_journal.restore), document)
     shared.provider.foundation(shared.wanted)
     results = {}
-    for each in shared.wanted.servers:
-        made = shared.provider.server(shared.wanted, each.name)
-        results[f"server {each.was}"] = to_result(made, Placed(made.name, "server", made.private, made.public))
-    return Restore(shared, results, journal.Attempt(begun, clock, 1, clock.now(), clock.monotonic()))
+    for planned in shared.wanted.servers:
+        server = shared.provider.server(shared.wanted, planned.name)
+        results[f"server {planned.was}"] = to_result(server, Placed(server.name, "server", server.private, server.public))
+    return Restore(shared, results, journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic()))
 
 
 def quick(api: StandIn) -> HetznerProvider:
-    """A provider that asks often."""
+    """Return a provider with a short poll interval."""
     return HetznerProvider(api.token, api.endpoint, Heard(), patience=20.0, pause=0.005)
 
 
 def test_a_living_cluster_that_the_provider_does_not_have_stops_the_restore(
     api: StandIn, tmp_path: Path, port: int
 ) -> None:
-    """Somebody who answers, and whom nobody here can switch off, is named; the others go on to serve their users."""
-    here = restore(api, tmp_path, port, name="elsewhere")
+    """The other old servers keep serving their users."""
+    case = restore(api, tmp_path, port, name="elsewhere")
     before = old_cluster.state(api)
     with pytest.raises(PreflightFailed, match="elsewhere at 127") as refused:
-        here.leading().fence(here.call("fence"))
+        case.leading().fence(case.call("fence"))
     assert "--old-is-dead" in refused.value.hint
     assert old_cluster.state(api) == before
     with pytest.raises(PreflightFailed, match="elsewhere at 127"):
-        Making(here.shared).preflight("restore-1", vouched=False)
+        Making(case.shared).preflight("restore-1", vouched=False)
 
 
 def test_a_living_cluster_is_switched_off(api: StandIn, tmp_path: Path, port: int) -> None:
-    """Old servers that the provider has are no targets any more, and off: their CronJobs would go on, unseen."""
-    here = restore(api, tmp_path, port)
-    found = here.leading().fence(here.call("fence"))
+    """Otherwise its CronJobs would keep running unnoticed."""
+    case = restore(api, tmp_path, port)
+    found = case.leading().fence(case.call("fence"))
     assert {old_cluster.state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
     assert found["held"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
-    assert any(kind == "warning" and "still answers" in value for kind, value in here.told)
+    assert any(kind == "warning" and "still answers" in value for kind, value in case.told)
     assert old_cluster.state(api)["balancers"]["k3s-lb"][0] == []
 
 
@@ -164,17 +163,17 @@ def test_a_living_cluster_is_switched_off(api: StandIn, tmp_path: Path, port: in
 def test_a_living_cluster_is_not_switched_off_unasked(
     api: StandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch, *, silent: bool
 ) -> None:
-    """Whoever only wants to try a restore is told how; a provider that sees it run is believed where nobody answers."""
-    here = restore(api, tmp_path, port)
-    careful = replace(here.shared, means=replace(here.shared.means, switch_off=False))
+    """A server counts as live if the provider reports it running, even if it does not respond."""
+    case = restore(api, tmp_path, port)
+    without_consent = replace(case.shared, means=replace(case.shared.means, switch_off=False))
     if silent:
         monkeypatch.setattr(alive, "answering", lambda _: ())
     before = old_cluster.state(api)
     for work in (
-        lambda: Making(careful).preflight("restore-1", vouched=False),
-        lambda: Leading(careful).fence(here.call("fence")),
+        lambda: Making(without_consent).preflight("restore-1", vouched=False),
+        lambda: Leading(without_consent).fence(case.call("fence")),
     ):
-        with pytest.raises(PreflightFailed, match="k3s-w2: on, by the word of the provider") as refused:
+        with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
             work()
         assert "--rehearsal" in refused.value.hint
         assert "--switch-off" in refused.value.hint
@@ -184,164 +183,159 @@ def test_a_living_cluster_is_not_switched_off_unasked(
 def test_a_cluster_that_leads_its_load_balancer_itself_is_dead_before_another_begins(
     api: StandIn, tmp_path: Path, port: int
 ) -> None:
-    """The new one's cloud controller takes the load balancer as soon as it runs, long before the data is there."""
-    here = restore(api, tmp_path, port)
-    Making(here.shared).preflight("restore-1", vouched=False)
-    own = client(api)
-    balancer = own.load_balancers.get_by_name("k3s-lb")
+    """The new cloud controller would take over the load balancer before the data is restored."""
+    case = restore(api, tmp_path, port)
+    Making(case.shared).preflight("restore-1", vouched=False)
+    hcloud_client = client(api)
+    balancer = hcloud_client.load_balancers.get_by_name("k3s-lb")
     assert balancer is not None
-    own.load_balancers.update(balancer, labels={"hcloud-ccm/service-uid": "0b9d4c1e"})
-    led = replace(here.shared, wanted=old_cluster.asked(old_cluster.topology(api)))
+    hcloud_client.load_balancers.update(balancer, labels={"hcloud-ccm/service-uid": "0b9d4c1e"})
+    managed = replace(case.shared, wanted=old_cluster.asked(old_cluster.topology(api)))
     with pytest.raises(PreflightFailed, match="k3s-mgr at 127") as refused:
-        Making(led).preflight("restore-1", vouched=False)
+        Making(managed).preflight("restore-1", vouched=False)
     assert "--old-is-dead" in refused.value.hint
-    Making(led).preflight("restore-1", vouched=True)
+    Making(managed).preflight("restore-1", vouched=True)
 
 
 def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(api: StandIn, tmp_path: Path, port: int) -> None:
-    """Hetzner gives an address that is free again to the next server; --resume finds that one there."""
-    here = restore(api, tmp_path, port)
-    assert {each.host for each in here.shared.look({}).living} == {"127.0.0.1"}
-    here.results["server k3s-w1"]["address"] = "127.0.0.1"
-    assert here.shared.look(here.results).living == ()
+    """Hetzner reuses freed addresses, so ``--resume`` may find a new server at an old address."""
+    case = restore(api, tmp_path, port)
+    assert {server.host for server in case.shared.look({}).living} == {"127.0.0.1"}
+    case.results["server k3s-w1"]["address"] = "127.0.0.1"
+    assert case.shared.look(case.results).living == ()
 
 
 def test_a_half_made_machine_with_an_old_address_is_not_the_old_cluster(
     api: StandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command may have died before its step was done: the provider knows whose it is."""
-    here = restore(api, tmp_path, port)
-    assert here.shared.provider.present(here.shared.wanted) >= here.shared.machines.addresses(here.results)
-    monkeypatch.setattr(type(here.shared.provider), "present", lambda *_: frozenset({"127.0.0.1"}))
-    assert here.shared.look({}).living == ()
+    """drkit may have died before the step finished, but the provider knows the server's restore."""
+    case = restore(api, tmp_path, port)
+    assert case.shared.provider.present(case.shared.wanted) >= case.shared.machines.addresses(case.results)
+    monkeypatch.setattr(type(case.shared.provider), "server_addresses", lambda *_: frozenset({"127.0.0.1"}))
+    assert case.shared.look({}).living == ()
 
 
 def test_who_gave_the_old_cluster_up_has_done_so_for_a_resumed_restore(api: StandIn, tmp_path: Path, port: int) -> None:
-    """The plan has it: `--resume` alone goes on."""
-    here = restore(api, tmp_path, port)
-    careful = replace(here.shared, means=replace(here.shared.means, switch_off=False))
-    assert not careful.may_switch_off
+    case = restore(api, tmp_path, port)
+    without_consent = replace(case.shared, means=replace(case.shared.means, switch_off=False))
+    assert not without_consent.may_switch_off
     steps = [
-        replace(each, details={**each.details, "switch_off": True}) if each.action == "fence" else each
-        for each in careful.means.plan.steps
+        replace(step, details={**step.details, "switch_off": True}) if step.action == "fence" else step
+        for step in without_consent.means.plan.steps
     ]
-    plan = replace(careful.means.plan, steps=tuple(steps))
-    assert replace(careful, means=replace(careful.means, plan=plan)).may_switch_off
+    plan = replace(without_consent.means.plan, steps=tuple(steps))
+    assert replace(without_consent, means=replace(without_consent.means, plan=plan)).may_switch_off
 
 
 def test_a_strangers_server_of_the_same_name_is_left_alone(api: StandIn, tmp_path: Path, port: int) -> None:
-    """Where no backup asked Hetzner, a server is the old one by its name and an address of its."""
-    here = restore(api, tmp_path, port)
-    provider, wanted = here.shared.provider, here.shared.wanted
-    (address, *_) = next(each.addresses for each in provider.old(wanted) if each.name == "k3s-w1")
-    named = [OldServer("k3s-w1", addresses=frozenset({each})) for each in (address, "192.0.2.77")]
-    mine, strange = (provider.old(replace(wanted, old=(each,)))[0] for each in named)
-    assert (mine.there, strange.there, strange.off) == (True, False, False)
+    """Without Hetzner data in the backup, an old server must match by both name and address."""
+    case = restore(api, tmp_path, port)
+    provider, desired = case.shared.provider, case.shared.wanted
+    (address, *_) = next(server.addresses for server in provider.old(desired) if server.name == "k3s-w1")
+    named = [OldServer("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
+    matching, unrelated = (provider.old(replace(desired, old=(server,)))[0] for server in named)
+    assert (matching.there, unrelated.there, unrelated.off) == (True, False, False)
 
 
 def test_a_new_network_is_to_be_told_to_the_cloud_controller(api: StandIn, tmp_path: Path, port: int) -> None:
-    """The cluster's own Secret names the one that is gone; a cluster without a cloud controller has none."""
-    here = restore(api, tmp_path, port)
-    told = replace(here.shared, topology={"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]})
-    Making(told).network(here.call("network"))
+    """The Secret still names the lost network. Clusters without a cloud controller get no warning."""
+    case = restore(api, tmp_path, port)
+    with_controller = replace(case.shared, topology={"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]})
+    Making(with_controller).network(case.call("network"))
     old_cluster.lose(api, "servers", "load_balancers", "networks")
-    Making(here.shared).network(here.call("network"))
-    assert not [value for _, value in here.told if "kube-system/hcloud" in value]
-    Making(told).network(here.call("network"))
-    assert [kind for kind, value in here.told if "kube-system/hcloud" in value] == ["warning"]
+    Making(case.shared).network(case.call("network"))
+    assert not [value for _, value in case.told if "kube-system/hcloud" in value]
+    Making(with_controller).network(case.call("network"))
+    assert [kind for kind, value in case.told if "kube-system/hcloud" in value] == ["warning"]
 
 
 def test_who_vouches_is_believed(api: StandIn, tmp_path: Path, port: int) -> None:
-    """With ``--old-is-dead`` nothing is looked at or changed."""
-    here = restore(api, tmp_path, port, name="elsewhere")
-    vouching = Means(**{**vars(here.shared.means), "old_is_dead": True})
-    shared = Ground(vouching, here.shared.machines, here.shared.provider, here.shared.wanted, {})
+    case = restore(api, tmp_path, port, name="elsewhere")
+    confirmed = Means(**{**vars(case.shared.means), "old_is_dead": True})
+    shared = Ground(confirmed, case.shared.machines, case.shared.provider, case.shared.wanted, {})
     before = old_cluster.state(api)
-    assert Leading(shared).fence(here.call("fence")) == {"vouched": True}
+    assert Leading(shared).fence(case.call("fence")) == {"vouched": True}
     assert old_cluster.state(api) == before
 
 
 def test_the_load_balancer_waits_for_health(api: StandIn, machines: MemoryMachines, tmp_path: Path, port: int) -> None:
-    """With no healthy target it fails and names them; with one of two it goes on, and says which is not."""
-    here = restore(api, tmp_path, port)
+    """The step fails if no target is healthy, and warns if only some are."""
+    case = restore(api, tmp_path, port)
     machines.well = False
     with pytest.raises(RestoreFailed, match=r"no healthy target .*k3s-w1-r\w+ port 80 unhealthy"):
-        here.leading().balancer(here.call("balancer"))
+        case.leading().balancer(case.call("balancer"))
     machines.well = True
-    second = here.results["server k3s-w2"]["provider_name"]
+    second = case.results["server k3s-w2"]["provider_name"]
     server = client(api).servers.get_by_name(second)
     assert server is not None
     machines.running.discard(server.id)
-    found = here.leading().balancer(here.call("balancer"))
+    found = case.leading().balancer(case.call("balancer"))
     assert found["became"] == "adopted"
-    assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in here.told)
+    assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.told)
 
 
 def test_a_floating_address_is_led_there_without_a_load_balancer(api: StandIn, tmp_path: Path, port: int) -> None:
-    """It goes to the server that stands for the one that had it, and what is left to do there is told."""
-    here = restore(api, tmp_path, port)
-    own = client(api)
-    own.floating_ips.create("ipv4", name="entry", server=own.servers.get_by_name("k3s-w1"))
-    made = here.results["server k3s-w1"]["provider_name"]
-    wanted = replace(here.shared.wanted, balancer=None, floating=(WantedFloating("entry", made),))
-    assert Leading(replace(here.shared, wanted=wanted)).balancer(here.call("balancer")) == {}
-    entry = own.floating_ips.get_by_name("entry")
+    case = restore(api, tmp_path, port)
+    hcloud_client = client(api)
+    hcloud_client.floating_ips.create("ipv4", name="entry", server=hcloud_client.servers.get_by_name("k3s-w1"))
+    server_name = case.results["server k3s-w1"]["provider_name"]
+    desired = replace(case.shared.wanted, balancer=None, floating=(WantedFloating("entry", server_name),))
+    assert Leading(replace(case.shared, wanted=desired)).balancer(case.call("balancer")) == {}
+    entry = hcloud_client.floating_ips.get_by_name("entry")
     assert entry is not None
     assert entry.server is not None
-    assert entry.server.name == made
-    assert any(kind == "warning" and f"entry leads to {made}" in value for kind, value in here.told)
+    assert entry.server.name == server_name
+    assert any(kind == "warning" and f"entry now points to {server_name}" in value for kind, value in case.told)
 
 
 def test_names_are_changed_and_what_they_were_is_told_first(
     api: StandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A zone's record is changed, a command is run, the rest is told for doing by hand; called again it is the same."""
+    """Records are changed through the provider, by a command, or listed for the user to change."""
     monkeypatch.chdir(tmp_path)
-    here = restore(api, tmp_path, port)
+    case = restore(api, tmp_path, port)
     old = old_cluster.state(api)["records"]["@.docfast.dev A"]
-    here.results["balancer"] = {"addresses": ["203.0.113.9"]}
-    first = here.leading().dns(here.call("dns"))
+    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
+    first = case.leading().dns(case.call("dns"))
     assert first["records"] == {
         "docfast.dev A": "changed",
         "shop.example.org A": "by hand",
         "www.example.org A": "by command",
     }
-    assert here.told[0] == ("old-record", {"name": "docfast.dev", "type": "A", "values": old})
-    assert ("note", "change by hand: shop.example.org A 203.0.113.9") in here.told
+    assert case.told[0] == ("old-record", {"name": "docfast.dev", "type": "A", "values": old})
+    assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.told
     assert (tmp_path / "told").read_text() == "www.example.org A 203.0.113.9\n"
     assert old_cluster.state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
-    assert here.leading().dns(here.call("dns")) == first
+    assert case.leading().dns(case.call("dns")) == first
 
 
 def test_a_record_that_goes_on_leading_to_the_old_cluster_is_said(
     api: StandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the new cluster has no IPv6 address, who comes by that one is not led to it."""
     monkeypatch.chdir(tmp_path)
-    here = restore(api, tmp_path, port)
-    here.shared.provider.point("earlier", Record("docfast.dev", "AAAA", ("2001:db8::1",)))
-    here.results["balancer"] = {"addresses": ["203.0.113.9"]}
-    here.leading().dns(here.call("dns"))
-    warnings = [value for kind, value in here.told if kind == "warning"]
-    assert [each.partition(":")[0] for each in warnings] == ["docfast.dev AAAA still leads to 2001"]
+    case = restore(api, tmp_path, port)
+    case.shared.provider.point("earlier", Record("docfast.dev", "AAAA", ("2001:db8::1",)))
+    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
+    case.leading().dns(case.call("dns"))
+    warnings = [value for kind, value in case.told if kind == "warning"]
+    assert [warning.partition(":")[0] for warning in warnings] == ["docfast.dev AAAA still points to 2001"]
 
 
 def test_a_destroyed_restore_is_not_gone_on_with(api: StandIn, tmp_path: Path, port: int) -> None:
-    """Destroy removes what was made, can be said again, and ends the journal."""
-    here = restore(api, tmp_path, port)
-    begun = here.attempt.journal
-    config = here.shared.means.config
-    names = {each.name for each in rebuild.destroy(config, begun, "new", Heard())}
-    assert {result["provider_name"] for result in here.results.values()} <= names
-    assert rebuild.destroy(config, begun, "new", Heard()) == ()
-    history = journal.read(begun)
+    case = restore(api, tmp_path, port)
+    restore_journal = case.attempt.journal
+    config = case.shared.means.config
+    names = {resource.name for resource in rebuild.destroy(config, restore_journal, "new", Heard())}
+    assert {result["provider_name"] for result in case.results.values()} <= names
+    assert rebuild.destroy(config, restore_journal, "new", Heard()) == ()
+    history = journal.read(restore_journal)
     assert history is not None
     assert history.finished
 
 
 @contextmanager
 def site(status: int, pem: Path | None = None) -> Iterator[int]:
-    """A site on loopback, with a certificate where one is given, and the port it listens on."""
+    """Serve a health endpoint on loopback, with TLS if ``pem`` is given, and yield its port."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -350,8 +344,8 @@ def site(status: int, pem: Path | None = None) -> Iterator[int]:
             self.send_header("Content-Length", "0")
             self.end_headers()
 
-        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name that the base class gave it
-            """Say nothing."""
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name of the overridden parameter
+            """Suppress the request log."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         if pem is not None:
@@ -367,15 +361,14 @@ def site(status: int, pem: Path | None = None) -> Iterator[int]:
 
 @pytest.mark.parametrize(("status", "well"), [(200, True), (302, True), (503, False)])
 def test_health_is_asked_at_the_address_that_names_will_lead_to(status: int, well: bool) -> None:
-    """The URL's host is asked for at another address than its own; 2xx and 3xx are well."""
+    """The request keeps the URL's host name. Statuses 2xx and 3xx count as healthy."""
     with site(status) as port:
-        said = endpoints.problem(f"http://shop.example.org:{port}/health?deep=1", "127.0.0.1")
-    assert (said == "") is well
-    assert well or "answers 503" in said
+        problem = endpoints.problem(f"http://shop.example.org:{port}/health?deep=1", "127.0.0.1")
+    assert (problem == "") is well
+    assert well or "answers 503" in problem
 
 
 def test_a_certificate_that_nobody_vouches_for_is_not_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """TLS is verified for the URL's host; with its authority believed it is well."""
     pem = tmp_path / "site.pem"
     pem.write_text("".join(self_signed(["shop.example.org"])))
     with site(200, pem) as port:
@@ -387,7 +380,6 @@ def test_a_certificate_that_nobody_vouches_for_is_not_well(tmp_path: Path, monke
 
 
 def test_nobody_there_is_not_well() -> None:
-    """A closed port is named with the URL."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     assert f"127.0.0.1: {'ConnectionRefused'}" in endpoints.problem(f"http://a.example:{port}/", "127.0.0.1")

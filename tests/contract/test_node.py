@@ -1,4 +1,4 @@
-"""The suite for nodes, on this machine and through a real sshd on loopback; then what only SSH can get wrong."""
+"""The node contract suite for local and SSH nodes, followed by SSH-specific tests."""
 
 from __future__ import annotations
 
@@ -33,13 +33,11 @@ USER = pwd.getpwuid(os.geteuid()).pw_name
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[LabBox]:
-    """An sshd on loopback that gives its user a shell."""
     with shell_host() as running:
         yield running
 
 
 def settings_of(host: LabBox, **changed: object) -> Ssh:
-    """How the host is logged in to."""
     return Ssh.model_validate(
         {"user": USER, "key": host.key, "known_hosts": host.known_hosts, "port": host.port, **changed}
     )
@@ -47,21 +45,21 @@ def settings_of(host: LabBox, **changed: object) -> Ssh:
 
 @pytest.fixture(scope="module")
 def direct(host: LabBox) -> Iterator[SshNode]:
-    """One connection for all tests."""
-    made = SshNode("server-1", "127.0.0.1", settings_of(host))
-    yield made
-    made.close()
+    """Open one connection for all tests."""
+    node = SshNode("server-1", "127.0.0.1", settings_of(host))
+    yield node
+    node.close()
 
 
 @pytest.fixture(scope="module")
 def far(host: LabBox, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshNode]:
-    """One connection through two others; the key's path has what ssh would read as its own."""
+    """Connect through two jump hosts, with a key path that contains ssh's special characters."""
     key = tmp_path_factory.mktemp("k%h") / 'a "key" %p'
     shutil.copy(host.key, key)
     hop = f"{USER}@127.0.0.1:{host.port}"
-    made = SshNode("server-1", "127.0.0.1", settings_of(host, key=key, jump=f"{hop},ssh://{hop}"))
-    yield made
-    made.close()
+    node = SshNode("server-1", "127.0.0.1", settings_of(host, key=key, jump=f"{hop},ssh://{hop}"))
+    yield node
+    node.close()
 
 
 class TestLocal(NodeSuite):
@@ -69,12 +67,11 @@ class TestLocal(NodeSuite):
 
     @pytest.fixture
     def node(self) -> LocalNode:
-        """It."""
         return LocalNode("server-1")
 
     @pytest.fixture
     def killed_while(self) -> str:
-        """Text that makes it in another process."""
+        """Return Python source that creates the node in another process."""
         return "import time; from drkit.cluster.local import LocalNode; node = LocalNode('server-1')"
 
 
@@ -83,31 +80,29 @@ class TestSsh(NodeSuite):
 
     @pytest.fixture
     def node(self, direct: SshNode) -> SshNode:
-        """It."""
         return direct
 
     @pytest.fixture
     def killed_while(self, host: LabBox) -> str:
-        """Text that makes it in another process."""
+        """Return Python source that creates the node in another process."""
         return over_ssh("127.0.0.1", USER, str(host.key), str(host.known_hosts), host.port)
 
 
 class TestThroughAJumpHost(NodeSuite):
-    """A host over SSH through two others, the same sshd here, with the same pinned keys."""
+    """A host behind two jump hosts. One sshd plays all three roles."""
 
     @pytest.fixture
     def node(self, far: SshNode) -> SshNode:
-        """It."""
         return far
 
     @pytest.fixture
     def killed_while(self, host: LabBox) -> str:
-        """Text that makes it in another process."""
+        """Return Python source that creates the node in another process."""
         return over_ssh("127.0.0.1", USER, str(host.key), str(host.known_hosts), host.port)
 
 
 def failure(node: SshNode) -> NodeUnreachable:
-    """How a command on it fails."""
+    """Return the error that running a command on the node raises."""
     with pytest.raises(NodeUnreachable) as caught:
         node.run(["true"], deadline=30)
     assert caught.value.hint
@@ -116,23 +111,20 @@ def failure(node: SshNode) -> NodeUnreachable:
 
 
 def test_a_refused_key_is_said(host: LabBox, tmp_path: Path) -> None:
-    """A key that the node does not know: the error says so, and where it belongs."""
     boxes._generate(tmp_path / "other")
     error = failure(SshNode("w1", "127.0.0.1", settings_of(host, key=tmp_path / "other")))
     assert "node w1" in error.message
-    assert "refuses the key" in error.message
+    assert "rejected the SSH key" in error.message
     assert "authorized_keys" in error.hint
 
 
 def test_an_unknown_host_key_is_said(host: LabBox, tmp_path: Path) -> None:
-    """A host that known_hosts does not have is not talked to; the fingerprint that it offers is shown."""
     error = failure(SshNode("w1", "127.0.0.1", settings_of(host, known_hosts=tmp_path / "none")))
     assert "host key is unknown" in error.message
     assert "offered now: SHA256:" in error.message
 
 
 def test_a_changed_host_key_is_said(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """A host with another key than the pinned one is not talked to; both fingerprints are shown."""
     with boxes.box(tmp_path_factory.mktemp("changed")) as other:
         other.new_host_key()
         error = failure(SshNode("w1", "127.0.0.1", settings_of(other)))
@@ -142,26 +134,24 @@ def test_a_changed_host_key_is_said(tmp_path_factory: pytest.TempPathFactory) ->
 
 
 def test_an_unreachable_host_is_said(host: LabBox) -> None:
-    """Nobody listens there."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    assert "does not answer" in failure(SshNode("w1", "127.0.0.1", settings_of(host, port=port))).message
+    assert "is unreachable" in failure(SshNode("w1", "127.0.0.1", settings_of(host, port=port))).message
 
 
 def test_a_silent_host_is_given_up(host: LabBox, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host that takes the connection and says nothing is given up in bounded time."""
-    from drkit.cluster import ssh_command  # noqa: PLC0415 - a bound of this test's own
+    from drkit.cluster import ssh_command  # noqa: PLC0415 - only this test patches the timeout
 
     monkeypatch.setattr(ssh_command, "CONNECT_SECONDS", 1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node = SshNode("w1", "127.0.0.1", settings_of(host, port=listener.getsockname()[1]))
         began = time.monotonic()
-        assert "does not answer" in failure(node).message
+        assert "is unreachable" in failure(node).message
         assert time.monotonic() - began < 10
 
 
 def test_a_host_that_runs_no_programs_is_said(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Where the login gives something else than a shell no status is taken for the program's."""
+    """The exit status of a forced command must not be mistaken for that of the program."""
     with boxes.box(tmp_path_factory.mktemp("forced")) as forced:
         keys = forced.directory / "authorized_keys"
         keys.write_text('command="exit 0" ' + forced.key.with_suffix(".pub").read_text())
@@ -169,7 +159,6 @@ def test_a_host_that_runs_no_programs_is_said(tmp_path_factory: pytest.TempPathF
 
 
 def test_one_connection_serves_all_commands(host: LabBox) -> None:
-    """The host is logged in to once, however many commands, streams and forwards there are."""
     log = host.directory / "sshd.log"
     node = SshNode("server-1", "127.0.0.1", settings_of(host))
     before = log.read_text().count("Accepted publickey")
@@ -183,7 +172,6 @@ def test_one_connection_serves_all_commands(host: LabBox) -> None:
 
 
 def test_a_connection_that_breaks_is_no_end(host: LabBox) -> None:
-    """A stream whose connection is cut is not whole; the next command connects again."""
     node = SshNode("server-1", "127.0.0.1", settings_of(host))
     with node.open(["sh", "-c", "echo on; sleep 60; true"]) as output:
         assert os.read(output.fileno(), 10) == b"on\n"
@@ -197,7 +185,6 @@ def test_a_connection_that_breaks_is_no_end(host: LabBox) -> None:
 
 
 def test_no_secret_is_an_argument(host: LabBox) -> None:
-    """What is written to a file is no argument of any program here or there."""
     node = SshNode("server-1", "127.0.0.1", settings_of(host))
     with tempfile.TemporaryDirectory() as directory:
         os.mkfifo(f"{directory}/held")
@@ -211,7 +198,7 @@ def test_no_secret_is_an_argument(host: LabBox) -> None:
 
 
 def test_the_private_directory_goes(host: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection's socket is where its owner alone can reach it, however long the path, and is gone afterwards."""
+    """This also holds if the temporary directory's path is too long for a socket."""
     deep = tmp_path / ("x" * 90)
     deep.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(deep))
@@ -226,7 +213,6 @@ def test_the_private_directory_goes(host: LabBox, tmp_path: Path, monkeypatch: p
 
 
 def test_this_machine_is_known(host: LabBox) -> None:
-    """An address of this machine's own is reached without SSH, another one over SSH."""
     assert is_here("localhost")
     assert is_here("127.0.0.1")
     assert is_here("::1") or not socket.has_ipv6

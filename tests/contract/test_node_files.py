@@ -1,4 +1,4 @@
-"""A node's files through a vault and out again: this machine's, chosen by the test."""
+"""Backing up and extracting the files of a local node."""
 
 from __future__ import annotations
 
@@ -20,30 +20,27 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def vault() -> MemoryVault:
-    """An empty one."""
-    made = MemoryVault("cluster")
-    made.create()
-    return made
+    instance = MemoryVault("cluster")
+    instance.create()
+    return instance
 
 
 def test_files_come_back_as_a_tree(vault: MemoryVault, tmp_path: Path) -> None:
-    """``restore --only server-files --into`` gives a directory for each node, laid out as the node is."""
-    own = tmp_path / "own"
-    (own / "sub").mkdir(parents=True)
-    (own / "sub/file").write_text("content")
-    (own / "link").symlink_to(own / "sub/file")
-    (own / "sub").chmod(0o500)
-    entry = stored(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(own),)))
+    source_dir = tmp_path / "own"
+    (source_dir / "sub").mkdir(parents=True)
+    (source_dir / "sub/file").write_text("content")
+    (source_dir / "link").symlink_to(source_dir / "sub/file")
+    (source_dir / "sub").chmod(0o500)
+    entry = stored(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(source_dir),)))
     (out,) = write_out(tmp_path / "out", [entry], {"cluster": vault}, PlainReporter())
     assert out.is_dir()
-    inside = out / str(own).lstrip("/")
+    inside = out / str(source_dir).lstrip("/")
     assert (inside / "sub/file").read_text() == "content"
     assert (inside / "link").resolve() == (inside / "sub/file").resolve()
-    (own / "sub").chmod(0o700)
+    (source_dir / "sub").chmod(0o700)
 
 
 def test_what_was_not_sealed_is_not_written(vault: MemoryVault, tmp_path: Path) -> None:
-    """An archive that is another one than the descriptor says leaves no tree behind, not even a part."""
     (tmp_path / "own").mkdir()
     entry = stored(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(tmp_path / "own"),)))
     other = SourceEntry(**{**entry.__dict__, "sha256": "0" * 64})
@@ -53,7 +50,6 @@ def test_what_was_not_sealed_is_not_written(vault: MemoryVault, tmp_path: Path) 
 
 
 def test_a_failed_source_is_not_stored(vault: MemoryVault, tmp_path: Path) -> None:
-    """A file that cannot be had fails the source before the vault seals anything."""
-    with pytest.raises(SourceFailed, match="is not there"):
+    with pytest.raises(SourceFailed, match="nowhere not found"):
         stored(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(tmp_path / "nowhere"),)))
     assert vault.archives() == ()

@@ -42,17 +42,17 @@ BUNDLES = resource("bundles", "Bundle", "trust.cert-manager.io", "v1alpha1", nam
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
     """Serve a cluster with the namespace ``shop`` and the kinds of several operators."""
     monkeypatch.setattr("drkit.restore.applying._OWNERS_SECONDS", 0.0)
-    with cluster_site(tmp_path, monkeypatch) as made:
-        made.api.resources = [
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        cluster.api.resources = [
             *(NAMESPACES, CONFIG_MAPS, SECRETS, INGRESSES, CLUSTERS, BACKUPS, CERTIFICATES, SEALED, EXTERNAL, BUNDLES),
             resource("nodes", "Node", namespaced=False),
             resource("pods", "Pod"),
             resource("persistentvolumeclaims", "PersistentVolumeClaim"),
             resource("persistentvolumes", "PersistentVolume", namespaced=False),
         ]
-        made.api.objects.clear()
-        add(made.api, NAMESPACES, "shop")
-        yield made
+        cluster.api.objects.clear()
+        add(cluster.api, NAMESPACES, "shop")
+        yield cluster
 
 
 def add(api: MemoryApi, kind: Resource, name: str, *owners: Object, uid: str = "old") -> Object:
@@ -76,13 +76,13 @@ def restoring(site: ClusterSite, mode: str = "manifests", **details: Any) -> Ite
     if mode == "manifests":
         site.api.objects.clear()
     plan, api = Plan("new", (), (), mode=mode), connect(site.api.access)
-    means = Means(
+    context = Means(
         plan, site.config, {"cluster": site.vault}, sources, {}, old_is_dead=True, clock=SystemClock(), reporter=Heard()
     )
     target: Any = SimpleNamespace(steps={}, api=lambda _: api)
     with ExitStack() as stack:
-        sealed = SealedObjects(means.vaults, sources, details, stack)
-        yield Work(Applying(means, target, sealed, target).actions(), Told([]))
+        sealed = SealedObjects(context.vaults, sources, details, stack)
+        yield Work(Applying(context, target, sealed, target).actions(), Told([]))
 
 
 @pytest.mark.parametrize("kind", [CERTIFICATES, SEALED, EXTERNAL, BUNDLES], ids=lambda kind: kind.kind)

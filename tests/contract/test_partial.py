@@ -1,4 +1,4 @@
-"""A source that could be read in part alone: stored, said, and never drawn on unless that was accepted."""
+"""Partial sources are stored and reported, but restored only if the user accepts them."""
 
 from __future__ import annotations
 
@@ -26,15 +26,14 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
-    """A cluster with secrets that may not be listed."""
-    with cluster_site(tmp_path, monkeypatch) as made:
-        made.api.resources = [CONFIG_MAPS, resource("secrets", "Secret")]
-        made.api.add(CONFIG_MAPS, {"metadata": {"name": "a", "namespace": "one"}, "data": {"a": "b"}})
-        yield made
+    """Serve a cluster with ConfigMaps and Secrets."""
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        cluster.api.resources = [CONFIG_MAPS, resource("secrets", "Secret")]
+        cluster.api.add(CONFIG_MAPS, {"metadata": {"name": "a", "namespace": "one"}, "data": {"a": "b"}})
+        yield cluster
 
 
 def test_what_was_read_is_stored_and_what_was_not_is_said(site: ClusterSite) -> None:
-    """The point is incomplete and says why; what was read can be had back once that is accepted."""
     site.api.fail("/secrets", status=403, times=1000)
     sealed = site.backup()
     (source,) = sealed.sources
@@ -42,7 +41,7 @@ def test_what_was_read_is_stored_and_what_was_not_is_said(site: ClusterSite) -> 
     assert "v1/secrets: " in source.error
     (point,) = site.points().points
     assert not point.complete
-    with pytest.raises(PreflightFailed, match="manifests is there in part"):
+    with pytest.raises(PreflightFailed, match="manifests is partial"):
         exactly(point, accept_incomplete=False)
     (chosen,) = exactly(point, accept_incomplete=True).chosen
     with site.vault.open(chosen.source.archive) as archive:
@@ -52,22 +51,20 @@ def test_what_was_read_is_stored_and_what_was_not_is_said(site: ClusterSite) -> 
 
 
 def test_it_is_never_drawn_on_in_silence(site: ClusterSite) -> None:
-    """The newest whole one is taken, with a warning; where none is whole, none is taken."""
     fault = site.api.fail("/secrets", status=403, times=1000)
     site.backup()
     with pytest.raises(NoSuchPoint):
         recovery_set(site.points().points)
     fault.times = 0
-    whole = site.backup()
+    complete = site.backup()
     fault.times = 1000
     site.backup()
-    drawn = recovery_set(site.points().points)
-    assert [each.point.id for each in drawn.chosen] == [whole.id]
-    assert "does not have it whole" in drawn.warnings[0]
+    selection = recovery_set(site.points().points)
+    assert [choice.point.id for choice in selection.chosen] == [complete.id]
+    assert "has no complete backup of it" in selection.warnings[0]
 
 
 def test_one_reason_is_said_once(site: ClusterSite) -> None:
-    """Many kinds that fail alike are one complaint, and the details name each."""
     site.api.resources += [resource(f"kinds{number}", "Kind", "example.com") for number in range(30)]
     site.api.fail("/kinds|/secrets", status=403, body=b'{"message": "no", "code": 403}', times=1000)
     (source,) = site.backup().sources
@@ -76,7 +73,6 @@ def test_one_reason_is_said_once(site: ClusterSite) -> None:
 
 
 def test_its_archive_is_kept_and_checked_like_any_other(site: ClusterSite) -> None:
-    """Verification reads what is there of it, sees when it is gone, and retention keeps the last one."""
     site.api.fail("/secrets", status=403, times=1000)
     first, second = site.backup(), site.backup()
     listed = site.points()

@@ -1,4 +1,4 @@
-"""A cluster's nights in pods: what each backs up, what another one prunes, and what that one misses."""
+"""Backup and prune CronJobs over many nights, each pod with its own state."""
 
 from __future__ import annotations
 
@@ -42,22 +42,20 @@ class Small:
 
     @property
     def kind(self) -> str:
-        """By its name."""
         return self.name.partition("/")[0]
 
     @contextmanager
     def open(self) -> Iterator[MemoryStream]:
-        """Its bytes."""
         with MemoryStream(self.name.encode()) as stream:
             yield stream
 
 
 class Pods:
-    """The rendered jobs of a cluster. Each pod has a configuration, a volume and names for vaults of its own."""
+    """The rendered jobs of a cluster. Each pod has its own configuration, state and vault names."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:
         self.configs: dict[str, list[Config]] = {}
-        """Of each job's pods, in their order."""
+        """The configurations of each job's pods, by pod index."""
         for path, text in sorted(render(config(**more), "x", {}, {}).files.items()):
             place, _, name = path.removeprefix("overlays/x/").partition("/")
             if name.startswith("drkit"):
@@ -71,7 +69,7 @@ class Pods:
         (directory / "databases-signing.key").write_text(key.delegate())
 
     def _pod(self, job: str, index: int = 0) -> tuple[Config, dict[str, MemoryVault]]:
-        """The configuration of one that has just begun, and the box as it sees it."""
+        """Switch to a new pod's environment, and return its configuration and vaults."""
         self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / f"{job}-{index}"))
         self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{index}-{self.clock.now():%d-%H}"))
         settings, found = self.configs[job][index], {}
@@ -81,7 +79,7 @@ class Pods:
         return settings, found
 
     def back_up(self, job: str) -> str:
-        """A run of the job, each source where its pod's configuration has it; the point."""
+        """Run a backup job and return the recovery point ID."""
         *shares, last = range(len(self.configs[job]))
         if not shares:
             return self._store(job, last)
@@ -89,30 +87,30 @@ class Pods:
         for index in shares:
             self._store(job, index, point)
         settings, vaults = self._pod(job, last)
-        expected = [name for each in settings.databases for name in source_names(each)]
-        del vaults["databases"]  # as the command does: it has the job's time alone
+        expected = [name for database in settings.databases for name in source_names(database)]
+        del vaults["databases"]  # as in the command: this vault only provides the job's schedule
         return together.seal(settings, vaults, point, expected, PlainReporter()).descriptor.id
 
     def _store(self, job: str, index: int, part_of: str = "") -> str:
         settings, vaults = self._pod(job, index)
         found = [Small("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
-        for each in settings.databases:
-            found += [Small(name, tuple(each.vaults)) for name in source_names(each)]
+        for database in settings.databases:
+            found += [Small(name, tuple(database.vaults)) for name in source_names(database)]
         return Run(settings, vaults, self.clock, PlainReporter(), part_of=part_of).execute(found).descriptor.id
 
     def prune(self, *accepted: str) -> set[str]:
-        """A night's pruning; the points of which something went."""
+        """Run the prune job and return the IDs of the pruned points."""
         settings, vaults = self._pod(PRUNE)
         work = Prune(settings, vaults, signing.verifier(settings), self.clock, PlainReporter())
-        return {point for each in work.execute(carry_out=True, accepted=accepted) for point in each.removed}
+        return {point for result in work.execute(carry_out=True, accepted=accepted) for point in result.removed}
 
     def steal(self, point: str) -> None:
-        """Somebody who has the key that backs up deletes all that there is of a point."""
+        """Delete all archives of a point, as an attacker with the backup key could."""
         for vault in self._box.values():
-            vault.delete([each.name for each in vault.archives() if f".{point}." in each.name])
+            vault.delete([archive.name for archive in vault.archives() if f".{point}." in archive.name])
 
     def points(self) -> dict[str, bool]:
-        """The points that are there, as the pod sees them that prunes, and whether each is complete."""
+        """Return whether each point is complete, as seen by the prune job."""
         settings, vaults = self._pod(PRUNE)
         found = catalogue.read(settings.cluster.name, vaults, signing.verifier(settings))
         assert found.problems == ()
@@ -123,26 +121,24 @@ class Pods:
 def test_weeks_without_an_alarm(
     clusters: list[str], shares: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of one namespace or several, shared out or not: for the pod that prunes all is whole, and it misses nothing."""
-    databases = [{"cnpg": each, "databases": ["blog", "shop"]} for each in clusters]
+    databases = [{"cnpg": cluster, "databases": ["blog", "shop"]} for cluster in clusters]
     pods = Pods(tmp_path, monkeypatch, databases=databases, cronjobs={"shares": shares})
     jobs = [name for name in pods.configs if name.startswith("databases-")]
     assert len(jobs) == len(clusters)
-    gone: set[str] = set()
+    pruned: set[str] = set()
     for night in range(12):
         for job in [*jobs, EVERYTHING]:
             pods.back_up(job)
             pods.clock.passes(hours=2)
         pods.clock.set(BEGAN + timedelta(days=night + 1))
-        gone |= pods.prune()
-    left = pods.points()
-    assert all(left.values())
-    assert gone
-    assert len(left) < 12 * (len(jobs) + 1)
+        pruned |= pods.prune()
+    remaining = pods.points()
+    assert all(remaining.values())
+    assert pruned
+    assert len(remaining) < 12 * (len(jobs) + 1)
 
 
 def test_a_point_that_the_pruning_pod_never_saw_is_missed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Deleted between two nights, it stops the next one, until somebody says that this is known; then for good."""
     pods = Pods(tmp_path, monkeypatch, databases=[{"cnpg": "a/x", "databases": ["shop"]}])
     pods.back_up(EVERYTHING)
     pods.prune()
@@ -152,7 +148,7 @@ def test_a_point_that_the_pruning_pod_never_saw_is_missed(tmp_path: Path, monkey
     pods.clock.passes(days=1)
     pods.back_up("databases-a")
     for _ in range(2):
-        with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is gone"):
+        with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is missing"):
             pods.prune()
     pods.prune(stolen)
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""A database whose connection string leads to a pooler: it may be the one that the application uses."""
+"""Dumping through a connection pooler that the application may also use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def test_sessions_that_applications_get_next_are_left_alone(
     postgres: LabPostgres, database: Callable[..., str]
 ) -> None:
-    """In transaction mode the search path of a dump would stay behind, and applications no more find their tables."""
+    """The dump's search path would leak into application sessions and hide their tables."""
     with (
         pooler(postgres.dsn(database()), by_transaction=True) as dsn,
         pytest.raises(SourceFailed, match="transaction mode"),
@@ -28,7 +28,6 @@ def test_sessions_that_applications_get_next_are_left_alone(
 
 
 def test_a_session_of_its_own_serves(postgres: LabPostgres, database: Callable[..., str]) -> None:
-    """In session mode what is set is set for drkit alone."""
     with pooler(postgres.dsn(database()), by_transaction=False) as dsn:
         session = ByDsn(dsn, None, ()).connect()
         session.execute("set search_path = ''")

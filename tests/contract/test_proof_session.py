@@ -18,7 +18,6 @@ _IN_FORCE = r"""select name from pg_catalog.pg_settings
 
 
 def test_no_limit_for_applications_ends_it(postgres: LabPostgres, database: Callable[..., str]) -> None:
-    """Every time limit that the server knows is set for the database; none is in force for who counts."""
     name = database()
     with postgres.dsn(name).connect() as connection:
         limits = [row[0] for row in connection.execute(_IN_FORCE.replace("<> '0'", "= '0'"))]

@@ -1,4 +1,4 @@
-"""The suite for providers, with hosts that exist; those for Hetzner are in ``hetzner``."""
+"""The provider contract suite for existing hosts over SSH."""
 
 from __future__ import annotations
 
@@ -18,16 +18,14 @@ if TYPE_CHECKING:
 
 
 class TestSsh(ProviderSuite):
-    """Hosts that exist."""
 
     @pytest.fixture
     def provider(self) -> SshProvider:
-        """It."""
         return SshProvider({"s1": "192.0.2.1", "s2": "192.0.2.2"})
 
     @pytest.fixture
     def wanted(self) -> Wanted:
-        """A server and an agent."""
+        """Request one server and one agent."""
         servers = [{"name": "s1", "address": "192.0.2.1"}]
         target = Target.model_validate({"provider": "ssh", "servers": servers, "agents": ["s2"]})
         old = {"nodes": [{"name": "k3s-mgr", "labels": {}, "addresses": []}]}
@@ -35,10 +33,9 @@ class TestSsh(ProviderSuite):
 
 
 def test_hosts_that_exist_need_an_address_each() -> None:
-    """A target of the provider ssh without an address, or with one twice, is refused before anything is done."""
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1"}, {"name": "s2"}]})
-    wanted = wanted_of({}, target, RESTORE, [], section="clusters.spare")
+    desired = wanted_of({}, target, RESTORE, [], section="clusters.spare")
     with pytest.raises(PreflightFailed, match="s1, s2"):
-        SshProvider({"s1": None}).check(wanted)
+        SshProvider({"s1": None}).check(desired)
     with pytest.raises(PreflightFailed, match="same address"):
-        SshProvider({"s1": "192.0.2.1", "s2": "192.0.2.1"}).check(wanted)
+        SshProvider({"s1": "192.0.2.1", "s2": "192.0.2.1"}).check(desired)

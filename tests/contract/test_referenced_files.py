@@ -63,7 +63,7 @@ def restore(old: DirectoryNode, role: Machine = FIRST, existing: dict[str, str] 
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_named_file_is_restored(case: str, tmp_path: Path) -> None:
-    """Wherever a setting stands, its file arrives with content and mode, and so do the files that lead to it."""
+    """The file keeps its content and mode, and the files that refer to it are restored too."""
     new = restore(DirectoryNode(tmp_path / "old", {**CASES[case], FILE: "content"}))
     assert new.path(FILE).read_text() == "content"
     assert new.path(FILE).stat().st_mode & 0o777 == 0o640

@@ -1,4 +1,4 @@
-"""``drkit verify`` reads every archive again in time, with vaults in memory and a clock that the test moves."""
+"""``drkit verify`` rereads every archive within the configured period."""
 
 from __future__ import annotations
 
@@ -33,17 +33,16 @@ POINTS = 12
 
 
 class Calendar(SystemClock):
-    """Stands still until it is moved."""
+    """A clock that the test sets."""
 
     time = datetime(2026, 3, 2, 5, tzinfo=UTC)
 
     def now(self) -> datetime:
-        """Return the time that was set."""
         return self.time
 
 
 class Watched(MemoryVault):
-    """Notes when each archive was last opened."""
+    """A vault that records when each archive was last opened."""
 
     def __init__(self, name: str, clock: Calendar) -> None:
         super().__init__(name)
@@ -51,7 +50,6 @@ class Watched(MemoryVault):
         self.opened: dict[str, datetime] = {}
 
     def open(self, name: str) -> AbstractContextManager[Reader]:  # type: ignore[override]  # the port's own type
-        """Open an archive."""
         self.opened[name] = self.clock.now()
         return super().open(name)
 
@@ -83,8 +81,8 @@ class History:
     def overdue(self) -> list[str]:
         """Return what ``drkit status`` reports about unread archives."""
         cluster = self.config.cluster.name
-        recorded, asked = pins.read_all(self.vaults, cluster), catalogue.ask(cluster, self.vaults)
-        known = gather(self.config, self.vaults, verifier(self.config), recorded, asked, self.clock.now())
+        recorded, listings = pins.read_all(self.vaults, cluster), catalogue.ask(cluster, self.vaults)
+        known = gather(self.config, self.vaults, verifier(self.config), recorded, listings, self.clock.now())
         return [why for why in judge(known).why if "not read" in why]
 
 
@@ -137,7 +135,7 @@ def test_damage_is_reported_every_night_until_it_is_repaired(history: History) -
     stored = history.vaults["offsite"]._repository()
     first, second = [name for name in stored if "topology" in name][:2]
     intact = stored[first]
-    other = next(kept for kept in stored.values() if kept.sha256 != intact.sha256)
+    other = next(entry for entry in stored.values() if entry.sha256 != intact.sha256)
     stored[first] = replace(other, archive_id=intact.archive_id)
     for _ in range(3):
         (damage,) = history.verify()

@@ -1,4 +1,4 @@
-"""`drkit restore` of a cluster, up to where machines would be made: the real command, a real vault, made-up sources."""
+"""Planning and preflight of ``drkit restore``, with a real vault and fake sources."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ TOPOLOGY = {
 
 @dataclass(frozen=True)
 class MadeUp:
-    """A source whose content means nothing to a plan."""
+    """A source with placeholder content."""
 
     name: str
     vaults: Sequence[str] = ("cluster",)
@@ -60,12 +60,10 @@ class MadeUp:
 
     @property
     def kind(self) -> str:
-        """As its name begins."""
         return self.name.partition("/")[0]
 
     @contextmanager
     def open(self) -> Iterator[MemoryStream]:
-        """What it holds."""
         with MemoryStream(self.content, self.made_up) as stream:
             yield stream
 
@@ -85,7 +83,7 @@ SOURCES = (
 
 
 class Owner:
-    """Whoever runs the command, with a backup of a cluster that had one volume in no source."""
+    """A command runner with a backup of a cluster in which one volume is not backed up."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / "drkit.yaml"
@@ -98,27 +96,27 @@ class Owner:
 
     def run(self, *arguments: str, expect: int = 0) -> Result:
         """Run ``drkit restore``."""
-        ran = CliRunner().invoke(app, ["restore", "--config", str(self._file), *arguments])
-        assert ran.exit_code == expect, ran.output
-        return ran
+        result = CliRunner().invoke(app, ["restore", "--config", str(self._file), *arguments])
+        assert result.exit_code == expect, result.output
+        return result
 
     def without(self, vault: str) -> str:
-        """A configuration that does not name one of the vaults."""
-        less = self._file.with_name("less.yaml")
-        less.write_text(
+        """Write a configuration without the given vault and return its path."""
+        reduced_config = self._file.with_name("less.yaml")
+        reduced_config.write_text(
             "".join(line for line in CONFIG.splitlines(keepends=True) if not line.startswith(f"  {vault}: {{url"))
         )
-        return str(less)
+        return str(reduced_config)
 
     def plan(self, *arguments: str) -> dict[str, Any]:
-        """What ``--plan --json`` says."""
+        """Return the plan that ``--plan --json`` prints."""
         found: dict[str, Any] = json.loads(self.run("--plan", "--json", *arguments).stdout)["plan"]
         return found
 
 
 @pytest.fixture(scope="module")
 def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    """One for all tests of the file: none changes the vault."""
+    """Create one backup for all tests, none of which changes the vault."""
     directory = tmp_path_factory.mktemp("owner")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(directory / "state"))
@@ -127,7 +125,6 @@ def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
 
 
 def test_the_plan_of_a_cluster_is_shown(owner: Owner) -> None:
-    """`--plan` shows the sources with their age and the steps, in both modes, and the same each time."""
     plan = owner.plan("--to", "new-cluster")
     assert "ssh.key: expected the key to log in" in plan["lacks"], (
         "what a restore would be refused for is said beforehand"
@@ -137,42 +134,39 @@ def test_the_plan_of_a_cluster_is_shown(owner: Owner) -> None:
     assert ids[0] == "network"
     assert ids[-1] == "dns"
     assert "load postgres/main-db/docfast" in ids
-    assert {drawn["source"] for drawn in plan["draws_on"]} == {source.name for source in SOURCES}
-    assert all(drawn["age"] >= 0 for drawn in plan["draws_on"])
+    assert {entry["source"] for entry in plan["draws_on"]} == {source.name for source in SOURCES}
+    assert all(entry["age"] >= 0 for entry in plan["draws_on"])
     assert plan["estimate"]["never_run"]
     assert owner.plan("--to", "new-cluster")["steps"] == plan["steps"]
     fresh = owner.plan("--to", "new-cluster", "--mode", "manifests")
     assert "objects apply" in [step["id"] for step in fresh["steps"]]
     shown = owner.run("--to", "new-cluster", "--plan").stdout
     assert "server k3s-w1" in shown
-    assert "volume docfast/uploads is in no source" in shown
+    assert "volume docfast/uploads has no backup" in shown
     assert owner.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
 
 
 def test_parts_of_a_cluster_are_planned(owner: Owner) -> None:
-    """`--only` plans one database or one object into a cluster that is there."""
     plan = owner.plan("--to", "new-cluster", "--only", "databases/docfast")
-    assert [step["action"] for step in plan["steps"]][:3] == ["reach", "pod-roles", "pod-create"]
+    assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "pod-roles", "pod-create"]
     plan = owner.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
-    assert [step["id"] for step in plan["steps"]] == ["reach", "objects apply", "owners"]
+    assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
     assert plan["steps"][1]["details"]["parts"] == ["docfast/Deployment/web"]
 
 
 def test_a_target_of_databases_keeps_its_plan(owner: Owner) -> None:
-    """A target without machines is restored as ever: one database by its connection string."""
     plan = owner.plan("--to", "spare", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][1:] == [
         "create",
         "load",
         "analyze",
-        "prove",
-        "publish",
+        "verify",
+        "rename-database",
         "settings",
     ]
 
 
 def test_nothing_starts_empty_unless_that_is_accepted(owner: Owner) -> None:
-    """A workload whose volume no source has is named before anything is touched; exit 16."""
     refused = owner.run("--to", "new-cluster", expect=16)
     assert "docfast/uploads" in refused.stderr
     assert "--accept-data-loss" in refused.stderr
@@ -180,22 +174,20 @@ def test_nothing_starts_empty_unless_that_is_accepted(owner: Owner) -> None:
 
 
 def test_a_vault_that_is_configured_no_more_is_named(owner: Owner, tmp_path: Path) -> None:
-    """What it alone has is missed before anything is touched; exit 4. Doing without it has to be accepted."""
-    less = owner.without("databases")
-    refused = owner.run("--config", less, "--to", "new-cluster", "--plan", expect=4)
-    assert "vault databases alone has database/postgres/main-db/docfast" in refused.stderr
-    assert "put vaults.databases back" in refused.stderr
-    owner.run("--config", less, "--into", str(tmp_path / "out"), expect=4)
+    reduced_config = owner.without("databases")
+    refused = owner.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
+    assert "only vault databases has database/postgres/main-db/docfast" in refused.stderr
+    assert "add vaults.databases again" in refused.stderr
+    owner.run("--config", reduced_config, "--into", str(tmp_path / "out"), expect=4)
     assert not (tmp_path / "out").exists()
-    plan = owner.plan("--config", less, "--to", "new-cluster", "--accept-incomplete")
-    assert "datastore" in {drawn["source"] for drawn in plan["draws_on"]}
+    plan = owner.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
+    assert "datastore" in {entry["source"] for entry in plan["draws_on"]}
     assert any("database/postgres/main-db/docfast is gone" in warning for warning in plan["warnings"])
-    with pytest.raises(ConfigurationError, match="vault databases alone has what is asked for"):
-        vaults(load(Path(less)))["databases"].archives()
+    with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
+        vaults(load(Path(reduced_config)))["databases"].archives()
 
 
 def test_what_preflight_refuses_is_not_begun(owner: Owner) -> None:
-    """A target without a key to log in with is named before anything is touched; no journal, nothing to destroy."""
     refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=4)
     assert "clusters.new-cluster.ssh.key" in refused.stderr
     assert journal.newest("new-cluster") is None
@@ -204,20 +196,20 @@ def test_what_preflight_refuses_is_not_begun(owner: Owner) -> None:
 
 @contextmanager
 def cut_short(owner: Owner, target: str) -> Iterator[None]:
-    """A restore that made a machine, and then was killed."""
-    begun = journal.begin(target, "20260301t040000z-abc123", owner.plan("--to", target))
-    begun.write(step="server k3s-mgr", status=journal.STARTED)
+    """Create the journal of a restore that was killed while creating a server."""
+    restore_journal = journal.begin(target, "20260301t040000z-abc123", owner.plan("--to", target))
+    restore_journal.write(step="server k3s-mgr", status=journal.STARTED)
     try:
         yield
     finally:
-        begun.path.unlink()
+        restore_journal.path.unlink()
 
 
 def test_a_restore_that_was_cut_short_is_not_begun_beside_itself(owner: Owner) -> None:
-    """Who says the same command again means to go on: a second set of machines would want the same names."""
+    """A second set of servers would need the same names."""
     with cut_short(owner, "new-cluster"):
         refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=16)
-        assert "was cut short, and what it made is there" in refused.stderr
+        assert "was interrupted, and its resources still exist" in refused.stderr
         assert "--resume" in refused.stderr
         assert "--destroy" in refused.stderr
         rehearsed = owner.run("--to", "new-cluster", "--rehearsal", "1h", "--mode", "manifests", expect=16)
@@ -225,7 +217,6 @@ def test_a_restore_that_was_cut_short_is_not_begun_beside_itself(owner: Owner) -
 
 
 def test_hosts_of_ones_own_are_not_destroyed(owner: Owner) -> None:
-    """Nothing was made, and the restore can be gone on with: it is not marked as destroyed."""
     with cut_short(owner, "hosts"):
         assert "are your own" in owner.run("--to", "hosts", "--destroy", expect=16).stderr
         newest = journal.newest("hosts")
@@ -258,5 +249,4 @@ def test_hosts_of_ones_own_are_not_destroyed(owner: Owner) -> None:
     ids=" ".join,
 )
 def test_choices_that_make_no_sense_are_refused(owner: Owner, arguments: tuple[str, ...]) -> None:
-    """What contradicts itself, or is not for this kind of target, is exit 2 and changes nothing."""
     assert owner.run(*arguments, expect=2).stderr.startswith("error: ")

@@ -1,4 +1,4 @@
-"""What retention removed is never called damage, whatever comes later; and what somebody else removed always is."""
+"""Pruned archives are never reported as damage; archives deleted in any other way always are."""
 
 from __future__ import annotations
 
@@ -31,68 +31,65 @@ SHORT, LONG = Keep(daily=2, weekly=0), Keep(daily=30, weekly=0)
 
 
 class Days:
-    """A clock that somebody sets."""
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.time = datetime(2026, 3, 1, 3, tzinfo=UTC)
 
     def now(self) -> datetime:
-        """What was set."""
         return self.time
 
     def monotonic(self) -> float:
-        """Seconds."""
         return self.time.timestamp()
 
 
 class Site:
-    """Two vaults with a retention each, and what a person does with them, day after day."""
+    """Two vaults with separate retention rules, and the commands that operate on them."""
 
     def __init__(self, directory: Path, short: Keep = SHORT, long: Keep = LONG) -> None:
         self.vaults, self.clock = Vaults(directory), Days()
         self.keep(short, long)
 
     def keep(self, short: Keep, long: Keep) -> None:
-        """Have ``cluster`` and ``offsite`` keep so much from now on."""
+        """Set the retention of the vaults ``cluster`` and ``offsite``."""
         config = self.vaults.config
         rules = {"cluster": short, "offsite": long}
-        vaults = {name: each.model_copy(update={"keep": rules[name]}) for name, each in config.vaults.items()}
+        vaults = {name: vault.model_copy(update={"keep": rules[name]}) for name, vault in config.vaults.items()}
         self.vaults.config = config.model_copy(update={"vaults": vaults})
 
     def back_up(self, days: int, *sources: Source) -> list[str]:
-        """A point each day; its id."""
-        made = []
+        """Run one backup per day and return the point IDs."""
+        point_ids = []
         for _ in range(days):
             run = Run(self.vaults.config, self.vaults, self.clock, PlainReporter())
-            made.append(run.execute(list(sources)).descriptor.id)
+            point_ids.append(run.execute(list(sources)).descriptor.id)
             self.clock.time += DAY
-        return made
+        return point_ids
 
     def prune(self, accepted: Collection[str] = ()) -> None:
-        """As ``drkit prune`` does."""
         config = self.vaults.config
         Prune(config, self.vaults, verifier(config), self.clock, PlainReporter()).execute(
             carry_out=True, accepted=accepted
         )
 
     def verify(self, point: str = "") -> list[str]:
-        """As ``drkit verify [POINT]`` does; what is wrong."""
+        """Return the problems that ``drkit verify [POINT]`` would report."""
         config = self.vaults.config
         work = Verify(config, self.vaults, verifier(config), self.clock, PlainReporter())
-        there = self.vaults.judged()
-        work.checksums(there.find(point)) if point else work.everything(there)
+        points = self.vaults.judged()
+        work.checksums(points.find(point)) if point else work.everything(points)
         return work.findings.wrong
 
     def standing(self) -> Standing:
-        """As ``drkit status`` and ``drkit metrics`` see it."""
+        """Return the status behind ``drkit status`` and ``drkit metrics``."""
         config, cluster = self.vaults.config, self.vaults.config.cluster.name
-        remembered, asked = pins.read_all(self.vaults, cluster), catalogue.ask(cluster, self.vaults)
-        return judge(gather(config, self.vaults, verifier(config), remembered, asked, self.clock.now()))
+        remembered, listings = pins.read_all(self.vaults, cluster), catalogue.ask(cluster, self.vaults)
+        return judge(gather(config, self.vaults, verifier(config), remembered, listings, self.clock.now()))
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
-    """One whose vault ``cluster`` keeps two days, and ``offsite`` a month."""
+    """Return a site whose vault ``cluster`` keeps two days and ``offsite`` a month."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return Site(tmp_path)
@@ -102,7 +99,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
 def test_an_old_point_may_be_verified(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, elsewhere: bool
 ) -> None:
-    """Retention keeps what was verified last: that must not bring it to want back what it had removed."""
+    """Retention keeps the last verified point, but must not expect its pruned archives to exist."""
     points = site.back_up(6, Source("topology"))
     site.prune()
     assert site.verify() == []
@@ -114,7 +111,6 @@ def test_an_old_point_may_be_verified(
 
 
 def test_more_may_be_kept_from_now_on(site: Site) -> None:
-    """What was removed by the rules of then is not missed by those of today."""
     site.back_up(6, Source("topology", vaults=("cluster",)), Source("globals/x", vaults=("offsite",), kind="globals"))
     site.prune()
     site.keep(Keep(daily=5, weekly=0), LONG)
@@ -124,31 +120,29 @@ def test_more_may_be_kept_from_now_on(site: Site) -> None:
 
 
 def test_what_the_user_knows_of_is_told_by_no_command(site: Site) -> None:
-    """`prune --accept-vanished` is the end of it, for `verify` too; the next loss is news again."""
     site.keep(LONG, LONG)
     points = site.back_up(4, Source("topology"))
     site.prune()
     cluster = site.vaults["cluster"]
-    cluster.delete([each.name for each in cluster.archives() if points[1] in each.name])
+    cluster.delete([archive.name for archive in cluster.archives() if points[1] in archive.name])
     assert site.verify()
     with pytest.raises(VerificationFailed):
         site.prune()
     site.prune(accepted=[points[1]])
     assert site.verify() == []
-    cluster.delete([each.name for each in cluster.archives() if points[2] in each.name])
-    assert any(points[2] in each for each in site.verify())
+    cluster.delete([archive.name for archive in cluster.archives() if points[2] in archive.name])
+    assert any(points[2] in problem for problem in site.verify())
 
 
 def test_a_descriptor_that_is_gone_from_one_vault_is_told(site: Site) -> None:
-    """The point is whole by the other vault, until that one is lost: then nothing says what this one's archives are."""
+    """If the other vault were lost, this vault's archives would have no descriptor."""
     points = site.back_up(2, Source("topology"))
     cluster = site.vaults["cluster"]
     cluster.delete([f"cluster.{points[0]}.point"])
-    assert any(f"cluster.{points[0]}.point of recovery point {points[0]} is gone" in each for each in site.verify())
+    assert any(f"cluster.{points[0]}.point of recovery point {points[0]} is missing" in problem for problem in site.verify())
 
 
 def test_what_a_prune_was_kept_from_removing_is_guarded_again(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was cut short, and the user keeps more since: whoever deletes these points now is noticed."""
     points = site.back_up(6, Source("topology", vaults=("cluster",)))
 
     def refuse(_names: object) -> NoReturn:
@@ -161,25 +155,25 @@ def test_what_a_prune_was_kept_from_removing_is_guarded_again(site: Site, monkey
     site.keep(LONG, LONG)
     site.prune()
     cluster = site.vaults["cluster"]
-    cluster.delete([each.name for each in cluster.archives() if points[1] in each.name])
-    assert any(points[1] in each for each in site.verify())
+    cluster.delete([archive.name for archive in cluster.archives() if points[1] in archive.name])
+    assert any(points[1] in problem for problem in site.verify())
     with pytest.raises(VerificationFailed):
         site.prune()
 
 
 def test_a_note_of_a_verification_that_is_gone_is_told(site: Site) -> None:
-    """By every command: retention keeps what was verified last, and would take another point for it."""
+    """Without the record, retention would keep the wrong point as the last verified one."""
     [point] = site.back_up(1, Source("topology", vaults=("cluster",)))
     site.verify(point)
     site.prune()
     cluster = site.vaults["cluster"]
-    cluster.delete([each.name for each in cluster.archives() if "verified" in each.name])
-    assert any("verified" in each for each in site.verify())
-    assert any("gone or changed" in each.text for each in site.standing().findings)
+    cluster.delete([archive.name for archive in cluster.archives() if "verified" in archive.name])
+    assert any("verified" in problem for problem in site.verify())
+    assert any("missing or changed" in finding.text for finding in site.standing().findings)
 
 
 def test_what_is_left_of_a_point_can_be_proven(site: Site) -> None:
-    """Databases may be kept for less long than the cluster: its sources' proof does not wait for theirs."""
+    """Databases may have a shorter retention than the cluster."""
     shorter = Source("globals/x", vaults=("cluster",), kind="globals")
     points = site.back_up(4, Source("topology", vaults=("offsite",)), shorter)
     site.prune()
@@ -191,25 +185,23 @@ def test_what_is_left_of_a_point_can_be_proven(site: Site) -> None:
 
 
 def test_status_tells_both_apart(site: Site) -> None:
-    """What was thinned out lacks nothing that it should have; what somebody deleted is a risk, wherever it is seen."""
     shorter = Source("globals/x", vaults=("cluster",), kind="globals")
     points = site.back_up(4, Source("topology", vaults=("offsite",)), shorter)
     site.prune()
     before = site.standing()
-    assert all(each.complete for each in before.known.points)
-    assert not any("gone or changed" in each.text for each in before.findings)
+    assert all(point.complete for point in before.known.points)
+    assert not any("missing or changed" in finding.text for finding in before.findings)
     offsite = site.vaults["offsite"]
-    offsite.delete([each.name for each in offsite.archives() if points[1] in each.name])
-    [told] = [each for each in site.standing().findings if "gone or changed" in each.text]
-    assert told.weight == AT_RISK
+    offsite.delete([archive.name for archive in offsite.archives() if points[1] in archive.name])
+    [reported] = [finding for finding in site.standing().findings if "missing or changed" in finding.text]
+    assert reported.weight == AT_RISK
 
 
 def test_status_names_what_a_verification_found_wrong(site: Site) -> None:
-    """Once, and until it is found well."""
     site.back_up(1, Source("topology"))
     cluster = site.vaults.config.cluster.name
     remembered.note(cluster, [Finding("topology", ("it ends early",))], "2026-03-01T03:00:00Z", deep=True)
-    [told] = [each.text for each in site.standing().findings if "found wrong" in each.text]
-    assert told == "a verification found wrong: topology: it ends early (found 2026-03-01T03:00:00Z)"
+    [reported] = [finding.text for finding in site.standing().findings if "verification failed" in finding.text]
+    assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
     remembered.note(cluster, [Finding("topology")], "2026-03-02T03:00:00Z", deep=True)
-    assert not any("found wrong" in each.text for each in site.standing().findings)
+    assert not any("verification failed" in finding.text for finding in site.standing().findings)

@@ -1,4 +1,4 @@
-"""What every scratch server keeps to, whether this machine's programs run it or a container."""
+"""Contract tests for local and containerized scratch servers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def parent(lab_directory: Path) -> Path:
-    """Where the servers keep what they keep; unprivileged users can get there."""
+    """Return a directory for the servers' data that unprivileged users can enter."""
     directory = lab_directory / "scratch"
     directory.mkdir(exist_ok=True)
     return directory
@@ -41,7 +41,7 @@ def parent(lab_directory: Path) -> Path:
 
 @pytest.fixture(params=["local", pytest.param("container", marks=pytest.mark.lab)])
 def start(request: pytest.FixtureRequest, postgres: LabPostgres, parent: Path) -> Start:
-    """Starts a server of each implementation."""
+    """Return the function that starts a server, for each implementation."""
     if request.param == "local":
         return lambda: choose.server(postgres.major, Postgresql(), parent, PlainReporter())
     image: str = request.getfixturevalue("scratch_image").replace("{major}", str(postgres.major))
@@ -49,7 +49,6 @@ def start(request: pytest.FixtureRequest, postgres: LabPostgres, parent: Path) -
 
 
 def test_it_is_of_the_version_that_was_asked_for(start: Start, postgres: LabPostgres) -> None:
-    """The major version is exactly the one that the archive came from, with a collation that is the same everywhere."""
     with start() as scratch, scratch.dsn("postgres").connect() as connection:
         assert scratch.major == postgres.major
         assert connection.info.server_version // 10000 == postgres.major
@@ -59,7 +58,7 @@ def test_it_is_of_the_version_that_was_asked_for(start: Start, postgres: LabPost
 
 
 def test_a_database_has_the_originals_locale_where_that_is_there(start: Start) -> None:
-    """Constraints and partitions may depend on it; without it ``C`` is taken, and what the server said is known."""
+    """Constraints and partitions may depend on the locale."""
     original = {"collate": "C.UTF-8", "ctype": "C.UTF-8", "provider": "libc", "locale": None}
     with start() as scratch, scratch.dsn("postgres").connect() as server:
         assert deep.create(server, "there", {"encoding": "UTF8", "properties": original}) == ""
@@ -70,7 +69,6 @@ def test_a_database_has_the_originals_locale_where_that_is_there(start: Start) -
 
 
 def test_its_clients_dump_and_load(start: Start) -> None:
-    """What its client programs dump from one of its databases they load into another, streams and settings included."""
     with start() as scratch:
         with scratch.dsn("postgres").connect() as server:
             server.execute("create database one")
@@ -88,16 +86,14 @@ def test_its_clients_dump_and_load(start: Start) -> None:
 
 
 def test_a_client_that_fails_is_seen_to(start: Start) -> None:
-    """A load that cannot work fails with the program's own last words."""
     with start() as scratch, load.loader(scratch.client("pg_restore"), scratch.dsn("postgres")) as sink:
-        with suppress(RestoreFailed):  # it may be gone before it has read
+        with suppress(RestoreFailed):  # pg_restore may exit before it reads
             sink.write(b"this is no dump")
         with pytest.raises(RestoreFailed, match=r"pg_restore: error"):
             sink.finish()
 
 
 def test_nobody_else_reaches_it(start: Start) -> None:
-    """It listens on no address, and its socket is behind a directory that only its owner can enter."""
     with start() as scratch:
         with scratch.dsn("postgres").connect() as connection:
             assert connection.execute("show listen_addresses").fetchone() == ("",)
@@ -110,13 +106,12 @@ def test_nobody_else_reaches_it(start: Start) -> None:
 
 
 def test_it_runs_without_privileges(start: Start) -> None:
-    """The server's process, whose file the socket is, is not root's."""
     with start() as scratch:
         assert (scratch.directory / ".s.PGSQL.5432").stat().st_uid != 0
 
 
 def test_what_it_runs_reaches_nothing_of_this_machine(start: Start, parent: Path) -> None:
-    """A function in a dump has all rights in the server, and may start programs: they find no file of others."""
+    """A function in a dump runs as superuser and can start programs."""
     secret = parent.with_name("passphrase")
     secret.write_text("correct horse")
     secret.chmod(0o644)
@@ -133,7 +128,6 @@ def test_what_it_runs_reaches_nothing_of_this_machine(start: Start, parent: Path
 
 
 def test_two_at_once_are_two(start: Start) -> None:
-    """What happens in one server does not show in another that runs at the same time."""
     with start() as first, start() as second:
         with first.dsn("postgres").connect() as connection:
             connection.execute("create table here (id int)")
@@ -143,7 +137,6 @@ def test_two_at_once_are_two(start: Start) -> None:
 
 @pytest.mark.parametrize("ends", [None, RuntimeError, KeyboardInterrupt])
 def test_nothing_of_it_stays(start: Start, parent: Path, ends: type[BaseException] | None) -> None:
-    """However the work on it ends, with open connections or not, server and data are gone afterwards."""
     with suppress(RuntimeError, KeyboardInterrupt), start() as scratch:
         connection = scratch.dsn("postgres").connect()
         connection.execute("create table here as select generate_series(1, 1000) as id")

@@ -1,4 +1,4 @@
-"""What only a scratch server in a container can show."""
+"""Scratch server behavior that is specific to containers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.lab
 
 @pytest.fixture
 def image(scratch_image: str, postgres: LabPostgres) -> str:
-    """The stand-in's full name."""
+    """Return the full name of the stand-in image."""
     return scratch_image.replace("{major}", str(postgres.major))
 
 
@@ -41,7 +41,6 @@ def _inspect(name: str) -> dict[str, Any]:
 
 
 def test_it_is_shut_in(image: str, postgres: LabPostgres) -> None:
-    """Inside are loopback alone, no capability, no way to gain one, and no password; the engine logs nothing."""
     with _server(postgres.major, image) as scratch:
         name = scratch.directory.parent.name
         interfaces = docker("exec", name, "cat", "/proc/net/dev").stdout.splitlines()[2:]
@@ -57,12 +56,11 @@ def test_it_is_shut_in(image: str, postgres: LabPostgres) -> None:
     assert "password" not in json.dumps(inspected).lower()
 
 
-# What some kernels put into every new network: down, and without an address.
+# Some kernels add these interfaces to every network namespace. They are down and have no address.
 _TUNNELS = ("tunl", "gre", "sit", "ip6", "ip_", "erspan")
 
 
 def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) -> None:
-    """After the work the engine has neither the container nor the volume that its data was in."""
     with _server(postgres.major, image) as scratch:
         name = scratch.directory.parent.name
         volumes = [mount["Name"] for mount in _inspect(name)["Mounts"] if mount["Type"] == "volume"]
@@ -73,7 +71,7 @@ def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) ->
 
 @pytest.fixture
 def stranded(image: str) -> Iterator[dict[str, str]]:
-    """Containers under the label of a dead process, of a living one, and of one on another machine."""
+    """Create containers owned by a dead process, a live process and a process on another host."""
     with subprocess.Popen(["true"]) as ended:
         pass
     namespace = Path("/proc/self/ns/pid").stat().st_ino
@@ -82,34 +80,32 @@ def stranded(image: str) -> Iterator[dict[str, str]]:
         "living": f"{namespace}.{os.getpid()}",
         "elsewhere": f"{namespace + 1}.{ended.pid}",
     }
-    made = {
-        whose: docker("create", "--label", f"{container.LABEL}={owner}", image, "true").stdout.strip()
-        for whose, owner in owners.items()
+    containers = {
+        kind: docker("create", "--label", f"{container.LABEL}={owner}", image, "true").stdout.strip()
+        for kind, owner in owners.items()
     }
-    yield made
-    docker("rm", "--force", *made.values())
+    yield containers
+    docker("rm", "--force", *containers.values())
 
 
 def test_containers_of_the_dead_are_removed(stranded: dict[str, str], image: str, postgres: LabPostgres) -> None:
-    """The next run removes what a run that is gone left in the engine, and nothing that may be in use."""
     with _server(postgres.major, image):
-        there = {whose: docker("container", "inspect", made).returncode == 0 for whose, made in stranded.items()}
-    assert there == {"dead": False, "living": True, "elsewhere": True}
+        exists = {kind: docker("container", "inspect", container_id).returncode == 0 for kind, container_id in stranded.items()}
+    assert exists == {"dead": False, "living": True, "elsewhere": True}
 
 
 def test_an_image_of_another_version_is_refused(image: str, postgres: LabPostgres) -> None:
-    """Another major version would not prove that this one can be restored: the image's version is looked at."""
+    """Loading into another major version would not verify a restore to the original one."""
     with pytest.raises(PreflightFailed, match=f"has PostgreSQL {postgres.major}"), _server(postgres.major + 1, image):
         pass
 
 
 def test_an_image_without_postgresql_is_refused(postgres: LabPostgres) -> None:
-    """An image that cannot run PostgreSQL is named, with what the engine said about it."""
     need_engine()
     empty = f"drkit-tests/empty:{os.getpid()}"
     subprocess.run(["docker", "import", "-", empty], input=bytes(10240), capture_output=True, check=True)
     try:
-        with pytest.raises(PreflightFailed, match=f"a container of {empty} does not run it"):
+        with pytest.raises(PreflightFailed, match=f"a container of {empty} failed to start it"):
             _server(postgres.major, empty).__enter__()
     finally:
         docker("rmi", empty)

@@ -65,22 +65,21 @@ _OF_VOLUME = {"claim": "docfast/uploads", "source": VOLUME, "node": "old-w1"}
 STEPS = (
     Step("files", FILES, "", (), {"name": "w1", "node": "k3s-w1", "source": SERVER_FILES}),
     Step("datastore", DATASTORE, "", (), {"source": "datastore"}),
-    Step("fill", FILL, "", (), _OF_VOLUME),
-    Step("roles", "roles", "", ("files", "datastore", "fill")),
+    Step("load-volume", FILL, "", (), _OF_VOLUME),
+    Step("roles", "roles", "", ("files", "datastore", "load-volume")),
     Step("verify", FILLED, "", ("roles",), _OF_VOLUME),
 )
 PLAN = Plan("spare", STEPS, ())
 
 
 class Failing(MemoryVault):
-    """Delivers half of an archive and then an error, as Borg does at a damaged chunk."""
+    """A vault that fails halfway through an archive, as Borg does at a damaged chunk."""
 
     error: type[DrkitError] | None = None
     descriptors_too = False
 
     @contextmanager
     def open(self, name: str) -> Iterator[Reader]:
-        """Open an archive."""
         content = self._repository()[name].content
         half, error = io.BytesIO(content[: len(content) // 2]), self.error
 
@@ -149,16 +148,16 @@ class Readers:
     stop: bool
 
     @contextmanager
-    def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:  # noqa: ARG002 - the port's
+    def prepared(self, restore: str, history: History) -> Iterator[Mapping[str, Action]]:  # noqa: ARG002 - protocol
         """Read the small archives, and yield the actions that read the others."""
         vaults, machines = self.scene.vaults, cast("Any", Machines(NODE))
-        means: Any = SimpleNamespace(vaults=vaults, sources=self.sources)
+        context: Any = SimpleNamespace(vaults=vaults, sources=self.sources)
         new: Any = SimpleNamespace(api=lambda _: connect(self.scene.cluster.api.access))
         with ExitStack() as stack:
             assert NodeSetups(PLAN, vaults, self.sources, machines).olds()["w1"].files
             assert SealedObjects(vaults, self.sources, {}, stack).gathered().entries
-            own = {FILES: Action(lambda _: None), DATASTORE: Action(self._datastore), "roles": Action(self._roles)}
-            yield own | Filling(means, machines, new).actions()
+            actions = {FILES: Action(lambda _: None), DATASTORE: Action(self._datastore), "roles": Action(self._roles)}
+            yield actions | Filling(context, machines, new).actions()
 
     def _datastore(self, _: Call) -> None:
         source = self.sources["datastore"]
@@ -200,7 +199,7 @@ def scene(empty: Scene) -> Scene:
 
 
 def fallen_back(warnings: list[str]) -> tuple[str, ...]:
-    """Return what the warnings report as read from the second vault."""
+    """Return the sources that the warnings report as read from the second vault."""
     middle = " from vault cluster, using the copy in vault offsite"
     return tuple(sorted(warning.partition(middle)[0].removeprefix("cannot read ") for warning in warnings))
 

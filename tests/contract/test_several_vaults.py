@@ -1,4 +1,4 @@
-"""A run whose sources go to several vaults, with vaults in memory that can be told to fail."""
+"""Backup, prune and verify with several in-memory vaults, some of which fail."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ BOTH = ("cluster", "offsite")
 
 
 class Vaults(dict[str, MemoryVault]):
-    """Two of them, and the configuration that names them."""
+    """Two vaults and their configuration."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__({name: MemoryVault(name) for name in BOTH})
@@ -54,17 +54,17 @@ class Vaults(dict[str, MemoryVault]):
         )
 
     def points(self) -> catalogue.Catalogue:
-        """What those that are there hold."""
+        """Return the combined catalog."""
         return catalogue.read(self.config.cluster.name, self, verifier(self.config))
 
     def judged(self) -> catalogue.Catalogue:
-        """The same, as ``drkit verify`` has it."""
+        """Return the catalog with absent archives classified, as ``drkit verify`` sees it."""
         return judged(self.points(), self.config.retention, pins.read_all(self, self.config.cluster.name))
 
 
 @dataclass
 class Source:
-    """One that notes how many read it at once; it fails as often as it is told to."""
+    """A source that counts its readers and fails the first ``failures`` reads."""
 
     name: str
     vaults: Sequence[str] = BOTH
@@ -78,7 +78,7 @@ class Source:
 
     @contextmanager
     def open(self) -> Iterator[MemoryStream]:
-        """Its content: which reading of it this is."""
+        """Yield content that includes the number of this read."""
         with self.lock:
             self.times += 1
             self.open_now += 1
@@ -95,7 +95,7 @@ class Source:
 
 
 class Slow(MemoryVault):
-    """One that takes its time, so that others come while it works."""
+    """A vault that stores slowly, so that other vaults overtake it."""
 
     def store(
         self,
@@ -106,23 +106,21 @@ class Slow(MemoryVault):
         comment: str = "",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Store it, later."""
         time.sleep(0.05)
         return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
 
 
 class Clock(SystemClock):
-    """One on which hours pass in no time."""
+    """A clock that can skip ahead."""
 
     passed = 0.0
 
     def monotonic(self) -> float:
-        """Seconds."""
         return super().monotonic() + self.passed
 
 
 class Long(MemoryVault):
-    """One that takes an hour for the first of two sources."""
+    """A vault that takes an hour to store the first of two sources."""
 
     def __init__(self, name: str, clock: Clock, second: Source) -> None:
         super().__init__(name)
@@ -137,33 +135,31 @@ class Long(MemoryVault):
         comment: str = "",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Store it; the second source is seen to be started ahead, and an hour later to be let go."""
+        """Wait until the second source is prefetched, then skip ahead until it is closed again."""
         if not self._second.times:
             progress(1)
             until(lambda: self._second.open_now == 1)
 
-            def let_go() -> bool:
+            def closed_after_an_hour() -> bool:
                 self._clock.passed += 3600
                 progress(2)
                 return self._second.open_now == 0
 
-            until(let_go)
+            until(closed_after_an_hour)
         return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
 
 
 class Lost(MemoryVault):
-    """One that was there once and does not answer any more."""
 
     def _repository(self) -> NoReturn:
         raise VaultUnreachable("nobody answers")
 
 
 class Rotten(MemoryVault):
-    """One that lists its descriptors, and cannot give them."""
+    """A vault whose descriptors are listed but unreadable."""
 
     @contextmanager
     def open(self, name: str) -> Iterator[Reader]:
-        """The content of an archive, other than a descriptor."""
         if name.endswith(f".{DESCRIPTOR}"):
             raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
         with super().open(name) as reader:
@@ -172,21 +168,21 @@ class Rotten(MemoryVault):
 
 @pytest.fixture
 def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
-    """Two vaults, with state and cache of their own."""
+    """Return two vaults with their own state and cache directories."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return Vaults(tmp_path)
 
 
 def test_a_source_is_read_once_for_each_vault_and_by_one_at_a_time(vaults: Vaults) -> None:
-    """No source has two readers at once, each archive has the proof of its own, and nothing waits in a circle."""
+    """Each archive gets the details of its own read, and the vaults do not deadlock."""
     vaults["offsite"] = Slow("offsite")
     sources = [Source(f"topology/{number}") for number in range(8)]
     sealed = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(sources).descriptor
-    assert [each.most for each in sources] == [1] * 8
-    assert [each.times for each in sources] == [2] * 8
+    assert [item.most for item in sources] == [1] * 8
+    assert [item.times for item in sources] == [2] * 8
     for source in sources:
-        readings = {each.vault: each.details["reading"] for each in sealed.sources if each.name == source.name}
+        readings = {entry.vault: entry.details["reading"] for entry in sealed.sources if entry.name == source.name}
         assert readings.keys() == set(BOTH)
         assert sorted(readings.values()) == [1, 2]
     (point,) = vaults.points().points
@@ -194,62 +190,59 @@ def test_a_source_is_read_once_for_each_vault_and_by_one_at_a_time(vaults: Vault
 
 
 def test_a_server_that_crashed_gets_time_to_start(vaults: Vaults) -> None:
-    """It refuses at once until it is there again: all attempts are not used up before."""
+    """The server refuses connections immediately, which must not use up all attempts."""
 
     class Crashed(Source):
-        """One that is there again after two seconds."""
+        """A source that recovers after two seconds."""
 
         @contextmanager
         def open(self) -> Iterator[MemoryStream]:
-            """Its content, later."""
-            if time.monotonic() < back:
+            if time.monotonic() < recovered_at:
                 raise StartAgain("the database system is starting up")
             with super().open() as stream:
                 yield stream
 
-    back = time.monotonic() + 2
+    recovered_at = time.monotonic() + 2
     assert Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Crashed("topology/a")]).complete
 
 
 def test_a_source_does_not_wait_for_its_turn_for_long(vaults: Vaults) -> None:
-    """A dump that was started ahead holds locks: beside a long one it is ended, and begun again when it is stored."""
+    """A dump that was started early holds locks, so it is stopped and restarted when its turn comes."""
     clock, second = Clock(), Source("topology/b", vaults=("cluster",))
     vaults["cluster"] = Long("cluster", clock, second)
     first = Source("topology/a", vaults=("cluster",))
     outcome = Run(vaults.config, vaults, clock, PlainReporter()).execute([first, second])
     assert outcome.complete
     assert (first.times, second.times, second.open_now) == (1, 2, 0)
-    assert [each.details["reading"] for each in outcome.descriptor.sources] == [1, 2]
+    assert [entry.details["reading"] for entry in outcome.descriptor.sources] == [1, 2]
 
 
 def test_a_reading_that_fails_for_one_vault_is_whole_in_the_other(vaults: Vaults) -> None:
-    """The point is complete, says in which vault it is not, and a restore draws on the other one, with a word."""
     outcome = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
         [Source("topology/a", failures=1), Source("topology/b")]
     )
     assert outcome.complete
-    (lacking,) = outcome.incomplete_in
+    (failed_vault,) = outcome.incomplete_in
     (point,) = vaults.points().points
-    assert (point.complete, point.incomplete_in, point.missing) == (True, (lacking,), ())
-    drawn = recovery_set([point])
-    assert {each.source.vault for each in drawn.chosen if each.source.name == "topology/a"} == set(BOTH) - {lacking}
-    assert all(each.source.ok for each in drawn.chosen)
+    assert (point.complete, point.incomplete_in, point.missing) == (True, (failed_vault,), ())
+    selection = recovery_set([point])
+    assert {choice.source.vault for choice in selection.chosen if choice.source.name == "topology/a"} == set(BOTH) - {failed_vault}
+    assert all(choice.source.ok for choice in selection.chosen)
 
 
 def test_a_vault_that_does_not_answer_is_not_drawn_on(vaults: Vaults) -> None:
-    """Sealed in one vault alone, the point says so; with a vault silent later, the other one's archives are taken."""
     run = Run(vaults.config, vaults, SystemClock(), PlainReporter())
     assert run.execute([Source("topology/a")]).complete
     vaults["cluster"] = Lost("cluster")
     outcome = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
     assert (outcome.complete, outcome.incomplete_in, dict(outcome.unsealed)) == (True, ("cluster",), {})
     listed = vaults.points()
-    assert [each.complete for each in listed.points] == [True, True]
-    assert {each.source.vault for point in listed.points for each in recovery_set([point]).chosen} == {"offsite"}
+    assert [point.complete for point in listed.points] == [True, True]
+    assert {choice.source.vault for point in listed.points for choice in recovery_set([point]).chosen} == {"offsite"}
 
 
 def test_where_a_vault_is_gone_no_other_is_thinned_out(vaults: Vaults) -> None:
-    """What the others hold may be all there is, until somebody has seen what became of it."""
+    """The other vaults may hold the only remaining copies."""
     for _ in range(3):
         Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
     vaults["cluster"] = MemoryVault("cluster")
@@ -260,7 +253,6 @@ def test_where_a_vault_is_gone_no_other_is_thinned_out(vaults: Vaults) -> None:
 
 
 def test_a_source_that_goes_to_one_vault_is_lost_with_it(vaults: Vaults) -> None:
-    """Where the only vault of a source is gone, the point is incomplete, whatever else there are of copies."""
     Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
         [Source("topology/a"), Source("topology/b", vaults=("cluster",))]
     )
@@ -269,18 +261,17 @@ def test_a_source_that_goes_to_one_vault_is_lost_with_it(vaults: Vaults) -> None
         vaults["cluster"].archives()
     (point,) = vaults.points().points
     assert (point.complete, point.missing) == (False, ("topology/b",))
-    assert [each.name for each in point.whole_sources] == ["topology/a"]
+    assert [entry.name for entry in point.whole_sources] == ["topology/a"]
 
 
 def _keep_one(vaults: Vaults) -> None:
     last = {
-        name: each.model_copy(update={"keep": Keep(daily=1, weekly=0)}) for name, each in vaults.config.vaults.items()
+        name: vault.model_copy(update={"keep": Keep(daily=1, weekly=0)}) for name, vault in vaults.config.vaults.items()
     }
     vaults.config = vaults.config.model_copy(update={"vaults": last})
 
 
 def test_a_part_that_retention_removed_is_not_found_wrong(vaults: Vaults) -> None:
-    """Each vault is thinned out by itself; what vanished otherwise is still told."""
     _keep_one(vaults)
     both = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
     first = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
@@ -290,14 +281,13 @@ def test_a_part_that_retention_removed_is_not_found_wrong(vaults: Vaults) -> Non
     assert (set(old.vaults), old.missing) == ({"cluster"}, ("topology/b",))
     assert _wrong(vaults) == []
     Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both)
-    vaults["offsite"].delete([each.name for each in vaults["offsite"].archives() if newer.id not in each.name])
-    assert any("topology/b in vault offsite is gone" in each for each in _wrong(vaults))
+    vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
+    assert any("topology/b in vault offsite is gone" in problem for problem in _wrong(vaults))
 
 
 def test_a_point_that_is_asked_for_may_be_thinned_out(
     vaults: Vaults, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`verify POINT` judges as `verify` does: what retention removed of it is no damage, anything else is; exit 13."""
     _keep_one(vaults)
     both = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
     first = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
@@ -312,24 +302,23 @@ def test_a_point_that_is_asked_for_may_be_thinned_out(
     assert vaults.points().find(first.id).missing == ("globals/offsite",)
     assert setup.catalogue().find(first.id).removed == ("globals/offsite",)
     assert (verified(), verified("--deep")) == (0, 0)
-    vaults["cluster"].delete([each.archive for each in first.sources if each.vault == "cluster"])
+    vaults["cluster"].delete([entry.archive for entry in first.sources if entry.vault == "cluster"])
     assert (verified(), verified("--deep")) == (13, 15)
     assert any(first.id in key for key in remembered.read(vaults.config.cluster.name))
 
 
 def test_a_descriptor_that_only_this_machine_has_is_found_wrong(vaults: Vaults) -> None:
-    """Who sealed a point knows its descriptor by heart; a blank machine must have it out of the vault."""
+    """A new machine has no cache, so the vault's copy must be readable."""
     vaults["offsite"] = Rotten("offsite")
     Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
     work = Verify(vaults.config, vaults, verifier(vaults.config), SystemClock(), PlainReporter())
     work.checksums(vaults.points().find("latest"))
-    (said,) = work.findings.wrong
-    assert "its descriptor in vault offsite" in said
+    (problem,) = work.findings.wrong
+    assert "its descriptor in vault offsite" in problem
     assert vaults.points().find("latest").verified is None
 
 
 def test_a_vault_that_is_configured_no_more_is_named(vaults: Vaults) -> None:
-    """What another vault has as well is verified there; what it alone has is not, and that is said, not damage."""
     both, one = Source("globals/a", kind="globals"), Source("globals/b", vaults=("offsite",), kind="globals")
     first = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both]).descriptor
     second = Run(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both, one]).descriptor
@@ -341,12 +330,11 @@ def test_a_vault_that_is_configured_no_more_is_named(vaults: Vaults) -> None:
             work.restored(recovery_set([point])) if deep else work.checksums(point)
             assert "globals/a" in {item.what.partition(" ")[0] for item in work.findings.items}
             assert (work.findings.wrong, len(work.unreached)) == ([], unread)
-            assert all("vault offsite alone has globals/b" in each.message for each in work.unreached)
+            assert all("only vault offsite has globals/b" in error.message for error in work.unreached)
         assert (vaults.points().find(id_).verified is None) == bool(unread)
 
 
 def test_nothing_is_not_verified(vaults: Vaults) -> None:
-    """Repositories without a recovery point of this cluster, as under another name, are not as they were sealed."""
     for vault in vaults.values():
         vault.create()
     with pytest.raises(NoSuchPoint, match="no recovery point"):
@@ -356,4 +344,4 @@ def test_nothing_is_not_verified(vaults: Vaults) -> None:
 def _wrong(vaults: Vaults) -> list[str]:
     work = Verify(vaults.config, vaults, verifier(vaults.config), SystemClock(), PlainReporter())
     work.everything(vaults.judged())
-    return [said for item in work.findings.items for said in item.wrong]
+    return [problem for item in work.findings.items for problem in item.wrong]

@@ -1,4 +1,4 @@
-"""One point of several runs: nothing counts before the last of them has sealed it, and what is missing is said."""
+"""Sealing the runs of several pods into one recovery point."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ class Small:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Its bytes."""
         if self.fails:
             raise SourceFailed("it does not answer")
         with MemoryStream(self.name.encode()) as stream:
@@ -58,73 +57,69 @@ class Shares:
     """A repository for each pod."""
 
     def __init__(self, directory: Path) -> None:
-        each = {"url": str(directory / "vault"), "passphrase": {"env": "NOT_ASKED_FOR"}}
-        vaults = {"databases": each} | {f"databases-{name}": each for name in NAMES}
+        settings = {"url": str(directory / "vault"), "passphrase": {"env": "NOT_ASKED_FOR"}}
+        vaults = {"databases": settings} | {f"databases-{name}": settings for name in NAMES}
         key = {"file": str(directory / "signing.key")}
         self.config = Config.model_validate({"vaults": vaults, "signing_key": key, "sealing": "together"})
         signing.signer(self.config, may_create=True)
         self.vaults = {f"databases-{name}": MemoryVault(f"databases-{name}") for name in NAMES}
 
     def store(self, name: str, *, fails: bool = False) -> Descriptor:
-        """What one pod does."""
+        """Run the backup of one pod."""
         run = Run(self.config, self.vaults, SystemClock(), PlainReporter(), part_of=POINT)
         return run.execute([Small(f"database/main/{name}", (f"databases-{name}",), fails)]).descriptor
 
     def seal(self) -> Descriptor:
-        """What the last pod does."""
+        """Seal the point, as the last pod does."""
         return seal(self.config, self.vaults, POINT, EXPECTED, PlainReporter()).descriptor
 
     def points(self) -> Catalogue:
-        """What the vaults hold together."""
+        """Return the combined catalog."""
         return catalogue.read(self.config.cluster.name, self.vaults, signing.verifier(self.config))
 
     def archives(self) -> Mapping[str, list[str]]:
-        """The last part of each archive's name."""
+        """Return the last component of each archive name, by vault."""
         return {
-            name: [each.name.rpartition(".")[2] for each in vault.archives()] for name, vault in self.vaults.items()
+            name: [archive.name.rpartition(".")[2] for archive in vault.archives()] for name, vault in self.vaults.items()
         }
 
 
 @pytest.fixture
 def shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shares:
-    """With state and cache of their own."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return Shares(tmp_path)
 
 
 def test_several_runs_are_one_point(shares: Shares) -> None:
-    """Before it is sealed there is none; then there is one, whole, with each source where it is."""
     for name in NAMES:
         shares.store(name)
     before = shares.points()
     assert before.points == ()
-    assert {len(each) for each in before.unsealed.values()} == {2}
+    assert {len(archives) for archives in before.unsealed.values()} == {2}
     shares.seal()
     [point] = shares.points().points
     assert (point.id, point.complete, set(point.vaults)) == (POINT, True, set(shares.vaults))
-    assert {each.name: each.vault for each in point.whole_sources} == dict(zip(EXPECTED, shares.vaults, strict=True))
-    assert not any("part" in each for each in shares.archives().values())
+    assert {entry.name: entry.vault for entry in point.whole_sources} == dict(zip(EXPECTED, shares.vaults, strict=True))
+    assert not any("part" in archives for archives in shares.archives().values())
     opened = catalogue.open_descriptor(point, shares.vaults, signing.verifier(shares.config))
-    assert [each.size for each in opened.sources] == [len(each) for each in EXPECTED]
+    assert [entry.size for entry in opened.sources] == [len(entry) for entry in EXPECTED]
 
 
 def test_what_a_run_lacks_is_said(shares: Shares) -> None:
-    """A pod that stored nothing, and a source that failed in another, make the point incomplete by their names."""
     shares.store("a")
     with pytest.raises(BackupFailed):
         shares.store("b", fails=True)
     sealed = shares.seal()
-    assert {each.name: each.status for each in sealed.sources} == dict(
+    assert {entry.name: entry.status for entry in sealed.sources} == dict(
         zip(EXPECTED, ("ok", "failed", "failed"), strict=True)
     )
-    assert all("no run stored it" in each.error for each in sealed.sources[1:])
+    assert all("no run stored it" in entry.error for entry in sealed.sources[1:])
     [point] = shares.points().points
     assert not point.complete
 
 
 def test_nothing_of_anybody_is_no_point(shares: Shares) -> None:
-    """Where no pod stored anything, nothing is sealed."""
     for vault in shares.vaults.values():
         vault.create()
     with pytest.raises(BackupFailed, match="no run stored anything"):
@@ -132,7 +127,6 @@ def test_nothing_of_anybody_is_no_point(shares: Shares) -> None:
 
 
 def test_sealing_that_was_cut_off_is_gone_on_with(shares: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a second try seals is the same point, byte by byte, where the first one did not get to."""
     for name in NAMES:
         shares.store(name)
     vault = shares.vaults["databases-c"]
@@ -151,31 +145,30 @@ def test_sealing_that_was_cut_off_is_gone_on_with(shares: Shares, monkeypatch: p
 
 
 def test_what_was_sealed_together_is_missed_where_it_vanishes(shares: Shares) -> None:
-    """Each archive of a point of several runs is pinned outside of its vault: gone from all vaults, it is missed."""
+    """The archives are recorded outside the vaults, so even deleting all of them is noticed."""
     for name in NAMES:
         shares.store(name)
     shares.seal()
     cluster, verifier = names.slug(shares.config.cluster.name), signing.verifier(shares.config)
     known = {name: pins.read(vault, cluster) for name, vault in shares.vaults.items()}
-    there = {(name, each.name) for name, vault in shares.vaults.items() for each in vault.archives()}
-    assert {(name, archive) for name, each in known.items() for archive in each.archives} == there
+    stored = {(name, archive.name) for name, vault in shares.vaults.items() for archive in vault.archives()}
+    assert {(name, archive) for name, record in known.items() for archive in record.archives} == stored
     for vault in shares.vaults.values():
         vault.delete([archive.name for archive in vault.archives()])
     listings = catalogue.ask(cluster, shares.vaults).listings
     rules = {name: shares.config.vaults[name].keep for name in shares.vaults}
-    looked = vanished.look(cluster, listings, known, rules, verifier)
-    assert {(each.vault, each.archive) for found in looked.values() for each in found.vanished} == there
+    results = vanished.look(cluster, listings, known, rules, verifier)
+    assert {(missing.vault, missing.archive) for found in results.values() for missing in found.vanished} == stored
 
 
 def test_sealing_that_was_cut_off_before_it_was_remembered_is_remembered(
     shares: Shares, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where a killed pod had sealed a vault, and pinned nothing, its successor does."""
     for name in NAMES:
         shares.store(name)
 
     def died(*_: object) -> None:
-        raise SystemExit  # as if the pod were gone
+        raise SystemExit  # simulate a killed pod
 
     with monkeypatch.context() as context:
         context.setattr(pins, "add", died)
@@ -185,11 +178,10 @@ def test_sealing_that_was_cut_off_before_it_was_remembered_is_remembered(
     assert not pins.read(shares.vaults["databases-a"], cluster).archives
     shares.seal()
     for vault in shares.vaults.values():
-        assert pins.read(vault, cluster).archives == {each.name: each.archive_id for each in vault.archives()}
+        assert pins.read(vault, cluster).archives == {archive.name: archive.archive_id for archive in vault.archives()}
 
 
 def test_a_point_that_is_sealed_stays_what_it_is(shares: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cut off while the parts were being removed, the next try finds fewer of them, and the point as whole as it is."""
     for name in NAMES:
         shares.store(name)
 
@@ -202,21 +194,20 @@ def test_a_point_that_is_sealed_stays_what_it_is(shares: Shares, monkeypatch: py
             shares.seal()
     [before] = shares.points().points
     again = shares.seal()
-    assert all(each.ok for each in again.sources)
-    assert not any("part" in each for each in shares.archives().values())
+    assert all(entry.ok for entry in again.sources)
+    assert not any("part" in archives for archives in shares.archives().values())
     assert shares.seal() == again
     assert (shares.points().points, shares.points().problems) == ((before,), ())
 
 
 def test_a_pod_that_comes_again_begins_anew(shares: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a killed pod left under the same point is removed by its successor, and the point has each source once."""
     vault = shares.vaults["databases-a"]
-    whole = vault.store
+    original_store = vault.store
 
     def died(name: str, stream: Stream, **more: str) -> StoredArchive:
         if name.endswith(names.PART):
-            raise SystemExit  # as if the pod were gone: nothing is undone
-        return whole(name, stream, **more)  # type: ignore[arg-type]  # as it was called
+            raise SystemExit  # simulate a killed pod, without cleanup
+        return original_store(name, stream, **more)  # type: ignore[arg-type]  # arguments are passed through
 
     with monkeypatch.context() as context:
         context.setattr(vault, "store", died)
@@ -229,7 +220,7 @@ def test_a_pod_that_comes_again_begins_anew(shares: Shares, monkeypatch: pytest.
 
 
 def job(completed: str = "", failed: str = "") -> Object:
-    """A Job of four pods."""
+    """Return an indexed Job with four pods."""
     status = {"completedIndexes": completed} | ({"failedIndexes": failed} if failed else {})
     return {
         "metadata": {"creationTimestamp": "2026-03-01T03:00:00Z", "uid": "the Job's uid"},
@@ -239,12 +230,12 @@ def job(completed: str = "", failed: str = "") -> Object:
 
 
 def test_the_last_pod_waits_for_all_others() -> None:
-    """Those that failed for good count as done; what runs, or has not begun, does not."""
-    asked = [job(), job("0"), job("0-1"), job("0-1", "2")]
+    """Permanently failed pods count as finished; running and pending pods do not."""
+    job_states = [job(), job("0"), job("0-1"), job("0-1", "2")]
     waited: list[float] = []
-    found = indexed_job.wait_for_others(lambda: asked[len(waited)], waited.append)
+    found = indexed_job.wait_for_others(lambda: job_states[len(waited)], waited.append)
     assert len(waited) == 3
     assert indexed_job.point(found) == POINT
     assert indexed_job.indexes("0-2,5") == {0, 1, 2, 5}
     with pytest.raises(ConfigurationError, match="do not name a Job"):
-        indexed_job.asked(None, {})  # type: ignore[arg-type]  # it is not asked
+        indexed_job.asked(None, {})  # type: ignore[arg-type]  # the API is not used

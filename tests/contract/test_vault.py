@@ -1,4 +1,4 @@
-"""What every vault keeps to."""
+"""Contract tests for implementations of ``Vault``."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 
 def _store(vault: Vault, archive: str, content: bytes = b"content", comment: str = "") -> StoredArchive:
-    with stream(content) as this:
-        return vault.store(archive, this, file_name="database.dump", comment=comment)
+    with stream(content) as source_stream:
+        return vault.store(archive, source_stream, file_name="database.dump", comment=comment)
 
 
 def _names(vault: Vault) -> list[str]:
@@ -25,21 +25,19 @@ def _names(vault: Vault) -> list[str]:
 
 
 def test_what_was_stored_is_read_back(vault: Vault) -> None:
-    """Some megabytes that compress not at all come back byte by byte, with size and checksum as they were told."""
     content = random.Random(1).randbytes(3_000_001)  # noqa: S311 - data, not a secret
-    told: list[int] = []
-    with stream(content) as this:
-        stored = vault.store(name(1), this, file_name="database.dump", progress=told.append)
+    progress: list[int] = []
+    with stream(content) as source_stream:
+        stored = vault.store(name(1), source_stream, file_name="database.dump", progress=progress.append)
     assert read(vault, name(1)) == content
     assert (stored.size, stored.sha256) == (len(content), hashlib.sha256(content).hexdigest())
     assert stored.archive in vault.archives()
     assert stored.added >= len(content)
-    assert told == sorted(told)
-    assert told[-1] == len(content)
+    assert progress == sorted(progress)
+    assert progress[-1] == len(content)
 
 
 def test_content_that_is_there_already_adds_little(vault: Vault) -> None:
-    """Storing the same content under another name takes next to no room, and makes another archive with another id."""
     content = random.Random(2).randbytes(500_000)  # noqa: S311 - data, not a secret
     first = _store(vault, name(2), content)
     second = _store(vault, name(3), content)
@@ -48,7 +46,6 @@ def test_content_that_is_there_already_adds_little(vault: Vault) -> None:
 
 
 def test_what_was_prepared_is_stored_as_if_it_had_not_been(vault: Vault) -> None:
-    """While archives are prepared the vault can be written and read; each holds what was stored under its name."""
     for number in (30, 31):
         vault.prepare(name(number), file_name="database.dump")
     _store(vault, name(32), b"written meanwhile")
@@ -59,7 +56,6 @@ def test_what_was_prepared_is_stored_as_if_it_had_not_been(vault: Vault) -> None
 
 
 def test_what_was_prepared_and_not_stored_leaves_nothing(vault: Vault) -> None:
-    """What is prepared and dropped makes no archive and holds no lock, and its name can be stored afterwards."""
     vault.prepare(name(33), file_name="database.dump")
     vault.prepare(name(34), file_name="database.dump")
     vault.drop_prepared()
@@ -69,20 +65,17 @@ def test_what_was_prepared_and_not_stored_leaves_nothing(vault: Vault) -> None:
 
 
 def test_an_empty_stream_is_an_archive_too(vault: Vault) -> None:
-    """Nothing at all is kept and read back as nothing at all."""
     stored = _store(vault, name(5), b"")
     assert (stored.size, stored.sha256) == (0, hashlib.sha256().hexdigest())
     assert read(vault, name(5)) == b""
 
 
 def test_archives_are_listed_oldest_first_with_their_ids(vault: Vault) -> None:
-    """The listing has the order in which archives were made, and the ids that storing them told."""
-    made = [_store(vault, name(number), b"x" * number).archive for number in (7, 6)]
-    assert list(vault.archives()[-2:]) == made
+    archives = [_store(vault, name(number), b"x" * number).archive for number in (7, 6)]
+    assert list(vault.archives()[-2:]) == archives
 
 
 def test_comments_come_back_as_they_were_given(vault: Vault) -> None:
-    """Braces, quotes and letters of any script in a comment are kept as they are."""
     comments = {
         name(10): "{now} {{x}} {hostname} }{",
         name(11): "Größe 数据 'single' \"double\" \\ $HOME `id` %s",
@@ -94,13 +87,11 @@ def test_comments_come_back_as_they_were_given(vault: Vault) -> None:
 
 
 def test_comments_of_what_is_not_there_are_left_out(vault: Vault) -> None:
-    """Asking for nothing, or for an archive that is gone, is no error."""
     assert vault.comments([]) == {}
     assert vault.comments(["docfast.20200101T000000Z-000000.point"]) == {}
 
 
 def test_deleting_removes_what_was_named_and_nothing_else(vault: Vault) -> None:
-    """Deleted archives are gone, the others and their content stay, also after the room was freed."""
     for number in (20, 21, 22):
         _store(vault, name(number), b"content of %d" % number)
     vault.delete([name(21), name(20)])
@@ -110,7 +101,7 @@ def test_deleting_removes_what_was_named_and_nothing_else(vault: Vault) -> None:
 
 
 def test_checkpoints_are_listed_and_can_be_removed(vault: Vault) -> None:
-    """What Borg keeps of an archive that was cut short takes room, and Borg tells it by the end of its name."""
+    """Checkpoints of interrupted archives use space. Borg recognizes them by their suffix."""
     _store(vault, f"{name(28)}.checkpoint", b"half of it")
     assert f"{name(28)}.checkpoint" in _names(vault)
     vault.delete([f"{name(28)}.checkpoint"])
@@ -118,13 +109,11 @@ def test_checkpoints_are_listed_and_can_be_removed(vault: Vault) -> None:
 
 
 def test_reading_what_is_not_there_is_an_error(vault: Vault) -> None:
-    """An archive that is not there is no empty one."""
     with pytest.raises(NoSuchPoint):
         read(vault, "docfast.20200101T000000Z-000000.point")
 
 
 def test_an_archive_is_not_overwritten(vault: Vault) -> None:
-    """Storing under a name that is taken is refused, and what is there stays."""
     _store(vault, name(25), b"first")
     with pytest.raises(DrkitError):
         _store(vault, name(25), b"second")
@@ -132,7 +121,6 @@ def test_an_archive_is_not_overwritten(vault: Vault) -> None:
 
 
 def test_reading_may_end_early(vault: Vault) -> None:
-    """Whoever has read enough just stops, and the vault works on."""
     _store(vault, name(26), b"x" * 1_000_000)
     with vault.open(name(26)) as reader:
         assert reader.read(10)
@@ -140,13 +128,11 @@ def test_reading_may_end_early(vault: Vault) -> None:
 
 
 def test_a_good_vault_passes_its_check(vault: Vault) -> None:
-    """Nothing is found where nothing is wrong."""
     _store(vault, name(27))
     vault.check()
 
 
 def test_a_place_without_a_repository_says_so(empty_place: Vault) -> None:
-    """A vault that was never made is told from one that is empty, until it is made."""
     with pytest.raises(NoRepository):
         empty_place.archives()
     with pytest.raises(NoRepository):
@@ -156,17 +142,15 @@ def test_a_place_without_a_repository_says_so(empty_place: Vault) -> None:
 
 
 def test_a_stream_that_is_not_the_whole_leaves_nothing(vault: Vault) -> None:
-    """A source that fails after its last byte leaves no archive, and the vault works on."""
     before = vault.archives()
-    with stream(b"half of it" * 10_000, whole=False) as this, pytest.raises(SourceFailed):
-        vault.store(name(4), this, file_name="database.dump")
+    with stream(b"half of it" * 10_000, whole=False) as source_stream, pytest.raises(SourceFailed):
+        vault.store(name(4), source_stream, file_name="database.dump")
     assert vault.archives() == before
     _store(vault, name(4), b"the whole")
     assert read(vault, name(4)) == b"the whole"
 
 
 def test_deleting_twice_is_no_error(vault: Vault) -> None:
-    """What is gone already is what was asked for, and does not keep the rest from going."""
     for number in (23, 24):
         _store(vault, name(number))
     vault.delete([name(23)])

@@ -1,6 +1,6 @@
-"""The files of volumes: read on a node, through a vault, and into another volume, on this machine and over a real sshd.
+"""Backing up and restoring the files of a volume, locally and over SSH.
 
-The API is one in memory; what makes volumes in a cluster is played by the test, by the note on the claim alone.
+The API is in memory. The test acts as the provisioner and reacts only to the claim's selected-node annotation.
 """
 
 from __future__ import annotations
@@ -50,30 +50,29 @@ NAME = ("docfast", "uploads")
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[LabBox]:
-    """An sshd on loopback that gives its user a shell."""
     with shell_host() as running:
         yield running
 
 
 @pytest.fixture(params=["here", "over SSH"])
 def node(request: pytest.FixtureRequest, host: LabBox) -> Iterator[Node]:
-    """The node that has the volumes."""
+    """Yield the node that hosts the volumes."""
     if request.param == "here":
         yield LocalNode("k3s-w1")
     else:
-        made = SshNode("k3s-w1", "127.0.0.1", settings_of(host))
-        yield made
-        made.close()
+        remote = SshNode("k3s-w1", "127.0.0.1", settings_of(host))
+        yield remote
+        remote.close()
 
 
 @pytest.fixture
 def here() -> Node:
-    """This machine, where it does not matter which."""
+    """Return a local node, for tests that do not depend on the transport."""
     return LocalNode("k3s-w1")
 
 
 def volume(name: str, path: Path) -> Object:
-    """A volume as local-path makes it."""
+    """Return a PersistentVolume as local-path creates it."""
     term = {"matchExpressions": [{"key": HOST, "operator": "In", "values": ["host-of-w1"]}]}
     affinity = {"required": {"nodeSelectorTerms": [term]}}
     return {
@@ -87,7 +86,7 @@ def volume(name: str, path: Path) -> Object:
 
 
 class Cluster:
-    """One node, one claim, and what gives the claim a volume once its node is chosen."""
+    """One node, one claim, and a provisioner that binds the claim once its node is selected."""
 
     def __init__(self, api: MemoryApi, directory: Path) -> None:
         self.api, self.path = api, directory / "volume"
@@ -99,47 +98,43 @@ class Cluster:
         api.on_request = lambda _: self._provide()
 
     def bind(self) -> None:
-        """Give the claim its volume."""
+        """Bind the claim to its volume."""
         self.path.mkdir(exist_ok=True)
         self.claim["spec"]["volumeName"] = "pv-1"
         self.api.objects[VOLUMES.path] = [volume("pv-1", self.path)]
 
     def _provide(self) -> None:
-        (there,) = self.api.objects[CLAIMS.path]
-        chosen = (there["metadata"].get("annotations") or {}).get(filling.SELECTED)
-        if chosen == "k3s-w1" and "volumeName" not in there["spec"]:
-            self.claim = there
+        (claim,) = self.api.objects[CLAIMS.path]
+        chosen = (claim["metadata"].get("annotations") or {}).get(filling.SELECTED)
+        if chosen == "k3s-w1" and "volumeName" not in claim["spec"]:
+            self.claim = claim
             self.bind()
 
     def source(self, node: Node) -> ClaimSource:
-        """The claim, as a source."""
         return ClaimSource(NAME, connect(self.api.access), {"k3s-w1": node}.get)
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Such a cluster, whose claim has no volume yet."""
+    """Serve a cluster whose claim is still unbound."""
     with memory_api() as api:
         yield Cluster(api, tmp_path)
 
 
 @dataclass
 class Machines:
-    """One machine, which takes the place of the old node."""
+    """A single machine that replaces the old node."""
 
     node_of_it: Node
 
     @property
     def steps(self) -> dict[str, Step]:
-        """The step that made it."""
         return {"w1": Step("server w1", "server", "", (), {"name": "w1", "node": "old-w1"})}
 
     def machine(self, _: str, __: Call) -> Any:
-        """What the cluster calls it."""
         return self.node_of_it
 
     def node(self, _: str, __: Call) -> Node:
-        """The way to it."""
         return self.node_of_it
 
 
@@ -147,27 +142,27 @@ class Restore:
     """The steps of one volume, as the engine calls them."""
 
     def __init__(self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry) -> None:
-        means = type("Means", (), {"vaults": {"cluster": vault}, "sources": {entry.name: entry}})
+        context = type("Means", (), {"vaults": {"cluster": vault}, "sources": {entry.name: entry}})
         new = type("New", (), {"api": lambda *_: connect(cluster.api.access)})
-        made = filling.Filling(cast("Any", means), cast("Any", Machines(node)), cast("Any", new()))
-        self._actions = made.actions()
+        loader = filling.Filling(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
+        self._actions = loader.actions()
         attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"})})
         details = {"claim": "/".join(NAME), "source": entry.name, "node": "old-w1"}
-        step = Step("fill docfast/uploads", FILL, "", (), details)
+        step = Step("load-volume docfast/uploads", FILL, "", (), details)
         self._call = Call(step, cast("Any", attempt), begun_before=False, results={}, task=Heard())
 
     def fill(self, *, again: bool = False) -> Any:
-        """Fill the volume; ``again`` where an attempt before this one has begun it."""
+        """Load the volume; ``again`` marks the step as started by an earlier attempt."""
         self._call.begun_before = again
         return self._actions[FILL].run(self._call)
 
     def prove(self) -> Any:
-        """Compare it with what was sealed."""
+        """Compare the volume with its backup."""
         return self._actions[FILLED].run(self._call)
 
 
 def odd_files(directory: Path) -> None:
-    """All that a volume may have."""
+    """Create files with every kind of unusual name, type and metadata."""
     (directory / "two\nlines").write_bytes(b"x" * 300_000)
     os.chown(directory / "two\nlines", 1234, 5678)
     (directory / os.fsdecode(b"\xff\xfe not UTF-8")).write_text("bytes")
@@ -200,7 +195,6 @@ def odd_files(directory: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="owners are given by root alone")
 def test_a_volume_comes_back_as_it_was(cluster: Cluster, node: Node, tmp_path: Path) -> None:
-    """Names with line feeds, holes, hard links, attributes, owners, modes, times: all is there again, and proven so."""
     cluster.bind()
     odd_files(cluster.path)
     vault = MemoryVault("cluster")
@@ -229,7 +223,6 @@ def test_a_volume_comes_back_as_it_was(cluster: Cluster, node: Node, tmp_path: P
 
 
 def test_what_is_changed_afterwards_fails_the_proof(cluster: Cluster, here: Node) -> None:
-    """A file that is not as it was sealed, one that is missing and one too many are named, contents are not."""
     cluster.bind()
     for name in ("a", "b", "c"):
         (cluster.path / name).write_text(f"secret of {name}")
@@ -246,27 +239,26 @@ def test_what_is_changed_afterwards_fails_the_proof(cluster: Cluster, here: Node
 
 
 def test_only_what_an_attempt_put_there_itself_goes(cluster: Cluster, here: Node) -> None:
-    """Files of somebody else are refused and kept, however often; those of an attempt that was killed are replaced."""
     cluster.bind()
     (cluster.path / "mine").write_text("as it was")
     vault = MemoryVault("cluster")
     restore = Restore(cluster, here, vault, stored(vault, cluster.source(here)))
     (cluster.path / "mine").write_text("somebody's")
     for _ in range(2):
-        with pytest.raises(RestoreFailed, match="holds files already"):
+        with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
             restore.fill()
     assert (cluster.path / "mine").read_text() == "somebody's"
     (cluster.path.parent / "volume.restore-1.tar.begun").touch()
     (cluster.path / "half").write_text("of a killed attempt")
     restore.fill()
-    assert [each.name for each in cluster.path.iterdir()] == ["mine"]
+    assert [path.name for path in cluster.path.iterdir()] == ["mine"]
     assert (cluster.path / "mine").read_text() == "as it was"
     restore.prove()
-    assert [each.name for each in cluster.path.parent.iterdir()] == ["volume"]
+    assert [path.name for path in cluster.path.parent.iterdir()] == ["volume"]
 
 
 def test_a_volume_that_was_filled_whole_is_known_again(cluster: Cluster, here: Node) -> None:
-    """Who was killed between the last file and the journal finds its own work; files of somebody else are refused."""
+    """drkit may be killed after the last file is written and before the journal is updated."""
     cluster.bind()
     (cluster.path / "mine").write_text("as it was")
     vault = MemoryVault("cluster")
@@ -275,22 +267,21 @@ def test_a_volume_that_was_filled_whole_is_known_again(cluster: Cluster, here: N
     restore.fill()
     restore.fill(again=True)
     restore.prove()
-    assert [each.name for each in cluster.path.parent.iterdir()] == ["volume"]
+    assert [path.name for path in cluster.path.parent.iterdir()] == ["volume"]
     (cluster.path / "mine").write_text("somebody's")
-    with pytest.raises(RestoreFailed, match="holds files already"):
+    with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
         restore.fill(again=True)
 
 
 def test_files_that_come_and_go_meanwhile_are_no_failure(cluster: Cluster, here: Node) -> None:
-    """A volume that is written to all the time is backed up all the same; that it was is said."""
     cluster.bind()
     for number in range(500):
         (cluster.path / f"still-{number}").write_bytes(b"x" * 10_000)
-    over = threading.Event()
+    finished = threading.Event()
 
     def churn() -> None:
         number = 0
-        while not over.is_set():
+        while not finished.is_set():
             number += 1
             place = cluster.path / f"moving-{number % 50}"
             place.write_bytes(b"y" * (number % 7) * 50_000)
@@ -302,32 +293,31 @@ def test_files_that_come_and_go_meanwhile_are_no_failure(cluster: Cluster, here:
         vaults = [MemoryVault("cluster") for _ in range(5)]
         entries = [stored(vault, cluster.source(here)) for vault in vaults]
     finally:
-        over.set()
+        finished.set()
         writer.join()
     for vault, entry in zip(vaults, entries, strict=True):
         assert inside.look(vault, entry, None) == inside.Seen()
         assert entry.details["files"] >= 500
-    (said,) = entries[0].details["warnings"]
-    assert said.startswith("volumes/docfast/uploads: written to while it was read: moving-")
+    (warning,) = entries[0].details["warnings"]
+    assert warning.startswith("volumes/docfast/uploads: written to while it was read: moving-")
 
 
 @pytest.mark.parametrize(
     ("spec", "says"),
     [
-        ({"csi": {"driver": "csi.hetzner.cloud"}}, "is not on the disk of one node"),
-        ({"hostPath": {"path": "/srv/../etc"}}, "where no volume is"),
-        ({"hostPath": {"path": "/"}}, "where no volume is"),
-        ({"hostPath": {"path": "/nowhere/at all"}}, "no directory that can be read"),
+        ({"csi": {"driver": "csi.hetzner.cloud"}}, "is not local to one node"),
+        ({"hostPath": {"path": "/srv/../etc"}}, "has the invalid path"),
+        ({"hostPath": {"path": "/"}}, "has the invalid path"),
+        ({"hostPath": {"path": "/nowhere/at all"}}, "not a readable directory"),
     ],
 )
 def test_what_is_no_directory_of_a_node_is_said(cluster: Cluster, here: Node, spec: Object, says: str) -> None:
-    """A volume that is elsewhere, or nowhere, is a source that fails and says why."""
     cluster.bind()
-    there = cluster.api.objects[VOLUMES.path][0]["spec"]
+    original = cluster.api.objects[VOLUMES.path][0]["spec"]
     cluster.api.objects[VOLUMES.path] = [
         {
             "metadata": {"name": "pv-1"},
-            "spec": {**spec, "nodeAffinity": there["nodeAffinity"], "claimRef": there["claimRef"]},
+            "spec": {**spec, "nodeAffinity": original["nodeAffinity"], "claimRef": original["claimRef"]},
         }
     ]
     with pytest.raises(SourceFailed, match=says):
@@ -335,28 +325,27 @@ def test_what_is_no_directory_of_a_node_is_said(cluster: Cluster, here: Node, sp
 
 
 def test_a_claim_that_has_no_volume_is_said(cluster: Cluster, here: Node) -> None:
-    """One without a volume yet, one that is not there, and one on a machine that is not known."""
     with pytest.raises(SourceFailed, match="has no volume yet"):
         stored(MemoryVault("cluster"), cluster.source(here))
     cluster.bind()
-    with pytest.raises(SourceFailed, match="is on k3s-w1, which is no node"):
+    with pytest.raises(SourceFailed, match="is on k3s-w1, which is not a node"):
         stored(MemoryVault("cluster"), ClaimSource(NAME, connect(cluster.api.access), lambda _: None))
     other = ClaimSource(("docfast", "other"), connect(cluster.api.access), {"k3s-w1": here}.get)
-    with pytest.raises(SourceFailed, match="there is no claim docfast/other"):
+    with pytest.raises(SourceFailed, match="claim docfast/other not found"):
         stored(MemoryVault("cluster"), other)
 
 
 def test_a_link_in_the_place_of_the_volume_is_not_followed(cluster: Cluster, here: Node, tmp_path: Path) -> None:
-    """Who may write beside volumes cannot have other files of the node backed up."""
+    """Write access to the parent directory must not expose other files of the node."""
     cluster.bind()
     cluster.path.rmdir()
     cluster.path.symlink_to(tmp_path)
-    with pytest.raises(SourceFailed, match="no directory that can be read"):
+    with pytest.raises(SourceFailed, match="not a readable directory"):
         stored(MemoryVault("cluster"), cluster.source(here))
 
 
 def packed(**members: bytes | str) -> io.BytesIO:
-    """A tar archive with the directory itself and these files, or links where a text is given."""
+    """Return a tar archive with a file for each bytes value and a symlink for each string."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w") as archive:
         top = tarfile.TarInfo(".")
@@ -376,13 +365,11 @@ def packed(**members: bytes | str) -> io.BytesIO:
 
 @pytest.mark.parametrize("name", ["../evil", "/etc/evil", "a/../../evil", "a//b", "./../evil"])
 def test_an_unsafe_name_ends_the_reading(name: str) -> None:
-    """An archive that leads out of its volume is not believed."""
     with pytest.raises(VerificationFailed, match="unsafe"):
         volume_files.listing(packed(**{name: b"x"}))
 
 
 def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
-    """A file whose holes a restore wrote as zeros is equal; one byte elsewhere is not."""
     zeros, holes, other = (tmp_path / name for name in ("zeros", "holes", "other"))
     found = []
     for directory in (zeros, holes, other):
@@ -405,12 +392,11 @@ def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("at", [1, 511, 700, 1500, 9000])
 def test_a_damaged_archive_is_no_surprise(at: int) -> None:
-    """Whatever was changed or cut off, the reading ends in what a caller expects, or shows another digest."""
-    whole = packed(a=b"x" * 5000, b="a").getvalue()
-    sealed = volume_files.listing(io.BytesIO(whole)).digest
-    for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 0xFF]) + whole[at + 1 :]):
+    intact = packed(a=b"x" * 5000, b="a").getvalue()
+    sealed = volume_files.listing(io.BytesIO(intact)).digest
+    for damaged in (intact[:at], intact[:at] + bytes([intact[at] ^ 0xFF]) + intact[at + 1 :]):
         try:
             found = volume_files.listing(io.BytesIO(damaged)).digest
         except VerificationFailed:
             continue
-        assert found != sealed or damaged[: 3 * 512 + 5120] == whole[: 3 * 512 + 5120]
+        assert found != sealed or damaged[: 3 * 512 + 5120] == intact[: 3 * 512 + 5120]

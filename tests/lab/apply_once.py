@@ -1,6 +1,8 @@
-"""``python -m tests.lab.apply_once KUBECONFIG DIRECTORY``: a restore of an export's objects, to be killed.
+"""Apply exported objects in a separate process that a test can kill.
 
-The directory holds ``archive`` and ``details.json``.
+Usage: ``python -m tests.lab.apply_once KUBECONFIG DIRECTORY``
+
+The directory contains ``archive`` and ``details.json``.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ def _tell(done: int, _: int) -> None:
 
 
 def main() -> None:
-    """Apply, and say after each object how many are done."""
+    """Apply the objects, printing the running count after each one."""
     api = connect(read_kubeconfig(Path(sys.argv[1])), ALONE)
     directory = Path(sys.argv[2])
     details = json.loads((directory / "details.json").read_text())

@@ -1,4 +1,4 @@
-"""Asking the lab's cluster about its databases."""
+"""Queries about Kubernetes objects and PostgreSQL clusters in the lab."""
 
 from __future__ import annotations
 
@@ -17,52 +17,50 @@ HEALTHY = "Cluster in healthy state"
 
 
 def get(lab: Lab, kind: str, name: str, namespace: str) -> dict[str, Any] | None:
-    """An object, None where it is not there or nobody answers."""
-    asked = kubectl(lab, "get", kind, name, "-n", namespace, "-o", "json", "--request-timeout=5s")
-    return dict(asked.json()) if asked.status == 0 else None
+    """Return the object, or None if it is missing or the API server is unreachable."""
+    result = kubectl(lab, "get", kind, name, "-n", namespace, "-o", "json", "--request-timeout=5s")
+    return dict(result.json()) if result.status == 0 else None
 
 
 def items(lab: Lab, kind: str, namespace: str, selector: str = "") -> list[dict[str, Any]]:
-    """The objects of a kind; none where nobody answers."""
-    chosen = ["-l", selector] if selector else []
-    asked = kubectl(lab, "get", kind, "-n", namespace, "-o", "json", "--request-timeout=5s", *chosen)
-    return list(asked.json()["items"]) if asked.status == 0 else []
+    """Return the objects of a kind, or an empty list if the API server is unreachable."""
+    options = ["-l", selector] if selector else []
+    result = kubectl(lab, "get", kind, "-n", namespace, "-o", "json", "--request-timeout=5s", *options)
+    return list(result.json()["items"]) if result.status == 0 else []
 
 
 def state(lab: Lab, name: str, namespace: str) -> dict[str, Any]:
-    """The status of a PostgreSQL cluster."""
-    found = get(lab, CLUSTERS, name, namespace)
-    return {} if found is None else dict(found.get("status", {}))
+    cluster = get(lab, CLUSTERS, name, namespace)
+    return {} if cluster is None else dict(cluster.get("status", {}))
 
 
 def is_healthy(lab: Lab, name: str, namespace: str, instances: int = 2) -> bool:
-    """Whether the operator says so, with so many instances ready."""
-    found = state(lab, name, namespace)
-    return found.get("phase") == HEALTHY and found.get("readyInstances") == instances
+    """Return whether the operator reports a healthy cluster with ``instances`` ready instances."""
+    status = state(lab, name, namespace)
+    return status.get("phase") == HEALTHY and status.get("readyInstances") == instances
 
 
 def ask(lab: Lab, pod: str, namespace: str, database: str, statement: str) -> Ran:
-    """A statement in the pod's PostgreSQL, over the socket in ``/controller/run``."""
-    inside = ["psql", "-XqtA", "-h", "/controller/run", "-U", "postgres", "-d", database, "-c", statement]
-    return kubectl(lab, "exec", "-n", namespace, pod, "-c", "postgres", "--", *inside)
+    """Run a statement in the pod without checking the exit status."""
+    command = ["psql", "-XqtA", "-h", "/controller/run", "-U", "postgres", "-d", database, "-c", statement]
+    return kubectl(lab, "exec", "-n", namespace, pod, "-c", "postgres", "--", *command)
 
 
 def psql(lab: Lab, pod: str, namespace: str, database: str, statement: str) -> str:
-    """What a statement answers, which must not fail."""
-    asked = ask(lab, pod, namespace, database, statement)
-    assert asked.status == 0, asked.err
-    return asked.out.strip()
+    """Run a statement that must succeed and return its output."""
+    result = ask(lab, pod, namespace, database, statement)
+    assert result.status == 0, result.err
+    return result.out.strip()
 
 
 def follows(lab: Lab, name: str, namespace: str) -> bool:
-    """Whether the primary has one replica, which has all that it has."""
+    """Return whether exactly one streaming replica has replayed all of the primary's WAL."""
     primary = state(lab, name, namespace).get("currentPrimary", "")
-    behind = "select count(*) from pg_stat_replication where state = 'streaming' and replay_lsn = pg_current_wal_lsn()"
-    return ask(lab, primary, namespace, "postgres", behind).out.strip() == "1"
+    query = "select count(*) from pg_stat_replication where state = 'streaming' and replay_lsn = pg_current_wal_lsn()"
+    return ask(lab, primary, namespace, "postgres", query).out.strip() == "1"
 
 
 def apply(lab: Lab, *objects: dict[str, Any]) -> None:
-    """Create objects or change them."""
-    listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
-    done = kubectl(lab, "apply", "--server-side", "-f", "-", stdin=json.dumps(listed))
-    assert done.status == 0, done.err
+    object_list = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
+    result = kubectl(lab, "apply", "--server-side", "-f", "-", stdin=json.dumps(object_list))
+    assert result.status == 0, result.err

@@ -1,7 +1,8 @@
-"""One step of bringing a cluster's databases back, as a process of its own, so that it can be killed in its middle.
+"""Run one step of a CloudNativePG restore in a separate process that a test can kill.
 
-``python -m tests.lab.cnpg_steps CONFIG NAMESPACE/CLUSTER RESTORE STEP [DATABASE]``; ``again`` before the step says that
-an earlier attempt began it.
+Usage: ``python -m tests.lab.cnpg_steps CONFIG NAMESPACE/CLUSTER RESTORE [again] STEP [DATABASE]``
+
+``again`` marks the step as started by an earlier attempt.
 """
 
 from __future__ import annotations
@@ -28,16 +29,23 @@ from drkit.restore.waking import everything
 from drkit.sources.cluster import connect
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from drkit.cluster.api import HttpApi
     from drkit.points.descriptor import SourceEntry
     from drkit.vault.port import Vault
 
-PLAIN = ("create", "analyze", "prove", "publish", "put_back_properties")
+PLAIN: dict[str, Callable[[Place], Any]] = {
+    "create": databases.create,
+    "analyze": databases.analyze,
+    "verify": databases.prove,
+    "rename-database": databases.publish,
+    "settings": databases.put_back_properties,
+}
 JOBS = 2
 
 
 class Steps:
-    """The steps, for one cluster."""
 
     def __init__(self, config: Path, named: str, restore: str) -> None:
         setup = set_up(config)
@@ -48,32 +56,28 @@ class Steps:
         self.kube: HttpApi = kube
         self.sources: dict[str, SourceEntry] = {}
         chosen = recovery_set(read(setup.config.cluster.name, setup.vaults, setup.verifier).points).chosen
-        for each in chosen:
-            whole = open_descriptor(each.point, setup.vaults, setup.verifier).sources
-            self.sources |= {source.name: source for source in whole if source.name == each.source.name}
+        for selected in chosen:
+            entries = open_descriptor(selected.point, setup.vaults, setup.verifier).sources
+            self.sources |= {source.name: source for source in entries if source.name == selected.source.name}
 
     def place(self, database: str) -> Place:
-        """A database and its dump."""
         at = InPrimary(self.kube, self.cluster, database, remains.application(self.restore))
         return Place(at, self.sources[f"database/{self.cluster}/{database}"])
 
     def names(self) -> list[str]:
-        """Its databases, but for the server's own."""
+        """Return the names of the backed-up databases, except ``postgres``."""
         prefix = f"database/{self.cluster}/"
-        found = [name.removeprefix(prefix) for name in self.sources if name.startswith(prefix)]
-        return [name for name in found if name != "postgres"]
+        dumped = [name.removeprefix(prefix) for name in self.sources if name.startswith(prefix)]
+        return [name for name in dumped if name != "postgres"]
 
     def prepare(self) -> Any:
-        """Remove the old one."""
         details = {name: self.place(name).source.details for name in self.names()}
         return clusters.prepare(self.kube, self.cluster, details, self.restore)
 
     def make(self) -> Any:
-        """Make the new one."""
         return clusters.make(self.kube, self.cluster, self.restore).pod
 
     def roles(self) -> Any:
-        """Make the roles."""
         source = self.sources[f"globals/{self.cluster}"]
         blocks: list[bytes] = []
         feed(self._vault(source), source, blocks.append)
@@ -81,21 +85,20 @@ class Steps:
         return databases.make_roles(at, b"".join(blocks).decode(), None)
 
     def owners(self) -> Any:
-        """Give the new Cluster its Secrets."""
+        """Make the new Cluster the owner of its Secrets."""
         return owners.restore(self.kube, owners.annotated(SECRETS, everything(self.kube, SECRETS.path)), seconds=20)
 
     def whole(self, database: str) -> Any:
-        """Everything that concerns one database."""
+        """Run every step for one database and return the warnings."""
         place = self.place(database)
         target.preflight(place, must_be_empty=True)
-        said = databases.create(place)
+        warnings = databases.create(place)
         self.load(database, again=False)
         for step in (databases.analyze, databases.prove, databases.publish):
             step(place)
-        return said + databases.put_back_properties(place)
+        return warnings + databases.put_back_properties(place)
 
     def load(self, database: str, *, again: bool) -> Any:
-        """Load the dump."""
         place = self.place(database)
         with PlainReporter().task(f"loading {database}") as task:
             origin = Origin(self._vault(place.source), None, Path("/nonexistent"), task)
@@ -106,18 +109,18 @@ class Steps:
 
 
 def main(arguments: list[str]) -> None:
-    """Take one step, and print what it returned."""
-    config, named, restore, *words = arguments
-    again = words[0] == "again"
-    step, *more = words[1:] if again else words
-    steps = Steps(Path(config), named, restore)
+    """Run one step and print its result as JSON."""
+    config, cluster_name, restore, *args = arguments
+    resumed = args[0] == "again"
+    step, *step_args = args[1:] if resumed else args
+    steps = Steps(Path(config), cluster_name, restore)
     if step in PLAIN:
-        said = getattr(databases, step)(steps.place(*more))
+        result = PLAIN[step](steps.place(*step_args))
     elif step == "load":
-        said = steps.load(*more, again=again)
+        result = steps.load(*step_args, again=resumed)
     else:
-        said = getattr(steps, step)(*more)
-    print(json.dumps(said))  # noqa: T201 - for whoever started it
+        result = getattr(steps, step)(*step_args)
+    print(json.dumps(result))  # noqa: T201 - read by the parent process
 
 
 if __name__ == "__main__":

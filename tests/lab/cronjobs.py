@@ -1,4 +1,4 @@
-"""drkit's CronJobs as they are rendered, in the lab's cluster: made, with their Secrets, and run by its controllers."""
+"""Helpers that render drkit's CronJobs, apply them to the lab cluster and run them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Lab = dict[str, Any]
 NAMESPACE = "test-cronjobs"
 IMAGE = os.environ.get("DRKIT_IMAGE", "")
-"""Of drkit, in this machine's engine: docker build -t drkit:lab . where a registry has its base image."""
+"""A drkit image in the local Docker engine. Build it with ``docker build -t drkit:lab .``."""
 MISSING = "NOT TESTED: DRKIT_IMAGE names no image of drkit; docker build -t drkit:lab ."
 SUITE = "from-a-pod"
 _PLACE = "/var/lib/lab/test-cronjobs"
@@ -34,11 +34,11 @@ _ENDS = {"Complete", "Failed"}
 
 
 def put_image(lab: Lab) -> None:
-    """Bring drkit's image to every node, without a registry."""
+    """Import the drkit image on every node, without a registry."""
     for node in lab["nodes"]:
-        inside = ["docker", "exec", "-i", node["container"], "k3s", "ctr", "images"]
+        command = ["docker", "exec", "-i", node["container"], "k3s", "ctr", "images"]
         with subprocess.Popen(["docker", "save", IMAGE], stdout=subprocess.PIPE) as saved:
-            subprocess.run([*inside, "import", "-"], stdin=saved.stdout, check=True, timeout=1800)
+            subprocess.run([*command, "import", "-"], stdin=saved.stdout, check=True, timeout=1800)
         assert saved.returncode == 0
 
 
@@ -50,14 +50,14 @@ def rendered(
     named: list[str] | None = None,
     **cronjobs: Any,
 ) -> Tree:
-    """The tree for the lab's own configuration, with its files where they are.
+    """Render the kustomize tree for the lab's configuration.
 
     Args:
-        lab: it.
-        directory: the changed configuration is written there.
-        drills: the key ``drills`` where there is a job for them; no pod has the lab's power.
-        named: databases of the workload's cluster; all of them where left out.
-        cronjobs: more of the key ``cronjobs``.
+        directory: where the modified configuration is written.
+        drills: the ``drills`` section, which adds a drill job. The lab's own section is dropped because a pod cannot
+            power lab nodes on or off.
+        database_names: the databases to back up; all by default.
+        cronjobs: extra keys for the ``cronjobs`` section.
     """
     document = yaml.safe_load(Path(lab["config"]).read_text())
     cronjobs = {"namespace": NAMESPACE, "image": IMAGE or "drkit:lab", "storage": "64Mi", **cronjobs}
@@ -72,7 +72,6 @@ def rendered(
 
 
 def _anchored(document: Any, place: Path) -> None:
-    """Make the paths in a configuration those of the files beside it."""
     for key, value in document.items() if isinstance(document, dict) else enumerate(document):
         if isinstance(value, dict | list):
             _anchored(value, place)
@@ -85,63 +84,63 @@ def _server(lab: Lab) -> str:
 
 
 def built(lab: Lab, tree: Tree, directory: Path) -> str:
-    """What the cluster's own kubectl makes of the tree."""
+    """Build the tree with the cluster's own kubectl and return the manifest."""
     for path, text in tree.files.items():
         file = directory / "tree" / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
     subprocess.run(["docker", "cp", f"{directory}/tree", f"{_server(lab)}:{_PLACE}"], check=True, timeout=60)
     try:
-        done = kubectl(lab, "kustomize", f"{_PLACE}/overlays/lab")
+        result = kubectl(lab, "kustomize", f"{_PLACE}/overlays/lab")
     finally:
         subprocess.run(["docker", "exec", _server(lab), "rm", "-rf", _PLACE], check=True, timeout=60)
-    assert done.status == 0, done.err
-    return done.out
+    assert result.status == 0, result.err
+    return result.out
 
 
 def without_times(manifest: str) -> str:
-    """The objects with their CronJobs suspended: nothing runs but what the test starts."""
-    found = [each for each in yaml.safe_load_all(manifest) if each]
-    for each in found:
-        if each["kind"] == "CronJob":
-            each["spec"]["suspend"] = True
-    return yaml.safe_dump_all(found)
+    """Suspend every CronJob in the manifest, so that only the test starts Jobs."""
+    objects = [obj for obj in yaml.safe_load_all(manifest) if obj]
+    for obj in objects:
+        if obj["kind"] == "CronJob":
+            obj["spec"]["suspend"] = True
+    return yaml.safe_dump_all(objects)
 
 
 @contextmanager
 def applied(lab: Lab, manifest: str) -> Iterator[None]:
-    """The objects in the cluster for the body; they, and nothing else, are gone after it."""
-    done = kubectl(lab, "apply", "--server-side", "-f", "-", stdin=manifest)
+    """Apply the manifest, and delete its objects on exit."""
+    result = kubectl(lab, "apply", "--server-side", "-f", "-", stdin=manifest)
     try:
-        assert done.status == 0, done.err
+        assert result.status == 0, result.err
         yield
     finally:
         kubectl(lab, "delete", "--ignore-not-found", "--timeout=180s", "-f", "-", stdin=manifest)
 
 
 def psql(lab: Lab, script: str) -> None:
-    """Run a script on the primary, each statement by itself."""
-    found = kubectl(lab, "get", "cluster", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}")
-    argv = ["exec", "-i", "-n", "postgres", found.out.strip(), "-c", "postgres", "--"]
+    """Run a script on the primary in autocommit mode."""
+    result = kubectl(lab, "get", "cluster", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}")
+    argv = ["exec", "-i", "-n", "postgres", result.out.strip(), "-c", "postgres", "--"]
     done = kubectl(lab, *argv, "psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", "postgres", stdin=script)
     assert done.status == 0, done.err
 
 
 def run_job(lab: Lab, job: str, namespace: str, seconds: float) -> None:
-    """Have the cluster's own CronJob controller start a Job, with the next minute, and see it to a good end."""
+    """Let the CronJob controller start a Job at the next minute, and assert that the Job completes."""
     change(lab, job, namespace, schedule="* * * * *", suspend=False)
     until(lambda: started(lab, job, namespace), 150, 1)
     change(lab, job, namespace, suspend=True)
     name = started(lab, job, namespace)
-    how, said = _to_its_end(lab, name, namespace, seconds)
-    assert how == "Complete", said
+    condition, logs = _to_its_end(lab, name, namespace, seconds)
+    assert condition == "Complete", logs
 
 
 def try_job(lab: Lab, job: str, namespace: str, seconds: float) -> tuple[str, str]:
-    """Start a Job from a CronJob by hand, as a user tries it; how it ended, and what its pods said last."""
+    """Create a Job from a CronJob and return its final condition and last log lines."""
     name = f"{job}-by-hand"
-    made = kubectl(lab, "create", "job", f"--from=cronjob/{job}", name, "-n", namespace)
-    assert made.status == 0, made.err
+    result = kubectl(lab, "create", "job", f"--from=cronjob/{job}", name, "-n", namespace)
+    assert result.status == 0, result.err
     return _to_its_end(lab, name, namespace, seconds)
 
 
@@ -152,48 +151,47 @@ def _to_its_end(lab: Lab, name: str, namespace: str, seconds: float) -> tuple[st
 
 
 def change(lab: Lab, job: str, namespace: str, **spec: Any) -> None:
-    """Change fields of a CronJob's spec."""
     patch = ["--type=merge", "-p", json.dumps({"spec": spec})]
-    done = kubectl(lab, "patch", "cronjob", job, "-n", namespace, *patch)
-    assert done.status == 0, done.err
+    result = kubectl(lab, "patch", "cronjob", job, "-n", namespace, *patch)
+    assert result.status == 0, result.err
 
 
 def started(lab: Lab, cron_job: str, namespace: str) -> str:
-    """The Job that the controller made."""
-    said = kubectl(lab, "get", "jobs", "-n", namespace, "-o", "json")
-    for each in json.loads(said.out)["items"]:
-        owners = each["metadata"].get("ownerReferences") or []
+    """Return the name of the Job that the controller created, or an empty string."""
+    result = kubectl(lab, "get", "jobs", "-n", namespace, "-o", "json")
+    for job in json.loads(result.out)["items"]:
+        owners = job["metadata"].get("ownerReferences") or []
         if any((owner["kind"], owner["name"]) == ("CronJob", cron_job) for owner in owners):
-            return str(each["metadata"]["name"])
+            return str(job["metadata"]["name"])
     return ""
 
 
 def ended(lab: Lab, name: str, namespace: str) -> str:
-    """How a Job ended, as its condition says; empty while it has not."""
-    said = kubectl(lab, "get", "job", name, "-n", namespace, "-o", "json")
-    conditions = json.loads(said.out).get("status", {}).get("conditions", []) if said.status == 0 else []
-    return next((each["type"] for each in conditions if each["status"] == "True" and each["type"] in _ENDS), "")
+    """Return ``Complete`` or ``Failed``, or an empty string while the Job runs."""
+    result = kubectl(lab, "get", "job", name, "-n", namespace, "-o", "json")
+    conditions = json.loads(result.out).get("status", {}).get("conditions", []) if result.status == 0 else []
+    return next((condition["type"] for condition in conditions if condition["status"] == "True" and condition["type"] in _ENDS), "")
 
 
 def points(lab: Lab, *first: str) -> list[dict[str, Any]]:
-    """The recovery points, after a command that is run before."""
+    """Return the recovery points, after running the drkit ``command`` if one is given."""
     if first:
         run(lab, *first)
-    found: list[dict[str, Any]] = json.loads(run(lab, "points", "list", "--json"))["points"]
-    return found
+    listing: list[dict[str, Any]] = json.loads(run(lab, "points", "list", "--json"))["points"]
+    return listing
 
 
 def run(lab: Lab, *words: str, config: str = "") -> str:
-    """What a command of drkit on this machine prints, which must end well."""
+    """Run a local drkit command that must succeed and return its output."""
     argv = [DRKIT, *words, "--config", config or lab["config"]]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=600, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def secrets(lab: Lab, tree: Tree) -> list[dict[str, Any]]:
-    """The Secrets that somebody has to make, from the lab's own files."""
-    place = Path(lab["config"]).parent
+    """Build the Secrets that the user has to provide, from the lab's files."""
+    directory = Path(lab["config"]).parent
     files = {
         "passphrase": "passphrase",
         "known-hosts": "known_hosts",
@@ -209,14 +207,14 @@ def secrets(lab: Lab, tree: Tree) -> list[dict[str, Any]]:
         if key == "databases-signing.key":
             return signer(load(Path(lab["config"])), may_create=False).delegate()
         name = files.get(key) or files[key.removeprefix("cluster-").removeprefix("databases-")]
-        return (place / name).read_text()
+        return (directory / name).read_text()
 
     return [
         {
             "apiVersion": "v1",
             "kind": "Secret",
-            "metadata": {"name": each.name, "namespace": each.namespace},
-            "stringData": {key: content(key) for key in each.keys},
+            "metadata": {"name": secret.name, "namespace": secret.namespace},
+            "stringData": {key: content(key) for key in secret.keys},
         }
-        for each in tree.secrets
+        for secret in tree.secrets
     ]

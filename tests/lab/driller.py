@@ -1,4 +1,4 @@
-"""Somebody who drills the shared lab."""
+"""A runner for drills on the shared lab."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ Lab = dict[str, Any]
 
 
 class Driller:
-    """Runs ``drkit drill`` as the lab's user does."""
+    """A wrapper that runs ``drkit drill`` as the lab's user."""
 
     def __init__(self, lab: Lab, user: LabUser) -> None:
         self.lab, self._user = lab, user
         self.chaos = Path(lab["config"]).parent / "chaos"
 
     def scenario(self, name: str, text: str) -> None:
-        """A scenario of one's own, beside drkit.yaml."""
         self.chaos.mkdir(exist_ok=True)
         (self.chaos / f"{name}.yaml").write_text(text, encoding="utf-8")
 
@@ -45,36 +44,34 @@ class Driller:
         )
 
     def finish(self, *arguments: str) -> Ran:
-        """Run ``drkit drill …`` to its end."""
+        """Run ``drkit drill …`` to completion."""
         return finish(self.start(*arguments), COLD_SECONDS)
 
     def run(self, name: str) -> tuple[int, dict[str, Any]]:
-        """Run a scenario; how the command ended, and its verdict."""
-        done = self.finish("run", name)
-        assert done.status in {KEPT, EXCEEDED, LOST, INVALID}, f"{done.status}\n{done.out}\n{done.err}"
-        verdict: dict[str, Any] = done.json()["verdicts"][0]
-        assert verdict["exit_code"] == done.status
-        return done.status, verdict
+        """Run a scenario and return its exit code and verdict."""
+        result = self.finish("run", name)
+        assert result.status in {KEPT, EXCEEDED, LOST, INVALID}, f"{result.status}\n{result.out}\n{result.err}"
+        verdict: dict[str, Any] = result.json()["verdicts"][0]
+        assert verdict["exit_code"] == result.status
+        return result.status, verdict
 
     def records(self) -> set[Path]:
-        """Those of all drills so far."""
         return set((Path(self._user.env()["XDG_STATE_HOME"]) / "drkit" / "drills").glob("*.jsonl"))
 
     def hurt(self, name: str) -> subprocess.Popen[str]:
-        """Start a scenario of one fault, and return while that is there."""
+        """Start a scenario with one fault and return once the fault is confirmed."""
         before = self.records()
         child = self.start("run", name)
 
         def is_confirmed() -> bool:
-            return any('"phase":"confirmed"' in each.read_text(encoding="utf-8") for each in self.records() - before)
+            return any('"phase":"confirmed"' in path.read_text(encoding="utf-8") for path in self.records() - before)
 
         until(lambda: is_confirmed() or child.poll() is not None, _SETTLED_SECONDS, every=0.1)
         assert child.poll() is None, child.communicate()
         return child
 
     def is_whole(self) -> bool:
-        """Whether nodes and workload are healthy."""
-        found = finish(
+        status = finish(
             subprocess.Popen(
                 [DRKIT, "lab", "status", "--name", self.lab["name"], "--json"],
                 env=self._user.env(),
@@ -83,13 +80,11 @@ class Driller:
                 text=True,
             )
         ).json()
-        return bool(found["state"] == "up" and found["workload"]["healthy"])
+        return bool(status["state"] == "up" and status["workload"]["healthy"])
 
     def settle(self) -> None:
-        """Wait until all is whole."""
-        until(self.is_whole, _SETTLED_SECONDS, every=3.0)  # to ask costs half a second of a core
+        until(self.is_whole, _SETTLED_SECONDS, every=3.0)  # each check takes 0.5 s of CPU time
 
     def clean(self) -> None:
-        """Take the scenarios of one's own away."""
-        for each in self.chaos.glob("*.yaml"):
-            each.unlink()
+        for path in self.chaos.glob("*.yaml"):
+            path.unlink()

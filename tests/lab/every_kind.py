@@ -1,4 +1,4 @@
-"""Objects of every built-in kind that can be made, for tests that export, delete and apply them. None of them runs."""
+"""Sample objects of every creatable built-in kind, for export and apply tests. No pod is ever scheduled."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ _RULES = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]
 
 
 def names(prefix: str) -> dict[str, str]:
-    """What the definition's group and plural are."""
     return {"group": f"{prefix}.example.com", "plural": "things"}
 
 
@@ -282,20 +281,20 @@ def _in_cluster(prefix: str, namespace: str) -> list[tuple[str, str, dict[str, A
 
 
 def definition(prefix: str) -> Object:
-    """A definition with two versions."""
+    """Return a CustomResourceDefinition with two versions."""
     schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
     versions = [
         {"name": name, "served": True, "storage": name == "v1", "schema": {"openAPIV3Schema": schema}}
         for name in ("v1", "v1beta1")
     ]
-    named = names(prefix)
+    crd_names = names(prefix)
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{named['plural']}.{named['group']}"},
+        "metadata": {"name": f"{crd_names['plural']}.{crd_names['group']}"},
         "spec": {
-            "group": named["group"],
-            "names": {"plural": named["plural"], "kind": "Thing"},
+            "group": crd_names["group"],
+            "names": {"plural": crd_names["plural"], "kind": "Thing"},
             "scope": "Namespaced",
             "versions": versions,
         },
@@ -316,13 +315,13 @@ def _custom(prefix: str) -> tuple[str, str, dict[str, Any]]:
 
 
 def objects(prefix: str, namespace: str) -> list[Object]:
-    """All of them; those in no namespace have names that begin with ``prefix``. The definition is not among them."""
-    made: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}]
+    """Return all objects except the CustomResourceDefinition. Cluster-scoped names contain ``prefix``."""
+    samples: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}]
     for api_version, kind, rest in [*_in_namespace(), _custom(prefix)]:
         metadata = {"name": kind.lower(), "namespace": namespace, **rest.get("metadata", {})}
-        made.append({"apiVersion": api_version, "kind": kind, **rest, "metadata": metadata})
+        samples.append({"apiVersion": api_version, "kind": kind, **rest, "metadata": metadata})
     for api_version, kind, rest in _in_cluster(prefix, namespace):
-        made.append(
+        samples.append(
             {"apiVersion": api_version, "kind": kind, **rest, "metadata": {"name": prefix, **rest.get("metadata", {})}}
         )
-    return made
+    return samples

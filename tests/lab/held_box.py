@@ -1,4 +1,4 @@
-"""The lab's Storage Box, held in the middle of what is written to it: a test then has all the time that it wants."""
+"""Pause the lab's Storage Box during a write, so that a test can act without racing the backup."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _MUCH = 1_000_000
-"""Bytes that are more than what a run writes before its first large source."""
+"""More than a backup writes before its first large source."""
 _SECONDS = 600
-# The lock's holder is the `borg serve` on the box: HOST@ID.PID-THREAD, the thread in hexadecimal (Borg, "locking.py").
+# `borg serve` names its lock file HOST@ID.PID-THREAD, with the thread in hexadecimal (Borg, "locking.py").
 _HOLD = """
 cd "$1" || exit 1
 size() { du -sb data | cut -f 1; }
@@ -26,19 +26,14 @@ kill -STOP "$pid" && echo "$pid"
 
 
 class HeldBox:
-    """A repository on the box.
-
-    Args:
-        container: the box.
-        path: the repository's, there.
-    """
+    """The Borg repository at ``path`` in the Storage Box's container."""
 
     def __init__(self, container: str, path: str) -> None:
         self._container, self._path = container, path
 
     @contextmanager
     def in_mid_write(self) -> Iterator[None]:
-        """Wait until somebody writes much; their `borg serve` pauses for the body, and holds the lock meanwhile."""
+        """Wait for a large write, then pause its ``borg serve`` until exit. The lock stays held."""
         pid = self._run("timeout", str(_SECONDS), "sh", "-c", _HOLD, "hold", self._path, str(_MUCH)).strip()
         try:
             yield
@@ -47,9 +42,9 @@ class HeldBox:
 
     @property
     def holder(self) -> str:
-        """Who holds the repository's lock: empty where nobody does."""
+        """The holder of the repository lock, or an empty string."""
         return self._run("sh", "-c", 'ls "$1/lock.exclusive" 2>/dev/null || :', "look", self._path).strip()
 
     def _run(self, *argv: str) -> str:
-        inside = ["docker", "exec", self._container, *argv]
-        return subprocess.run(inside, capture_output=True, text=True, timeout=2 * _SECONDS, check=True).stdout
+        command = ["docker", "exec", self._container, *argv]
+        return subprocess.run(command, capture_output=True, text=True, timeout=2 * _SECONDS, check=True).stdout

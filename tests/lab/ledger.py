@@ -1,4 +1,4 @@
-"""A ledger of writes: unique keys, sent to the sample application, noted on disk when they are acknowledged."""
+"""A write load for the sample application that records every acknowledged key on disk."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ _PAUSE_SECONDS = 0.1
 
 
 class Ledger:
-    """Writes documents from several threads at once for the time of a ``with`` body, each over a new connection.
+    """A context manager that writes documents from several threads, each over a new connection.
 
     Args:
-        path: the file of acknowledged keys, one a line, fsynced one by one.
-        address: of the load balancer.
-        host: the site's name.
-        writers: how many threads.
+        path: the file of acknowledged keys, fsynced after every line.
+        address: the load balancer's address.
+        host: the value of the Host header.
     """
 
     def __init__(self, path: Path, address: str, host: str, writers: int = 4) -> None:
@@ -50,7 +49,7 @@ class Ledger:
             thread.join()
 
     def acknowledged(self) -> set[str]:
-        """The keys that were acknowledged so far."""
+        """Return the keys acknowledged so far."""
         with self._lock:
             return set(self._path.read_text().split())
 
@@ -70,6 +69,6 @@ class Ledger:
             connection.request("POST", "/documents", b"text", {"Host": self._host, "Key": key, "Connection": "close"})
             return connection.getresponse().status == http.client.CREATED
         except (OSError, http.client.HTTPException):
-            return False  # unknown: it may be stored or not
+            return False  # the write may or may not have been stored
         finally:
             connection.close()

@@ -1,4 +1,4 @@
-"""A lab's machines as drkit reaches them, and what it left there."""
+"""SSH access to lab nodes, and checks for what drkit leaves behind on them."""
 
 from __future__ import annotations
 
@@ -26,30 +26,28 @@ DATABASE = "/var/lib/rancher/k3s/server/db"
 
 
 def ssh_of(lab: Lab, **changed: object) -> Ssh:
-    """How the lab's machines are logged in to."""
     return Ssh.model_validate({**lab["ssh"], **changed})
 
 
 @contextmanager
 def machine(lab: Lab, name: str, **changed: object) -> Iterator[SshNode]:
-    """One of the lab's machines, over SSH."""
-    address = next(each["address"] for each in lab["nodes"] if each["name"] == name)
-    made = SshNode(name, address, ssh_of(lab, **changed))
+    address = next(node["address"] for node in lab["nodes"] if node["name"] == name)
+    connection = SshNode(name, address, ssh_of(lab, **changed))
     try:
-        yield made
+        yield connection
     finally:
-        made.close()
+        connection.close()
 
 
 def shell(node: Node, script: str, *arguments: str) -> str:
-    """What a shell script prints there, which must succeed."""
-    done = node.run(["sh", "-c", script, "sh", *arguments], deadline=60)
-    assert done.status == 0, done.stderr
-    return done.stdout.decode(errors="replace")
+    """Run a shell script that must succeed on the node and return its output."""
+    result = node.run(["sh", "-c", script, "sh", *arguments], deadline=60)
+    assert result.status == 0, result.stderr
+    return result.stdout.decode(errors="replace")
 
 
 def copied(source: Source) -> tuple[bytes, dict[str, Any]]:
-    """A source's bytes and details."""
+    """Return a source's content and details."""
     with source.open() as stream:
         content = b"".join(iter(lambda: os.read(stream.fileno(), 1 << 20), b""))
         stream.finish()
@@ -57,8 +55,8 @@ def copied(source: Source) -> tuple[bytes, dict[str, Any]]:
 
 
 def remains(node: Node) -> list[str]:
-    """What drkit left on a server: files of copies, what k3s noted of them, programs."""
-    looking = """
+    """Return the datastore copies, snapshot metadata and processes that drkit left on a server."""
+    script = """
     find "$1" -name '*drkit-*'
     for each in /proc/[0-9]*; do
         if tr '\\0' ' ' <"$each/cmdline" 2>/dev/null | grep -q 'etcd-snapshot sav[e]\\|state.db.drki[t]'; then
@@ -66,7 +64,7 @@ def remains(node: Node) -> list[str]:
         fi
     done
     """
-    return shell(node, looking, DATABASE).split()
+    return shell(node, script, DATABASE).split()
 
 
 OPEN = """
@@ -81,12 +79,12 @@ with DatastoreSource((node,), "killed").open():
     print("open", flush=True)
     time.sleep(600)
 """
-"""A drkit that opens the datastore and does not go on."""
+"""A program that opens the datastore source and then hangs."""
 
 
 def killed_when(lab: Lab, condition: Callable[[], object]) -> None:
-    """Start copying the datastore of ``server-1``, and kill -9 what does it when the condition holds."""
-    address = next(each["address"] for each in lab["nodes"] if each["name"] == "server-1")
+    """Start copying the datastore of ``server-1`` and send SIGKILL once the condition holds."""
+    address = next(node["address"] for node in lab["nodes"] if node["name"] == "server-1")
     argv = [sys.executable, "-c", OPEN, address, lab["ssh"]["user"], lab["ssh"]["key"], lab["ssh"]["known_hosts"]]
     child = subprocess.Popen(argv, stdout=subprocess.DEVNULL, cwd=Path(__file__).parents[2])
     try:

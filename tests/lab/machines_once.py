@@ -1,8 +1,9 @@
-"""``python -m tests.lab.machines_once CONFIG [SECONDS]``: machines and traffic of a restore, to be killed.
+"""Provision servers and cut over traffic in a separate process that a test can kill.
 
-The engine carries out the steps ``network``, ``server``, ``mark``, ``fence``, ``balancer``, ``health`` and ``dns`` of
-the plan for the target ``new-cluster``; in place of the cluster each machine serves a page. It goes on with what was
-begun. A machine may take so many seconds to boot.
+Usage: ``python -m tests.lab.machines_once CONFIG [BOOT_SECONDS]``
+
+The restore engine runs the provider steps of the plan for ``new-cluster``, resuming an earlier run if there is one.
+Each server serves a static page instead of running k3s.
 """
 
 from __future__ import annotations
@@ -45,16 +46,15 @@ done
 
 
 class Work:
-    """The actions of a rebuild, and the page."""
+    """The actions of a cluster restore, plus one that serves the page."""
 
     def __init__(self, means: Means) -> None:
         self._means, self._own = means, Rebuild(means)
 
     @contextmanager
     def prepared(self, restore: str, history: journal.History) -> Iterator[Mapping[str, Action]]:
-        """See ``drkit.restore.engine.action.Work``."""
-        means = self._means
-        with self._own.prepared(restore, history) as actions, Machines(means.plan, means.config) as machines:
+        context = self._means
+        with self._own.prepared(restore, history) as actions, Machines(context.plan, context.config) as machines:
 
             def serve(call: Call) -> None:
                 shell(machines.node(call.step.details["name"], call), _SERVE, PAGE)
@@ -63,9 +63,9 @@ class Work:
 
 
 def plan(config: Config) -> Plan:
-    """The steps that this is about."""
+    """Return a plan with only the provider steps and the steps that serve the page."""
     target = config.clusters[TARGET]
-    wanted = Wanted(
+    spec = Wanted(
         target=TARGET,
         mode=MANIFESTS,
         provider=HETZNER,
@@ -73,35 +73,35 @@ def plan(config: Config) -> Plan:
         agents=(Machine("agent-1", "agent-1"),),
         balancer=True,
         health=True,
-        dns=tuple(str(each) for each in target.dns),
+        dns=tuple(str(name) for name in target.dns),
     )
-    steps = [step for step in rebuild_plan.steps(wanted) if step.action in OURS]
+    steps = [step for step in rebuild_plan.steps(spec) if step.action in OURS]
     marks = [step for step in steps if step.action == rebuild_plan.MARK]
-    served = [Step(f"serve {mark.details['name']}", "serve", "", (mark.id,), mark.details) for mark in marks]
-    at = steps.index(marks[-1]) + 1
-    steps[at:at] = served
-    last: tuple[str, ...] = tuple(step.id for step in served)
-    found = []
+    serve_steps = [Step(f"serve {mark.details['name']}", "serve", "", (mark.id,), mark.details) for mark in marks]
+    position = steps.index(marks[-1]) + 1
+    steps[position:position] = serve_steps
+    last: tuple[str, ...] = tuple(step.id for step in serve_steps)
+    chained = []
     for step in steps:
         if step.action in {"fence", "balancer", "health", "dns"}:
-            found.append(replace(step, needs=last))
+            chained.append(replace(step, needs=last))
             last = (step.id,)
         else:
-            found.append(step)
-    return Plan(TARGET, tuple(found), (), mode=MANIFESTS)
+            chained.append(step)
+    return Plan(TARGET, tuple(chained), (), mode=MANIFESTS)
 
 
 def main() -> None:
-    """Begin, or go on."""
+    """Start or resume the restore."""
     config = load(Path(sys.argv[1]))
     if len(sys.argv) > 2:
         making.BOOT_SECONDS = float(sys.argv[2])
     newest = journal.newest(TARGET)
     history = None if newest is None else journal.read(newest)
-    made = plan(config) if history is None else from_json(history.plan)
+    restore_plan = plan(config) if history is None else from_json(history.plan)
     reporter = PlainReporter()
-    means = Means(made, config, {}, {}, {}, old_is_dead=False, clock=SystemClock(), reporter=reporter)
-    execute(made, Work(means), newest, SystemClock(), reporter, keep)
+    context = Means(restore_plan, config, {}, {}, {}, old_is_dead=False, clock=SystemClock(), reporter=reporter)
+    execute(restore_plan, Work(context), newest, SystemClock(), reporter, keep)
 
 
 if __name__ == "__main__":

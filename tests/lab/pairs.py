@@ -1,4 +1,4 @@
-"""A cluster of two PostgreSQL instances of the tests' own in the lab."""
+"""A disposable two-instance PostgreSQL cluster in the lab."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ Lab = dict[str, Any]
 
 @dataclass(frozen=True)
 class Pair:
-    """The cluster."""
 
     lab: Lab
     namespace: str
     image: str
-    """Of PostgreSQL, in the cluster and in this machine's engine."""
+    """The PostgreSQL image, available in the cluster and in the local Docker engine."""
     name: str = "pair"
 
     @property
@@ -34,43 +33,41 @@ class Pair:
 
     @property
     def replica(self) -> str:
-        """The other one."""
+        """The replica's pod."""
         return f"{self.name}-{'2' if self.primary.endswith('1') else '1'}"
 
     def sql(self, database: str, *statements: str) -> str:
-        """What the last of these statements answers on the primary."""
         quoted = database.replace("\\", "\\\\").replace("'", "\\'")
-        where = f"dbname='{quoted}'"
-        answers = [psql(self.lab, self.primary, self.namespace, where, statement) for statement in statements]
-        return answers[-1]
+        conninfo = f"dbname='{quoted}'"
+        outputs = [psql(self.lab, self.primary, self.namespace, conninfo, statement) for statement in statements]
+        return outputs[-1]
 
     def settled(self) -> None:
-        """Wait until there are two instances, one following the other."""
+        """Wait until both instances are ready and the replica has caught up."""
         until(lambda: is_healthy(self.lab, self.name, self.namespace), 180, 0.5)
         until(lambda: follows(self.lab, self.name, self.namespace), 90, 0.5)
 
     def processes(self, pod: str) -> list[str]:
-        """The command lines of a pod's processes."""
+        """Return the command lines of a pod's processes."""
         script = "for each in /proc/[0-9]*; do tr '\\0' ' ' <$each/cmdline; echo; done 2>/dev/null; true"
-        inside = ["exec", "-n", self.namespace, pod, "-c", "postgres", "--", "sh", "-c", script]
-        return kubectl(self.lab, *inside).out.splitlines()
+        command = ["exec", "-n", self.namespace, pod, "-c", "postgres", "--", "sh", "-c", script]
+        return kubectl(self.lab, *command).out.splitlines()
 
     def is_being_dumped(self, pod: str) -> bool:
-        """Whether pg_dump is at work there."""
         return any(line.lstrip().startswith("pg_dump ") for line in self.processes(pod))
 
     def evict(self, pod: str) -> None:
-        """Have the API evict a pod, as draining its node does."""
-        named = {"name": pod, "namespace": self.namespace}
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": named}
+        """Evict a pod through the API, as a node drain does."""
+        metadata = {"name": pod, "namespace": self.namespace}
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
-        done = kubectl(self.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
-        assert done.status == 0, done.err
+        result = kubectl(self.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
+        assert result.status == 0, result.err
 
 
 @contextmanager
 def pair(lab: Lab, namespace: str) -> Iterator[Pair]:
-    """A healthy cluster in a namespace that is gone after the body."""
+    """Create a healthy cluster, and delete its namespace on exit."""
     main = get(lab, CLUSTERS, "main-db", "postgres")
     assert main is not None
     cluster = {
@@ -87,9 +84,9 @@ def pair(lab: Lab, namespace: str) -> Iterator[Pair]:
         },
     }
     apply(lab, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}, cluster)
-    made = Pair(lab, namespace, main["spec"]["imageName"])
+    instances = Pair(lab, namespace, main["spec"]["imageName"])
     try:
         until(lambda: is_healthy(lab, "pair", namespace), 240, 0.5)
-        yield made
+        yield instances
     finally:
         kubectl(lab, "delete", "namespace", namespace, "--wait=true")

@@ -32,19 +32,19 @@ class Plane:
         self.api: HttpApi = connect(running.access, ALONE)
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
-        """What kubectl says; it has to succeed."""
+        """Run a kubectl command that must succeed and return its output."""
         argv = [str(self.running.programs / "kubectl"), f"--kubeconfig={self.running.kubeconfig}", *words]
-        done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=120, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=120, check=False)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def make(self, objects: Sequence[Object], manager: str = "somebody") -> None:
-        """Apply objects as another one than drkit."""
-        every = {"kind": "List", "apiVersion": "v1", "items": objects}
-        self.kubectl("apply", "--server-side", f"--field-manager={manager}", "-f", "-", stdin=json.dumps(every))
+        """Apply objects as a field manager other than drkit."""
+        object_list = {"kind": "List", "apiVersion": "v1", "items": objects}
+        self.kubectl("apply", "--server-side", f"--field-manager={manager}", "-f", "-", stdin=json.dumps(object_list))
 
     def export(self) -> Exported:
-        """All of its objects, when its controllers have made those of each namespace."""
+        """Export all objects once the controllers have populated every namespace."""
         until(self._is_settled, every=0.1)
         return export(self.api)
 
@@ -55,12 +55,11 @@ class Plane:
         return names("/api/v1/namespaces") == names("/api/v1/serviceaccounts")
 
     def objects(self, path: str) -> list[Object]:
-        """The objects of a list."""
         return [item for page in self.api.pages(path) for item in page["items"]]
 
 
 @contextmanager
 def plane() -> Iterator[Plane]:
-    """A fresh one."""
+    """Run a new control plane."""
     with TemporaryDirectory(prefix="drkit-plane-") as directory, control_plane(Path(directory)) as running:
         yield Plane(running)

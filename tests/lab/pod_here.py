@@ -1,4 +1,4 @@
-"""A pod whose programs run on this machine, beside the tests' PostgreSQL: real programs, no cluster."""
+"""A fake pod that runs real programs locally, next to the test PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -21,19 +21,18 @@ SOCKETS = "/controller/run"
 
 
 class PodHere:
-    """The part of ``Kube`` that restoring in a pod needs.
+    """The subset of the Kubernetes API that a restore inside a pod needs.
 
     Args:
-        postgres: the server.
-        directory: with its socket, and where programs may write; stands for the pod's own.
+        directory: a writable directory with the server's socket. It replaces the pod's socket directory.
     """
 
     def __init__(self, postgres: LabPostgres, directory: Path) -> None:
         self._postgres, self._directory = postgres, directory
         self.cut_after: int | None = None
-        """Bytes after which the next program that is fed as many loses its connection."""
+        """Disconnect the next program that receives more than this many bytes."""
         self.cuts = 0
-        """How many have lost it."""
+        """The number of programs disconnected so far."""
         self._sessions: list[int] = []
 
     @contextmanager
@@ -46,8 +45,8 @@ class PodHere:
         *,
         stdin: bool = False,  # noqa: ARG002 - it is a pipe in any case
     ) -> Iterator[ProgramHere]:
-        """Start a program as a container runtime does: the leader of a session, in an environment of its own."""
-        here = [word.replace(SOCKETS, str(self._directory)) for word in argv]
+        """Start a program as a container runtime does: as a session leader with a clean environment."""
+        local_argv = [word.replace(SOCKETS, str(self._directory)) for word in argv]
         env = {
             "PATH": f"{self._postgres.bin_dir}:{os.environ['PATH']}",
             "PGPORT": str(self._postgres.port),
@@ -56,7 +55,7 @@ class PodHere:
         }
         with tempfile.TemporaryFile() as errors:
             child = subprocess.Popen(
-                here, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
+                local_argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
             )
             self._sessions.append(child.pid)
             running = ProgramHere(self, child, errors)
@@ -67,11 +66,11 @@ class PodHere:
                 child.wait()
 
     def left_over(self) -> list[str]:
-        """What programs have left: processes of their sessions, and files."""
+        """Return the files and processes that programs left behind."""
         files = [file.name for file in self._directory.glob("drkit.*")]
-        running = [int(each.name) for each in Path("/proc").iterdir() if each.name.isdecimal()]
-        ours = [pid for pid in running if _session(pid) in self._sessions and alive(pid)]
-        return files + [" ".join(command_line(pid)) for pid in ours]
+        running = [int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()]
+        survivors = [pid for pid in running if _session(pid) in self._sessions and alive(pid)]
+        return files + [" ".join(command_line(pid)) for pid in survivors]
 
 
 def _session(pid: int) -> int | None:
@@ -82,7 +81,7 @@ def _session(pid: int) -> int | None:
 
 
 class ProgramHere:
-    """A running program: an ``Execution``."""
+    """A program that runs in a ``LocalPod``."""
 
     def __init__(self, pod: PodHere, child: subprocess.Popen[bytes], errors: Any) -> None:
         self._pod, self._child, self._errors = pod, child, errors
@@ -90,12 +89,10 @@ class ProgramHere:
         self._lost = False
 
     def fileno(self) -> int:
-        """What it prints."""
         assert self._child.stdout is not None
         return self._child.stdout.fileno()
 
     def write(self, data: bytes) -> None:
-        """Feed its input."""
         self._written += len(data)
         if self._pod.cut_after is not None and self._written > self._pod.cut_after:
             self._pod.cut_after = None
@@ -107,23 +104,22 @@ class ProgramHere:
             self._child.stdin.write(data)
             self._child.stdin.flush()
         except (OSError, ValueError):
-            raise SourceFailed("the connection was cut") from None
+            raise SourceFailed("the connection was lost") from None
 
     def end_input(self) -> None:
-        """Say that there is no more input."""
         self.cut()
 
     def cut(self) -> None:
-        """All that a container sees of a cut connection is the end of its input."""
+        """Close stdin, which is all that a container notices of a lost connection."""
         assert self._child.stdin is not None
         with suppress(OSError):
             self._child.stdin.close()
 
     def finish(self) -> None:
-        """See that it ended well; who has lost the connection never hears of that."""
+        """Check the exit status, which never arrives after a lost connection."""
         if self._lost:
-            raise SourceFailed("the connection was cut", passes=True)
+            raise SourceFailed("the connection was lost", passes=True)
         if self._child.wait() != 0:
             self._errors.seek(0)
-            said = self._errors.read().decode(errors="replace")
-            raise SourceFailed(f"it ended with status {self._child.returncode}\n{said}")
+            stderr = self._errors.read().decode(errors="replace")
+            raise SourceFailed(f"it ended with status {self._child.returncode}\n{stderr}")

@@ -1,4 +1,4 @@
-"""Looking at other processes through /proc: only those that a test's own command started."""
+"""Inspect the processes that a test started, through /proc."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ if TYPE_CHECKING:
 
 
 def descendants(pid: int) -> list[int]:
-    """The children of ``pid``, theirs, and so on."""
-    found: list[int] = []
+    pids: list[int] = []
     for child in _children(pid):
-        found += [child, *descendants(child)]
-    return found
+        pids += [child, *descendants(child)]
+    return pids
 
 
 def _children(pid: int) -> list[int]:
@@ -28,7 +27,7 @@ def _children(pid: int) -> list[int]:
 
 
 def command_line(pid: int) -> list[str]:
-    """Its arguments; empty where it is gone."""
+    """Return the arguments of a process, or an empty list if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:
@@ -36,7 +35,7 @@ def command_line(pid: int) -> list[str]:
 
 
 def environment(pid: int) -> str:
-    """Its environment; empty where it is gone."""
+    """Return the environment of a process, or an empty string if it has exited."""
     try:
         return Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace")
     except OSError:
@@ -44,7 +43,7 @@ def environment(pid: int) -> str:
 
 
 def alive(pid: int) -> bool:
-    """Whether it runs; one that ended and was not yet waited for does not."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -52,12 +51,12 @@ def alive(pid: int) -> bool:
 
 
 def named(pid: int, program: str) -> int | None:
-    """The descendant of ``pid`` that runs ``program``, if there is one."""
+    """Return the first descendant of ``pid`` that runs ``program``, if any."""
     return next(all_named(pid, program), None)
 
 
 def all_named(pid: int, program: str) -> Iterator[int]:
-    """The descendants of ``pid`` that run ``program``."""
+    """Yield the descendants of ``pid`` that run ``program``."""
     for child in descendants(pid):
         if any(Path(word).name == program for word in command_line(child)[:2]):
             yield child

@@ -1,4 +1,4 @@
-"""A TCP proxy on loopback that cuts its connections after so many bytes: a network that fails in mid-transfer."""
+"""A loopback TCP proxy that drops connections mid-transfer."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _BLOCK = 65536
 
 
 class CuttingProxy:
-    """Forwards to the port ``target``; cuts a connection once ``limit`` bytes went one way through all of them.
+    """A proxy to port ``target`` that drops connections after ``limit`` bytes in total in one direction.
 
-    Where ``target`` changes, new connections lead there, and those that are there stay.
+    Changing ``target`` affects only new connections.
     """
 
     def __init__(self, target: int) -> None:
@@ -30,17 +30,15 @@ class CuttingProxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut_after(self, limit: int, *, downstream: bool = False) -> None:
-        """From now on, cut once this many more bytes have gone upstream, or downstream."""
+        """Drop connections after ``limit`` more bytes upstream, or downstream if requested."""
         self._passed = 0
         self._counts_upstream = not downstream
         self.limit = limit
 
     def heal(self) -> None:
-        """Cut no more."""
         self.limit = None
 
     def close(self) -> None:
-        """Take no more connections."""
         self._listener.close()
 
     def _accept(self) -> None:
@@ -67,7 +65,6 @@ class CuttingProxy:
 
 @contextmanager
 def cutting_proxy(target: int) -> Iterator[CuttingProxy]:
-    """A proxy for the time of the body."""
     proxy = CuttingProxy(target)
     try:
         yield proxy

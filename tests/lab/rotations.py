@@ -1,4 +1,7 @@
-"""A rotation that is killed before one of its steps: ``python -m tests.lab.rotations WHAT STEP``, where a site is."""
+"""Run a key rotation that is killed before a given step.
+
+Usage, in a site's directory: ``python -m tests.lab.rotations passphrase|signing-key STEP``
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,13 @@ CONFIG = Path("drkit.yaml")
 
 
 class Killing(PlainReporter):
-    """Kills this process, as ``kill -9`` does, when it is told of the step with this number."""
+    """A reporter that sends SIGKILL to its own process when the given step is announced."""
 
     def __init__(self, step: int) -> None:
         super().__init__()
         self._left = step
 
     def note(self, text: str) -> None:
-        """Count, or end."""
         if self._left == 0:
             os.kill(os.getpid(), signal.SIGKILL)
         self._left -= 1
@@ -35,12 +37,12 @@ class Killing(PlainReporter):
 
 
 def killed_at(site: Site, what: str, step: int) -> None:
-    """Rotate in a site, ``passphrase`` or ``signing-key``, and be killed before step number ``step``, from 0."""
+    """Rotate ``passphrase`` or ``signing-key``, and kill the process before the zero-based ``step``."""
     command = [sys.executable, "-m", "tests.lab.rotations", what, str(step)]
     root = str(Path(__file__).parents[2])
     env = {**site.env(), "PYTHONPATH": root}
-    done = subprocess.run(command, cwd=site.path, env=env, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == -signal.SIGKILL, done
+    result = subprocess.run(command, cwd=site.path, env=env, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == -signal.SIGKILL, result
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the runbooks' commands are run in: a lab with the sample workload, as its owner finds it in each situation."""
+"""The environment for runbook commands: a lab with the sample workload."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ if TYPE_CHECKING:
     from tests.runbooks import Block
 
 WHEN = "<time>"
-"""The time at which all was well, as the pages write it."""
+"""The runbooks' placeholder for the last known good time."""
 _SECONDS = 900.0
 _PAGES = pages()
 
 
 @dataclass
 class Scene:
-    """It.
+    """A lab and its owner's shell.
 
     Attributes:
-        directory: where ``drkit.yaml`` is.
-        documents: what the application holds, by keys.
-        well: the time that stands for ``WHEN``; ISO 8601, UTC.
-        point: the id that stands for ``$POINT``.
+        directory: the directory of ``drkit.yaml``.
+        documents: the application's documents, by key.
+        last_good_time: the value of ``TIME_PLACEHOLDER``, in ISO 8601 and UTC.
+        point: the value of ``$POINT``.
     """
 
     user: LabUser
@@ -60,16 +60,15 @@ class Scene:
 
     @property
     def host(self) -> str:
-        """The name that the application is found under."""
+        """The application's host name."""
         return f"docfast.{self.topology.zone}"
 
     @property
     def config(self) -> Path:
-        """The configuration."""
         return self.directory / "drkit.yaml"
 
     def env(self) -> dict[str, str]:
-        """The owner's environment: ``drkit`` and ``kubectl`` are on the path."""
+        """Return the owner's environment, with ``drkit`` and ``kubectl`` on the path."""
         programs = f"{self.directory / 'bin'}:{Path(DRKIT).parent}:{os.environ['PATH']}"
         return {**self.user.env(), "PATH": programs, "HCLOUD_ENDPOINT": self.api.endpoint, "POINT": self.point}
 
@@ -86,17 +85,17 @@ class Scene:
     def target(
         self, name: str, servers: dict[str, str], agents: dict[str, str], known_hosts: str, jump: str = ""
     ) -> None:
-        """Write a target of given hosts into the configuration, in place of an earlier one of its name."""
-        listed = [[{"name": key, "address": value} for key, value in each.items()] for each in (servers, agents)]
+        """Add or replace an SSH target in the configuration."""
+        hosts = [[{"name": key, "address": value} for key, value in group.items()] for group in (servers, agents)]
         ssh = {"user": "root", "key": self.lab["ssh"]["key"], "known_hosts": known_hosts}
         ssh |= {"jump": jump} if jump else {}
-        line = {"provider": "ssh", "servers": listed[0], "agents": listed[1], "ssh": ssh}
-        kept = [each for each in self.config.read_text().splitlines() if not each.startswith(f"  {name}: ")]
-        kept.insert(kept.index("clusters:") + 1, f"  {name}: {json.dumps(line)}")
-        self.config.write_text("\n".join([*kept, ""]))
+        line = {"provider": "ssh", "servers": hosts[0], "agents": hosts[1], "ssh": ssh}
+        lines = [text for text in self.config.read_text().splitlines() if not text.startswith(f"  {name}: ")]
+        lines.insert(lines.index("clusters:") + 1, f"  {name}: {json.dumps(line)}")
+        self.config.write_text("\n".join([*lines, ""]))
 
     def shell(self, text: str) -> subprocess.Popen[str]:
-        """Begin what is typed into a shell; every line has to succeed."""
+        """Start a shell script that stops at the first failure."""
         return subprocess.Popen(
             ["env", "--default-signal=INT", "bash", "-euo", "pipefail", "-c", text],
             cwd=self.directory,
@@ -109,8 +108,8 @@ class Scene:
         )
 
     def blocks(self, page: str) -> list[Block]:
-        """The commands of a page, with what stands for the owner's own values put in."""
-        # There is no terminal here to type the cluster's name at.
+        """Return the command blocks of a runbook with their placeholders filled in."""
+        # There is no terminal for the confirmation prompt.
         confirmed = f"--destroy --confirm {self.lab['name']}"
         return [
             replace(block, text=block.text.replace(WHEN, self.well).replace("--destroy", confirmed))
@@ -118,36 +117,32 @@ class Scene:
         ]
 
     def follow(self, page: str) -> list[Ran]:
-        """Give all commands of a page, in their order; each ends as the page says."""
         return [self.give(block) for block in self.blocks(page)]
 
     def give(self, block: Block) -> Ran:
-        """Give the commands of one block."""
-        done = finish(self.shell(block.text))
-        assert done.status == block.status, f"{block.text}{done.status}, not {block.status}\n{done.out}\n{done.err}"
-        return done
+        """Run a command block and assert the exit status that the runbook documents."""
+        result = finish(self.shell(block.text))
+        assert result.status == block.status, f"{block.text}{result.status}, not {block.status}\n{result.out}\n{result.err}"
+        return result
 
     def kill_in(self, block: Block, step: str, target: str = TARGET) -> None:
-        """Give the commands of a block, and kill -9 what they started once a step of a restore has begun."""
-        known = self._journals(target)
+        """Run a command block and send SIGKILL once the restore has started ``step``."""
+        offsets = self._journals(target)
         child = self.shell(block.text)
-        until(lambda: self._has_begun(step, target, known) or child.poll() is not None, _SECONDS, 0.05)
+        until(lambda: self._has_begun(step, target, offsets) or child.poll() is not None, _SECONDS, 0.05)
         assert child.poll() is None, finish(child)
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
 
     def _journals(self, target: str) -> dict[Path, int]:
-        """Journals, and how long each is."""
-        found = (self.user.home / "state/drkit/restores" / target).glob("*.jsonl")
-        return {path: path.stat().st_size for path in found}
+        paths = (self.user.home / "state/drkit/restores" / target).glob("*.jsonl")
+        return {path: path.stat().st_size for path in paths}
 
     def _has_begun(self, step: str, target: str, known: dict[Path, int]) -> bool:
-        """Whether what was not known yet of the journals says so."""
-        said = "".join(path.read_text(errors="replace")[known.get(path, 0) :] for path in self._journals(target))
-        return f'"step": "{step}", "status": "started"' in said
+        appended = "".join(path.read_text(errors="replace")[known.get(path, 0) :] for path in self._journals(target))
+        return f'"step": "{step}", "status": "started"' in appended
 
     def write(self, count: int) -> None:
-        """Write documents, as a user of the application."""
         address = self.lab["load_balancer"]["address"]
         for number in range(count):
             key, text = uuid.uuid4().hex, f"document {number}"
@@ -155,21 +150,21 @@ class Scene:
             self.documents[key] = text
 
     def serves(self, address: str = "") -> bool:
-        """Whether the application answers with all documents, behind the load balancer or at an address."""
-        at = address or self.lab["load_balancer"]["address"]
-        return all(ask(at, self.host, key) == f"{text}\n" for key, text in self.documents.items())
+        """Return whether all documents are served at ``address``, by default the load balancer."""
+        endpoint = address or self.lab["load_balancer"]["address"]
+        return all(ask(endpoint, self.host, key) == f"{text}\n" for key, text in self.documents.items())
 
     def kubectl(self, *words: str, stdin: str | None = None) -> str:
-        """Kubectl on the lab's own server; it has to succeed."""
-        done = kubectl(self.lab, *words, stdin=stdin)
-        assert done.status == 0, done.err
-        return done.out
+        """Run a kubectl command that must succeed on the lab's original server."""
+        result = kubectl(self.lab, *words, stdin=stdin)
+        assert result.status == 0, result.err
+        return result.out
 
     def backup(self, *options: str, status: int = 0) -> dict[str, Any]:
-        """Back up; the point."""
-        done = finish(self.shell(f"drkit backup --json {' '.join(options)}"))
-        assert done.status == status, f"{done.status}\n{done.out}\n{done.err}"
-        point: dict[str, Any] = done.json()["point"]
+        """Run a backup and return its recovery point."""
+        result = finish(self.shell(f"drkit backup --json {' '.join(options)}"))
+        assert result.status == status, f"{result.status}\n{result.out}\n{result.err}"
+        point: dict[str, Any] = result.json()["point"]
         return point
 
     def lose(self) -> None:
@@ -180,21 +175,20 @@ class Scene:
             container.remove(force=True, v=True)
 
     def names(self) -> dict[str, tuple[str, ...]]:
-        """What the lab's DNS server answers."""
         dns = self.engine.containers.get(self.topology.the(Role.DNS).name)
         return {name: tuple(values) for name, values in traffic.answers(dns).records.items()}
 
     @contextmanager
     def spare(self, *, through: str = "") -> Iterator[dict[str, str]]:
-        """Fresh machines as the target ``spare``, for the time of the body; reached over the one that is named."""
+        """Create machines as the target ``spare``, optionally behind a jump host."""
         names = (*SPARES, through) if through else SPARES
         hosts = self.directory / "spare_hosts"
         with spares(self.engine, self.topology, self.lab, hosts, names) as addresses:
-            found = dict(zip(names, addresses, strict=True))
+            by_name = dict(zip(names, addresses, strict=True))
             server, agent = SPARES
-            jump = f"root@{found[through]}" if through else ""
-            self.target("spare", {server: found[server]}, {agent: found[agent]}, hosts.name, jump)
-            yield found
+            jump = f"root@{by_name[through]}" if through else ""
+            self.target("spare", {server: by_name[server]}, {agent: by_name[agent]}, hosts.name, jump)
+            yield by_name
 
 
 def finish(child: subprocess.Popen[str]) -> Ran:

@@ -1,4 +1,4 @@
-"""A site's scheduler as it really runs, what it keeps, and a machine that was off."""
+"""Helpers that run a site's scheduler, read its job records and simulate downtime."""
 
 from __future__ import annotations
 
@@ -23,19 +23,18 @@ BACKUP = "backup/databases"
 
 
 def record(site: Site, job: str = BACKUP) -> Path:
-    """Where the scheduler keeps what it knows of a job."""
     return site.path / f"state/drkit/schedule/shop/{job.replace('/', '.')}.json"
 
 
 def standing(site: Site, job: str = BACKUP) -> dict[str, Any]:
-    """What ``drkit schedule show`` says of a job."""
+    """Return a job's entry in ``drkit schedule show``."""
     jobs = site.run("schedule", "show", "--json").json()["jobs"]
-    return next(each for each in jobs if each["job"] == job)
+    return next(entry for entry in jobs if entry["job"] == job)
 
 
 @contextmanager
 def scheduler(site: Site) -> Iterator[subprocess.Popen[str]]:
-    """A scheduler that runs; killed after the body, if it still does."""
+    """Run a scheduler, and kill it on exit."""
     child = site.start("schedule", "run")
     try:
         until(lambda: _holder(site) == child.pid or child.poll() is not None)
@@ -54,20 +53,20 @@ def _holder(site: Site) -> int | None:
 
 
 def ended(child: subprocess.Popen[str]) -> list[dict[str, Any]]:
-    """End a scheduler; what it said."""
+    """Stop a scheduler with SIGTERM and return its log records."""
     child.send_signal(signal.SIGTERM)
-    ran = finish(child)
-    assert ran.status == 0, ran
-    return [json.loads(line) for line in ran.err.splitlines()]
+    result = finish(child)
+    assert result.status == 0, result
+    return [json.loads(line) for line in result.err.splitlines()]
 
 
 def off_for_days(site: Site, *jobs: str) -> None:
-    """The machine runs a scheduler for a moment, and then nothing for two days: the backup is due, or these jobs."""
-    due = [record(site, each) for each in jobs or (BACKUP,)]
+    """Backdate ``jobs`` by two days so that they are overdue. The default is the backup job."""
+    due = [record(site, job) for job in jobs or (BACKUP,)]
     with scheduler(site) as child:
-        until(lambda: all(each.exists() for each in due))
+        until(lambda: all(path.exists() for path in due))
         ended(child)
-    for each in due:
-        known = json.loads(each.read_text())
-        known["served"] = to_text(datetime.now(UTC) - timedelta(days=2))
-        each.write_text(json.dumps(known))
+    for path in due:
+        state = json.loads(path.read_text())
+        state["served"] = to_text(datetime.now(UTC) - timedelta(days=2))
+        path.write_text(json.dumps(state))

@@ -1,4 +1,4 @@
-"""Watching commands for secrets: what they say, what stands in the process list meanwhile, and what they leave."""
+"""Detect secrets in the output, arguments, environment and files of drkit commands."""
 
 from __future__ import annotations
 
@@ -23,64 +23,63 @@ if TYPE_CHECKING:
 
 _SECONDS = 900.0
 _EVERY_SECONDS = 0.03
-"""Often enough to see each program that does some work, and seldom enough to leave it a processor."""
+"""Short enough to catch every program that does real work, and long enough not to starve it of CPU."""
 _PASSING_LOOK = 64 * 1024
-"""Files that come and go are read up to here while a command runs."""
+"""How much of each temporary file is read while a command runs."""
 
 
 def forms(secret: str) -> frozenset[bytes]:
-    """A secret in each form in which somebody could find it: as it is, quoted for an address, in JSON, hex, base64.
+    """Return the secret in plain, URL-quoted, JSON, hex and base64 form.
 
-    In base64 it looks different by where in a longer text it begins; the characters at either end hang together with
-    what stands beside it, and are left out.
+    The base64 form depends on the secret's offset in a longer text. Its first and last characters also depend on the
+    surrounding bytes and are omitted.
     """
     raw = secret.encode()
-    found = {raw, raw.hex().encode(), json.dumps(secret)[1:-1].encode()}
-    found |= {each.encode() for each in (quote(secret), quote(secret, safe=""), quote_plus(secret))}
+    variants = {raw, raw.hex().encode(), json.dumps(secret)[1:-1].encode()}
+    variants |= {quoted.encode() for quoted in (quote(secret), quote(secret, safe=""), quote_plus(secret))}
     for encode in (base64.b64encode, base64.urlsafe_b64encode):
-        for before in range(3):
-            text = encode(b"\0" * before + raw)
-            found.add(text[-(-before * 8 // 6) : (before + len(raw)) * 8 // 6])
-    return frozenset(found)
+        for offset in range(3):
+            text = encode(b"\0" * offset + raw)
+            variants.add(text[-(-offset * 8 // 6) : (offset + len(raw)) * 8 // 6])
+    return frozenset(variants)
 
 
 @dataclass
 class Watch:
-    """Runs a site's commands and keeps everything that could hold a secret.
+    """A command runner that captures everything that could contain a secret.
 
     Attributes:
-        site: whose.
-        passing: a directory whose files are read while commands run, since they are gone afterwards.
-        seen: what was found, by where.
+        temp_directory: read while commands run, because its files are deleted afterwards.
+        captured: the captured content, by location.
     """
 
     site: Site
     passing: Path
     seen: dict[str, bytes] = field(default_factory=dict)
     programs: set[str] = field(default_factory=set)
-    """The names of all programs that were seen at work."""
+    """The names of all programs that were seen running."""
 
     def run(self, *words: str, expect: int = 0) -> Ran:
-        """Run a command of drkit's and look on."""
+        """Run a drkit command while monitoring its processes and temporary files."""
         child = self.site.start(*words)
         done = threading.Event()
         with ThreadPoolExecutor(1) as pool:
-            looking = pool.submit(self._look_on, child.pid, done)
+            monitor = pool.submit(self._look_on, child.pid, done)
             try:
-                ran = finish(child, _SECONDS)
+                result = finish(child, _SECONDS)
             finally:
                 done.set()
-            looking.result()
-        called = f"{len(self.seen)}: drkit {' '.join(words)}"
-        self.seen |= {f"{called}: stdout": ran.out.encode(), f"{called}: stderr": ran.err.encode()}
-        assert ran.status == expect, f"{called}: {ran.status}\n{ran.out}\n{ran.err}"
-        return ran
+            monitor.result()
+        label = f"{len(self.seen)}: drkit {' '.join(words)}"
+        self.seen |= {f"{label}: stdout": result.out.encode(), f"{label}: stderr": result.err.encode()}
+        assert result.status == expect, f"{label}: {result.status}\n{result.out}\n{result.err}"
+        return result
 
     def _look_on(self, pid: int, done: threading.Event) -> None:
         while not done.wait(_EVERY_SECONDS):
-            for each in [pid, *descendants(pid)]:
-                self._process(each)
-            with suppress(OSError):  # what is listed may be gone before it is read
+            for process_id in [pid, *descendants(pid)]:
+                self._process(process_id)
+            with suppress(OSError):  # a file may be deleted between listing and reading
                 self._passing_files()
 
     def _passing_files(self) -> None:
@@ -91,33 +90,33 @@ class Watch:
                         self._add(f"{file}, for a while", opened.read(_PASSING_LOOK))
 
     def _process(self, pid: int) -> None:
-        line, given = command_line(pid), environment(pid)
+        line, variables = command_line(pid), environment(pid)
         if not line or line != command_line(pid):
-            return  # it is gone, or became another program meanwhile
+            return  # the process exited or called exec
         self.programs.update(Path(word).name for word in line[:6])
         self._add(f"arguments of {pid}", " ".join(line).encode())
-        if not _is_drkit(line):  # which its user gave secrets in variables
-            self._add(f"variables of {pid} ({line[0]})", given.encode())
+        if not _is_drkit(line):  # the user passes secrets to drkit itself in the environment
+            self._add(f"variables of {pid} ({line[0]})", variables.encode())
 
     def _add(self, where: str, content: bytes) -> None:
         if content and content not in self.seen.get(where, b""):
             self.seen[where] = self.seen.get(where, b"") + b"\n" + content
 
     def keep(self, top: Path, without: Iterable[Path]) -> None:
-        """Read every file below a directory but those that are secrets by their nature."""
-        left_out = set(without)
+        """Capture every file below ``root``, except those in ``exclude``."""
+        excluded = set(without)
         for file in top.rglob("*"):
-            if file.is_file() and not file.is_symlink() and file not in left_out:
+            if file.is_file() and not file.is_symlink() and file not in excluded:
                 self.seen[str(file)] = file.read_bytes()
 
     def found(self, secrets: Mapping[str, str]) -> list[str]:
-        """Where which secret is; nothing where all is well."""
-        wanted = {name: forms(secret) for name, secret in secrets.items()}
+        """Return the name, location and context of every captured secret."""
+        patterns = {name: forms(secret) for name, secret in secrets.items()}
         return sorted(
-            f"{name}: {where}: …{content[max(0, at - 80) : at + 120]!r}…"
-            for where, content in self.seen.items()
-            for name, looked_for in wanted.items()
-            for form in looked_for
+            f"{name}: {location}: …{content[max(0, at - 80) : at + 120]!r}…"
+            for location, content in self.seen.items()
+            for name, variants in patterns.items()
+            for form in variants
             if (at := content.find(form)) >= 0
         )
 

@@ -1,4 +1,4 @@
-"""A user's site: a directory with ``drkit.yaml``, its secrets, and its own state, from which the real command runs."""
+"""An isolated drkit installation for running the real command line."""
 
 from __future__ import annotations
 
@@ -26,35 +26,34 @@ _DEADLINE = 120.0
 
 @dataclass(frozen=True)
 class Ran:
-    """How a command ended."""
+    """The exit status and output of a command."""
 
     status: int
     out: str
     err: str
 
     def json(self) -> Any:
-        """Standard output as the one JSON document that it is."""
+        """Parse standard output as one JSON document."""
         return json.loads(self.out)
 
 
 @dataclass
 class Site:
-    """One user's site."""
+    """A directory with ``drkit.yaml``, its secrets and its own state."""
 
     path: Path
     postgres: LabPostgres
     environment: dict[str, str] = field(default_factory=dict)
     wrapper: tuple[str, ...] = ()
-    """What starts the command, where it does not start by itself."""
+    """A command prefix that drkit is started with."""
 
     @property
     def config(self) -> Path:
-        """Its configuration file."""
         return self.path / "drkit.yaml"
 
     @property
     def vault(self) -> Path:
-        """The directory of its vault, where that is a local one."""
+        """The directory of the local vault."""
         return self.path / "vault"
 
     def write(
@@ -70,20 +69,19 @@ class Site:
         """Write ``drkit.yaml``.
 
         Args:
-            databases: the name of each source and of its database on the site's server.
-            targets: the same for the databases of the target ``spare``.
-            url: the vault's address.
-            vault: more keys of the vault, in YAML's flow style, with a leading comma.
-            copies: further vaults that each source goes to, and their addresses.
-            more: more top-level keys, in YAML.
+            databases: source names mapped to databases on the site's server.
+            targets: the same mapping for the target ``spare``.
+            vault: extra vault keys in YAML flow style, with a leading comma.
+            copies: the names and URLs of additional vaults that receive every source.
+            more: extra top-level keys in YAML.
         """
         (self.path / "passphrase").write_text(PASSPHRASE + "\n")
         lines = ["cluster: {name: shop}", "vaults:"]
         lines += [f"  databases: {{url: {json.dumps(url)}, passphrase: {{file: passphrase}}, lock_wait: 2{vault}}}"]
         for name, address in (copies or {}).items():
             lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}, lock_wait: 2}}"]
-        places = f", vaults: [{', '.join(['databases', *copies])}]" if copies else ""
-        lines += ["databases:", *self._databases("  ", "from", databases, places)]
+        vault_list = f", vaults: [{', '.join(['databases', *copies])}]" if copies else ""
+        lines += ["databases:", *self._databases("  ", "from", databases, vault_list)]
         if targets is not None:
             lines += ["clusters:", "  spare:", "    databases:", *self._databases("      ", "to", targets)]
         self.config.write_text("\n".join([*lines, more, ""]), encoding="utf-8")
@@ -97,14 +95,14 @@ class Site:
         return lines
 
     def env(self) -> dict[str, str]:
-        """The command's environment: nothing of the user's who runs the tests but what programs need."""
-        kept = {name: os.environ[name] for name in ("PATH", "LANG", "TMPDIR") if name in os.environ}
-        here = str(self.path)
+        """Return a minimal environment that is isolated from the real user's."""
+        inherited = {name: os.environ[name] for name in ("PATH", "LANG", "TMPDIR") if name in os.environ}
+        home = str(self.path)
         return {
-            **kept,
-            "HOME": here,
-            "XDG_STATE_HOME": f"{here}/state",
-            "XDG_CACHE_HOME": f"{here}/cache",
+            **inherited,
+            "HOME": home,
+            "XDG_STATE_HOME": f"{home}/state",
+            "XDG_CACHE_HOME": f"{home}/cache",
             **self.environment,
         }
 
@@ -122,21 +120,20 @@ class Site:
         )
 
     def run(self, *arguments: str, expect: int | None = 0) -> Ran:
-        """Run the command to its end and see that it ends with the expected status."""
-        done = finish(self.start(*arguments))
+        """Run drkit and assert its exit status, unless ``expect`` is None."""
+        result = finish(self.start(*arguments))
         if expect is not None:
-            assert done.status == expect, f"drkit {' '.join(arguments)}: {done.status}\n{done.out}\n{done.err}"
-        return done
+            assert result.status == expect, f"drkit {' '.join(arguments)}: {result.status}\n{result.out}\n{result.err}"
+        return result
 
     def follow(self, page: Page) -> list[Ran]:
-        """Give the commands of a runbook's page to a shell in its directory; each block ends as the page says."""
         return [self.give(block) for block in page.blocks]
 
     def give(self, block: Block) -> Ran:
-        """Give those of one block."""
+        """Run a command block and assert the exit status that the runbook documents."""
         env = self.env()
         env["PATH"] = f"{Path(DRKIT).parent}:{env['PATH']}"
-        done = subprocess.run(
+        result = subprocess.run(
             ["sh", "-e", "-c", block.text],
             cwd=self.path,
             env=env,
@@ -145,37 +142,36 @@ class Site:
             timeout=_DEADLINE,
             check=False,
         )
-        ran = Ran(done.returncode, done.stdout, done.stderr)
+        ran = Ran(result.returncode, result.stdout, result.stderr)
         assert ran.status == block.status, f"{block.text}{ran}"
         return ran
 
     def borg(self, *arguments: str, expect: int | None = 0) -> Ran:
-        """Run Borg itself on the site's vault, as somebody would behind drkit's back."""
+        """Run Borg directly on the site's vault, bypassing drkit."""
         env = {**self.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_EXIT_CODES": "modern", "BORG_REPO": str(self.vault)}
         env |= {"BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes", "BORG_BASE_DIR": str(self.path / "other-borg")}
-        done = subprocess.run(
+        result = subprocess.run(
             [BORG, *arguments], env=env, cwd=self.path, capture_output=True, text=True, timeout=_DEADLINE, check=False
         )
-        ran = Ran(done.returncode, done.stdout, done.stderr)
+        ran = Ran(result.returncode, result.stdout, result.stderr)
         assert expect is None or ran.status == expect, f"borg {' '.join(arguments)}: {ran}"
         return ran
 
     def points(self) -> list[dict[str, Any]]:
-        """What ``drkit points`` lists."""
-        found: list[dict[str, Any]] = self.run("points", "--json").json()["points"]
-        return found
+        """Return the recovery points that ``drkit points`` lists."""
+        listing: list[dict[str, Any]] = self.run("points", "--json").json()["points"]
+        return listing
 
     def archives(self) -> list[str]:
-        """The names of all archives in the vault, drkit's or not."""
+        """Return the names of all archives in the vault, including foreign ones."""
         return [archive["name"] for archive in json.loads(self.borg("list", "--json").out)["archives"]]
 
     def connect(self, database: str) -> psycopg.Connection[tuple[Any, ...]]:
-        """A connection to a database of the site's server."""
         return self.postgres.dsn(database).connect()
 
 
 def finish(child: subprocess.Popen[str], seconds: float = _DEADLINE) -> Ran:
-    """Wait for a started command, so long."""
+    """Wait for a started command. Kill it and fail after ``seconds``."""
     try:
         out, err = child.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""A way to a real API, over loopback, on which some answers are exchanged for others: 500, 429, 410."""
+"""A loopback proxy for a real API server that replaces selected responses with 410, 429 or 500."""
 
 from __future__ import annotations
 
@@ -28,12 +28,11 @@ _SECONDS = 60.0
 
 @dataclass
 class Fault:
-    """Answers that are given instead.
+    """An HTTP error to return instead of the real response.
 
     Attributes:
-        path: a regular expression for some of the path, query included.
-        status: HTTP's.
-        times: how often still.
+        path: a regular expression that is searched for in the path and query.
+        times: how many more requests get the error.
     """
 
     path: str
@@ -43,15 +42,15 @@ class Fault:
 
 @dataclass
 class Stumbling:
-    """The way; ``kubeconfig`` leads to it."""
+    """The state of the proxy that ``kubeconfig`` points to."""
 
     kubeconfig: Path
     faults: list[Fault] = field(default_factory=list)
     given: list[tuple[int, str]] = field(default_factory=list)
-    """Which answers were exchanged: status and path."""
+    """The status and path of each injected error."""
 
     def instead(self, path: str) -> int:
-        """The status of the answer that is given instead of the API's; 0 where it is the API's turn."""
+        """Return the status to inject for ``path``, or 0 to forward the request."""
         for fault in self.faults:
             if fault.times > 0 and re.search(fault.path, path):
                 fault.times -= 1
@@ -62,12 +61,12 @@ class Stumbling:
 
 @contextmanager
 def stumbling(kubeconfig: Path, directory: Path) -> Iterator[Stumbling]:
-    """A way to the API that a kubeconfig describes, as the same user, for the time of the body."""
-    way = Transport(read(kubeconfig), SystemClock()).connection()
-    made = Stumbling(directory / "stumbling.kubeconfig")
-    with ThreadingHTTPServer(("127.0.0.1", 0), _handler(way, made)) as server:
+    """Run a proxy that uses the server and credentials of ``kubeconfig``."""
+    upstream = Transport(read(kubeconfig), SystemClock()).connection()
+    proxy = Stumbling(directory / "stumbling.kubeconfig")
+    with ThreadingHTTPServer(("127.0.0.1", 0), _handler(upstream, proxy)) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-        made.kubeconfig.write_text(
+        proxy.kubeconfig.write_text(
             json.dumps(
                 {
                     "apiVersion": "v1",
@@ -78,7 +77,7 @@ def stumbling(kubeconfig: Path, directory: Path) -> Iterator[Stumbling]:
                 }
             )
         )
-        yield made
+        yield proxy
         server.shutdown()
 
 
@@ -93,12 +92,12 @@ def _handler(way: Connection, made: Stumbling) -> type[BaseHTTPRequestHandler]:
                 self._answer(status, [("Content-Type", "application/json")], json.dumps(refusal).encode())
                 return
             connection = HTTPSConnection(way.host, way.port, timeout=_SECONDS, context=way.context)
-            passed_on = {name: self.headers[name] for name in _PASSED_ON if self.headers[name]}
-            connection.request("GET", way.prefix + self.path, headers={**way.headers, **passed_on})
-            answer = connection.getresponse()
+            request_headers = {name: self.headers[name] for name in _PASSED_ON if self.headers[name]}
+            connection.request("GET", way.prefix + self.path, headers={**way.headers, **request_headers})
+            response = connection.getresponse()
             names = ("Content-Type", "Content-Encoding")
-            kept = [(name, value) for name in names if (value := answer.headers[name])]
-            self._answer(answer.status, kept, answer.read())
+            response_headers = [(name, value) for name in names if (value := response.headers[name])]
+            self._answer(response.status, response_headers, response.read())
             connection.close()
 
         def _answer(self, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
@@ -110,6 +109,6 @@ def _handler(way: Connection, made: Stumbling) -> type[BaseHTTPRequestHandler]:
             self.wfile.write(body)
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            ...
 
     return Handler

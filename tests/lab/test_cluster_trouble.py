@@ -1,4 +1,4 @@
-"""A whole cluster's backup while its API stumbles, its box gets full, or one of its two vaults is down."""
+"""Cluster backups with a flaky API server, a full Storage Box or an unreachable vault."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LARGE = "/root/drkit-test-large"
 
 
 def configure(site: Site, lab: Lab, vault: str, kubeconfig: Path | None = None, more: str = "") -> None:
-    """Write ``drkit.yaml``: the lab's cluster, its own vault as it is told, the databases' one in a directory."""
+    """Write a ``drkit.yaml`` for the lab with the given cluster vault and a local database vault."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     ssh = f"user: root, key: {lab['ssh']['key']}, known_hosts: {lab['ssh']['known_hosts']}"
     lines = [
@@ -43,53 +43,51 @@ def configure(site: Site, lab: Lab, vault: str, kubeconfig: Path | None = None, 
 
 @pytest.fixture
 def shop(site: Site, small: str) -> None:
-    """A database beside the cluster."""
+    """Configure a database outside the cluster."""
     (site.path / "shop.dsn").write_text(site.postgres.address(small))
 
 
 @pytest.fixture
 def crowd(lab: Lab) -> Iterator[str]:
-    """A namespace with more objects of a kind than a page has."""
+    """Create a namespace with more ConfigMaps than fit on one list page."""
     namespace = f"test-{uuid4().hex[:8]}"
     assert kubectl(lab, "create", "namespace", namespace).status == 0
     metadata = [{"name": f"one-{number}", "namespace": namespace} for number in range(MORE_THAN_A_PAGE)]
-    objects = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": each} for each in metadata]
-    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
-    done = kubectl(lab, "create", "-f", "-", stdin=listed)
-    assert done.status == 0, done.err
+    objects = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": entry} for entry in metadata]
+    object_list = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+    result = kubectl(lab, "create", "-f", "-", stdin=object_list)
+    assert result.status == 0, result.err
     yield namespace
     kubectl(lab, "delete", "namespace", namespace, "--wait=false")
 
 
 def test_an_api_that_stumbles_is_exported_whole(lab: Lab, site: Site, shop: None, crowd: str) -> None:
-    """429 and 500 are asked again, a list whose next page is gone is begun again: no object is missing."""
-    with stumbling(Path(lab["kubeconfig"]), site.path) as way:
-        way.faults = [
+    """429 and 500 are retried, and a list with an expired continue token is restarted."""
+    with stumbling(Path(lab["kubeconfig"]), site.path) as proxy:
+        proxy.faults = [
             Fault(r"/api/v1/secrets\?", 429, 2),
             Fault(r"/apis/apps/v1/deployments\?", 500, 2),
             Fault(r"/api/v1/configmaps\?.*continue=", 410, 1),
         ]
-        configure(site, lab, "url: other", way.kubeconfig)
+        configure(site, lab, "url: other", proxy.kubeconfig)
         sealed = site.run("backup", "manifests", "--json").json()["point"]
-        assert {status for status, _ in way.given} == {410, 429, 500}
+        assert {status for status, _ in proxy.given} == {410, 429, 500}
     assert sealed["complete"] is True
     site.run("restore", "--only", "manifests", "--into", "out")
-    found = [path for path in (site.path / "out").rglob("one-*") if crowd in path.parts]
-    assert len([path for path in found if path.suffix == ".yaml"]) == MORE_THAN_A_PAGE
+    paths = [path for path in (site.path / "out").rglob("one-*") if crowd in path.parts]
+    assert len([path for path in paths if path.suffix == ".yaml"]) == MORE_THAN_A_PAGE
 
 
 def test_an_api_that_goes_on_failing_is_named(lab: Lab, site: Site, shop: None) -> None:
-    """A kind that is never listed makes the source partial: exit code 3, and it is said which one."""
-    with stumbling(Path(lab["kubeconfig"]), site.path) as way:
-        way.faults = [Fault(r"/apis/apps/v1/deployments\?", 500, 1000)]
-        configure(site, lab, "url: other", way.kubeconfig)
-        ran = site.run("backup", "manifests", "--json", expect=3)
-    assert ran.json()["point"]["complete"] is False
-    assert "deployments" in json.dumps(ran.json()["point"]["sources"])
+    with stumbling(Path(lab["kubeconfig"]), site.path) as proxy:
+        proxy.faults = [Fault(r"/apis/apps/v1/deployments\?", 500, 1000)]
+        configure(site, lab, "url: other", proxy.kubeconfig)
+        result = site.run("backup", "manifests", "--json", expect=3)
+    assert result.json()["point"]["complete"] is False
+    assert "deployments" in json.dumps(result.json()["point"]["sources"])
 
 
 def test_a_box_that_gets_full_in_the_middle_of_a_source(lab: Lab, site: Site, shop: None) -> None:
-    """What was sealed before is whole, nothing half is counted, and the other vault is sealed."""
     account = lab["box"]["accounts"][1]
     url = f"ssh://{account['user']}@{lab['box']['address']}:{lab['box']['port']}/./{uuid4().hex[:8]}"
     keys = f"{{key: {lab['box']['append_only_key']}, known_hosts: {lab['ssh']['known_hosts']}}}"
@@ -100,26 +98,25 @@ def test_a_box_that_gets_full_in_the_middle_of_a_source(lab: Lab, site: Site, sh
         shell(server, f"head -c 30000000 /dev/urandom >{LARGE}")
         try:
             configure(site, lab, vault, more=f"server_files: {{extra: [{LARGE}]}}")
-            ran = site.run("backup", "--json", expect=3)
+            result = site.run("backup", "--json", expect=3)
         finally:
             shell(server, f"rm {LARGE}")
-    assert "quota" in json.dumps(ran.json()).lower() or "room" in json.dumps(ran.json()).lower()
+    assert "quota" in json.dumps(result.json()).lower() or "room" in json.dumps(result.json()).lower()
     configure(site, lab, vault)
     points = site.points()
-    assert before in {each["id"] for each in points if each["complete"]}
-    assert not [each for each in points if each["complete"] and each["id"] != before]
+    assert before in {point["id"] for point in points if point["complete"]}
+    assert not [point for point in points if point["complete"] and point["id"] != before]
     site.run("restore", "--point", before, "--only", "manifests", "--into", "out")
 
 
 def test_one_of_two_vaults_is_down(lab: Lab, site: Site, shop: None) -> None:
-    """The other one gets its sources, and the run says which did not; the next run with both is whole."""
     account = lab["box"]["accounts"][0]
     keys = f"{{key: {lab['box']['append_only_key']}, known_hosts: {lab['ssh']['known_hosts']}}}"
     configure(site, lab, f'url: "ssh://{account["user"]}@{lab["box"]["address"]}:1/./down", ssh: {keys}')
-    ran = site.run("backup", "--json", expect=None)
-    assert ran.status in {3, 10}, ran
-    assert "cluster" in json.dumps(ran.json())
+    result = site.run("backup", "--json", expect=None)
+    assert result.status in {3, 10}, result
+    assert "cluster" in json.dumps(result.json())
     configure(site, lab, "url: other")
-    kept = site.run("points", "--json", expect=None).json()
-    assert "database/shop" in json.dumps(kept)
+    listing = site.run("points", "--json", expect=None).json()
+    assert "database/shop" in json.dumps(listing)
     assert site.run("backup", "--json").json()["point"]["complete"] is True

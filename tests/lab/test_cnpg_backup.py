@@ -1,4 +1,4 @@
-"""Databases of CloudNativePG clusters, backed up in the lab from inside their pods, through what happens there."""
+"""Backups of CloudNativePG databases from inside their pods, including failover and eviction."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Lab = dict[str, Any]
 NAMESPACE = "test-cnpg-backup"
 PREFIX = f"database/{NAMESPACE}/pair/"
 BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 600000) g"
-"""A quarter of a gigabyte: a dump takes long enough to be met in its middle."""
+"""About 250 MB, so that a test has time to interrupt the dump."""
 ODD = """Größe "a=b" :c %s \\d"""
 OLD = "Œuvre"
 TABLES = [
@@ -42,16 +42,16 @@ TABLES = [
 
 @pytest.fixture(scope="module")
 def shop(workload: Lab) -> Iterator[Pair]:
-    """Two instances with the database ``shop`` of a few rows."""
-    with pair(workload, NAMESPACE) as made:
-        made.sql("shop", "create table item as select g as id from generate_series(1, 1000) g", BULK)
-        made.settled()
-        yield made
+    """Create two instances with a populated ``shop`` database."""
+    with pair(workload, NAMESPACE) as cluster:
+        cluster.sql("shop", "create table item as select g as id from generate_series(1, 1000) g", BULK)
+        cluster.settled()
+        yield cluster
 
 
 @pytest.fixture
 def there(site: Site, shop: Pair) -> Site:
-    """A site with the lab's cluster and local vaults."""
+    """Return a site with the lab's cluster and local vaults."""
     configure(site, shop)
     return site
 
@@ -67,30 +67,28 @@ def configure(site: Site, shop: Pair, databases: str = "[]", more: str = "") -> 
 
 
 def sealed(site: Site, *, expect: int = 0) -> dict[str, Any]:
-    """The descriptor that a backup of the databases sealed."""
-    ran = site.run("backup", "databases", "--json", expect=expect)
-    found: dict[str, Any] = ran.json()["point"]
-    return found
+    """Back up the databases and return the descriptor."""
+    result = site.run("backup", "databases", "--json", expect=expect)
+    point: dict[str, Any] = result.json()["point"]
+    return point
 
 
 def source(point: dict[str, Any], name: str) -> dict[str, Any]:
-    """One of its sources."""
-    return next(dict(each) for each in point["sources"] if each["name"] == name)
+    return next(dict(source) for source in point["sources"] if source["name"] == name)
 
 
 def test_databases_come_and_go(there: Site, shop: Pair) -> None:
-    """Every database is found, one that a later point has or lacks is said, and a missing cluster fails by its name."""
     shop.sql("postgres", "create database doomed", "create database old_name")
     sealed(there)
     shop.sql("postgres", "drop database doomed", "alter database old_name rename to new_name")
     first = sealed(there)
-    [new] = [said for said in first["warnings"] if said.startswith("new since")]
-    [gone] = [said for said in first["warnings"] if said.startswith("gone since")]
-    assert (f"{PREFIX}new_name" in new, f"{PREFIX}old_name" in gone, f"{PREFIX}doomed" in gone) == (True, True, True)
+    [new] = [warning for warning in first["warnings"] if warning.startswith("new since")]
+    [removed] = [warning for warning in first["warnings"] if warning.startswith("removed since")]
+    assert (f"{PREFIX}new_name" in new, f"{PREFIX}old_name" in removed, f"{PREFIX}doomed" in removed) == (True, True, True)
     restored = there.run("restore", "--only", f"{PREFIX}doomed", "--into", "kept", "--json").json()
     assert restored["files"], "what was dropped can be had back for as long as retention keeps it"
     shop.sql("postgres", "drop database new_name")
-    names = {each["name"] for each in first["sources"]}
+    names = {source["name"] for source in first["sources"]}
     assert {f"{PREFIX}shop", f"globals/{NAMESPACE}/pair", "database/postgres/main-db/docfast"} <= names
     assert first["complete"] is True
     assert source(first, f"globals/{NAMESPACE}/pair")["details"]["passwords"] is True
@@ -99,85 +97,81 @@ def test_databases_come_and_go(there: Site, shop: Pair) -> None:
     shop.sql("postgres", "create database later")
     configure(there, shop, f"[{{cnpg: {NAMESPACE}/none}}, {{cnpg: {NAMESPACE}/pair, databases: [later, never]}}]")
     second = sealed(there, expect=3)
-    failed = {each["name"]: each["error"] for each in second["sources"] if each["status"] == "failed"}
+    failed = {source["name"]: source["error"] for source in second["sources"] if source["status"] == "failed"}
     assert failed == {
-        f"database/{NAMESPACE}/none": f"there is no CloudNativePG cluster {NAMESPACE}/none",
+        f"database/{NAMESPACE}/none": f"CloudNativePG cluster {NAMESPACE}/none not found",
         f"{PREFIX}never": f"{NAMESPACE}/pair has no database never",
     }
-    assert any(said.startswith("new since") and f"{PREFIX}later" in said for said in second["warnings"])
-    assert any(said.startswith("gone since") and f"{PREFIX}shop" in said for said in second["warnings"])
+    assert any(warning.startswith("new since") and f"{PREFIX}later" in warning for warning in second["warnings"])
+    assert any(warning.startswith("removed since") and f"{PREFIX}shop" in warning for warning in second["warnings"])
     shop.sql("postgres", "drop database later")
 
 
 def test_a_failover_in_the_middle_of_a_dump(there: Site, shop: Pair) -> None:
-    """The primary's pod is deleted while it is dumped: the dump is made again on the new one, and is whole."""
     shop.settled()
     before = shop.primary
     running = there.start("backup", "databases", "--json")
     until(lambda: shop.is_being_dumped(before), 120)
     kubectl(shop.lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
-    ran = finish(running)
-    assert ran.status == 0, ran.err
-    assert "starting again" in ran.err
-    found = source(ran.json()["point"], f"{PREFIX}shop")
-    assert found["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
-    assert found["details"]["proof"]["tables"]["public.item"]["rows"] == 1000
+    result = finish(running)
+    assert result.status == 0, result.err
+    assert "; retrying" in result.err
+    entry = source(result.json()["point"], f"{PREFIX}shop")
+    assert entry["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
+    assert entry["details"]["proof"]["tables"]["public.item"]["rows"] == 1000
     shop.settled()
 
 
 def test_a_replica_is_read_where_it_is_preferred(there: Site, shop: Pair) -> None:
-    """The replica serves with all that the primary had; evicted in mid-dump, it is replaced, and the dump is whole."""
     shop.settled()
     configure(there, shop, f"[{{cnpg: {NAMESPACE}/pair, databases: [shop], read_from: replica}}]")
     shop.sql("shop", "create table just_written ()")
     replica = shop.replica
-    found = source(sealed(there), f"{PREFIX}shop")["details"]
-    assert found["instance"] == {"pod": replica, "role": "replica"}
-    assert "public.just_written" in found["proof"]["tables"]
+    details = source(sealed(there), f"{PREFIX}shop")["details"]
+    assert details["instance"] == {"pod": replica, "role": "replica"}
+    assert "public.just_written" in details["proof"]["tables"]
 
     running = there.start("backup", "databases", "--json")
     until(lambda: shop.is_being_dumped(replica), 120)
     shop.evict(replica)
-    ran = finish(running)
-    assert ran.status == 0, ran.err
-    assert "starting again" in ran.err
-    assert "public.just_written" in source(ran.json()["point"], f"{PREFIX}shop")["details"]["proof"]["tables"]
+    result = finish(running)
+    assert result.status == 0, result.err
+    assert "; retrying" in result.err
+    assert "public.just_written" in source(result.json()["point"], f"{PREFIX}shop")["details"]["proof"]["tables"]
     shop.sql("shop", "drop table just_written")
     shop.settled()
 
 
 def test_a_killed_backup_leaves_nothing_in_the_pod(there: Site, shop: Pair) -> None:
-    """After kill -9 no program of drkit's is left in the pod; and no secret was in any argument or environment."""
     shop.settled()
     pod = shop.primary
     running = there.start("backup", "databases")
     until(lambda: shop.is_being_dumped(pod), 120)
-    said = [" ".join(command_line(each)) + environment(each) for each in descendants(running.pid)]
+    process_details = [" ".join(command_line(pid)) + environment(pid) for pid in descendants(running.pid)]
     running.kill()
     running.wait()
-    said += shop.processes(pod)
+    process_details += shop.processes(pod)
     until(lambda: not [line for line in shop.processes(pod) if "pg_dump" in line or "psql" in line], 60)
     kubeconfig = Path(shop.lab["kubeconfig"]).read_text(encoding="utf-8").splitlines()
     key = next(line for line in kubeconfig if "client-key-data" in line).split()[1]
-    assert said
-    assert not [line for line in said if PASSPHRASE in line or key in line]
+    assert process_details
+    assert not [line for line in process_details if PASSPHRASE in line or key in line]
     assert sealed(there)["complete"] is True
 
 
 def test_odd_databases_come_back_equal(there: Site, shop: Pair) -> None:
-    """Odd names, another encoding and large objects: everything is equal when it is restored into a scratch server."""
     for name, encoding in ((ODD, "UTF8"), (OLD, "LATIN1")):
         quoted = '"' + name.replace('"', '""') + '"'
         locale = "template template0 lc_collate 'C' lc_ctype 'C'"
         shop.sql("postgres", f"create database {quoted} owner keeper encoding '{encoding}' {locale}")
-        # In the database itself, whose encoding a shared catalogue then has; escaped, since psql there has its own.
+        # A shared catalog stores the comment in the current database's encoding. The escape bypasses psql's own.
         shop.sql(name, f"comment on database {quoted} is U&'\\00FCber'", *TABLES)
     configure(there, shop, more=f"postgresql: {{scratch_image: {json.dumps(shop.image)}}}")
     point = sealed(there)
     old = source(point, PREFIX + OLD)["details"]
     assert (old["encoding"], old["properties"]["comment"], old["proof"]["large_objects"]) == ("LATIN1", "über", 7)
     assert source(point, PREFIX + ODD)["details"]["proof"]["tables"].keys() == old["proof"]["tables"].keys()
-    assert "everything is as it was sealed" in there.run("verify", "--deep").out
+    assert "everything is intact" in there.run("verify", "--deep").out
     for name in (ODD, OLD):
         quoted = '"' + name.replace('"', '""') + '"'
         shop.sql("postgres", f"drop database {quoted}")

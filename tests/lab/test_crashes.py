@@ -1,4 +1,4 @@
-"""Runs that are interrupted or killed, at whatever instant: nothing half-done is taken for whole, nothing stays."""
+"""Interrupted and killed runs: partial work never counts as complete, and is cleaned up."""
 
 from __future__ import annotations
 
@@ -21,12 +21,11 @@ if TYPE_CHECKING:
 
 
 def _stored(site: Site) -> int:
-    """How many bytes the vault's segments have."""
     return sum(file.stat().st_size for file in (site.vault / "data").rglob("*") if file.is_file())
 
 
 def _kill(child: subprocess.Popen[str], number: signal.Signals = signal.SIGKILL) -> list[int]:
-    """Kill drkit alone; returns the processes that it had started."""
+    """Kill only the drkit process and return the ids of its descendants."""
     started = descendants(child.pid)
     child.send_signal(number)
     child.wait()
@@ -43,19 +42,18 @@ MOMENTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 
 
 def _so_far(child: subprocess.Popen[str]) -> str:
-    """What the command said on stderr until now; it is read line by line, as somebody watching would."""
+    """Return everything that the command has written to stderr, without blocking."""
     assert child.stderr is not None
-    said = getattr(child, "said", "")
+    output = getattr(child, "said", "")
     os.set_blocking(child.stderr.fileno(), False)
     with suppress(BlockingIOError):
-        said += os.read(child.stderr.fileno(), 65536).decode()
-    child.said = said  # type: ignore[attr-defined]
-    return said
+        output += os.read(child.stderr.fileno(), 65536).decode()
+    child.said = output  # type: ignore[attr-defined]
+    return output
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_backup_killed(site: Site, database: Callable[..., str], small: str, moment: str) -> None:
-    """After kill -9 no point is listed that is not whole, no process stays, and the next run cleans up and works."""
     site.write({"first": small, "bulky": database(BULKY)})
     site.run("backup")
     before = [point["id"] for point in site.points()]
@@ -71,21 +69,20 @@ def test_backup_killed(site: Site, database: Callable[..., str], small: str, mom
     points = site.points()
     assert len(points) == len(before) + 1
     assert all(point["complete"] for point in points)
-    of_points = {name.split(".")[1] for name in site.archives()}
-    assert of_points == {point["id"] for point in points}, "archives of the run that was killed are still there"
+    archived_ids = {name.split(".")[1] for name in site.archives()}
+    assert archived_ids == {point["id"] for point in points}, "archives of the run that was killed are still there"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_backup_interrupted(site: Site, database: Callable[..., str], small: str, number: signal.Signals) -> None:
-    """After Ctrl-C or SIGTERM the exit code is 130 and what had been stored is gone again, at once."""
     site.write({"first": small, "bulky": database(BULKY)})
     site.run("backup")
     before = site.archives()
     child = site.start("backup")
     until(lambda: "database/first: done" in _so_far(child) or child.poll() is not None)
     child.send_signal(number)
-    ran = finish(child)
-    assert ran.status == 130, ran
+    result = finish(child)
+    assert result.status == 130, result
     assert site.archives() == before
     site.run("backup")
 
@@ -94,7 +91,6 @@ def test_backup_interrupted(site: Site, database: Callable[..., str], small: str
 def test_restore_killed(
     site: Site, database: Callable[..., str], absent: Callable[..., str], option: list[str]
 ) -> None:
-    """Killed in mid-load, a restore leaves no database of that name; the next one ends as if nothing had happened."""
     second = absent()
     site.write({"b": database(BULKY)}, targets={"b": second})
     site.run("backup")
@@ -114,40 +110,38 @@ def test_restore_killed(
 
 
 def test_restore_killed_in_a_database_that_was_there(site: Site, database: Callable[..., str]) -> None:
-    """Killed in mid-load, a restore into an empty database leaves it as empty as it was; --resume finishes it."""
-    there = database()
-    site.write({"b": database(BULKY)}, targets={"b": there})
+    target = database()
+    site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, there) or child.poll() is not None)
+    until(lambda: _loading(site, target) or child.poll() is not None)
     started = _kill(child)
     until(lambda: not any(alive(pid) for pid in started))
-    until(lambda: not _others(site, there))
-    with site.connect(there) as connection:
+    until(lambda: not _others(site, target))
+    with site.connect(target) as connection:
         assert connection.execute("select to_regclass('public.bulky')").fetchone() == (None,)
     assert site.run("restore", "--to", "spare", "--resume", "--json").json()["proofs_equal"] is True
-    with site.connect(there) as connection:
+    with site.connect(target) as connection:
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
 def test_a_name_that_is_taken_meanwhile_is_left_alone(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    """A database that somebody makes under the name during the restore stays; what was restored stays aside."""
-    there = absent()
-    site.write({"b": database(BULKY)}, targets={"b": there})
+    target = absent()
+    site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, working_name(there)) or child.poll() is not None)
+    until(lambda: _loading(site, working_name(target)) or child.poll() is not None)
     with site.connect("postgres") as server:
-        server.execute(f"create database {there}")
-    ran = finish(child)
-    assert ran.status == 14, ran
-    assert working_name(there) in ran.err
+        server.execute(f"create database {target}")
+    result = finish(child)
+    assert result.status == 14, result
+    assert working_name(target) in result.err
     with site.connect("postgres") as server:
-        server.execute(f"drop database {there}")
+        server.execute(f"drop database {target}")
     site.run("restore", "--to", "spare", "--resume")
-    with site.connect(there) as connection:
+    with site.connect(target) as connection:
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
@@ -174,23 +168,21 @@ def _others(site: Site, database: str) -> bool:
 def test_restore_interrupted(
     site: Site, database: Callable[..., str], absent: Callable[..., str], number: signal.Signals
 ) -> None:
-    """After Ctrl-C or SIGTERM a restore exits with 130, throws away what was being loaded, and can be resumed."""
-    there = absent()
-    site.write({"b": database(BULKY)}, targets={"b": there})
+    target = absent()
+    site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, working_name(there)) or child.poll() is not None)
+    until(lambda: _loading(site, working_name(target)) or child.poll() is not None)
     child.send_signal(number)
     assert finish(child).status == 130
-    assert not _exists(site, there)
-    assert not _exists(site, working_name(there))
+    assert not _exists(site, target)
+    assert not _exists(site, working_name(target))
     site.run("restore", "--to", "spare", "--resume")
 
 
 def test_resume_after_the_load_was_committed(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """Killed between the commit and the journal's word of it, the restore sees that the step is done."""
-    there = absent()
-    site.write({"a": small}, targets={"a": there})
+    target = absent()
+    site.write({"a": small}, targets={"a": target})
     site.run("backup")
     site.run("restore", "--to", "spare")
     journal = next((site.path / "state/drkit/restores/spare").iterdir())
@@ -201,7 +193,6 @@ def test_resume_after_the_load_was_committed(site: Site, small: str, absent: Cal
 
 
 def test_secrets_are_in_no_process_and_no_output(site: Site, database: Callable[..., str]) -> None:
-    """Passphrase and password show in no argument, no environment and no message of anything that a backup starts."""
     site.write({"bulky": database(BULKY)})
     secrets = [PASSPHRASE, site.postgres.password]
     child = site.start("backup", "--json")
@@ -213,8 +204,8 @@ def test_secrets_are_in_no_process_and_no_output(site: Site, database: Callable[
             for secret in secrets:
                 assert secret not in " ".join(line)
                 assert secret not in environment(pid)
-    ran = finish(child)
-    assert ran.status == 0
+    result = finish(child)
+    assert result.status == 0
     assert {"borg", "pg_dump", "gate.py"} <= programs
-    texts = [ran.out, ran.err, *(file.read_text(errors="replace") for file in (site.path / "state").rglob("*.json*"))]
+    texts = [result.out, result.err, *(file.read_text(errors="replace") for file in (site.path / "state").rglob("*.json*"))]
     assert not any(secret in text for secret in secrets for text in texts)

@@ -1,4 +1,4 @@
-"""The rendered CronJobs in a real cluster: accepted, kept within their rights, and ending with a recovery point."""
+"""The rendered CronJobs in a real cluster: validation, permissions and the recovery points they create."""
 
 from __future__ import annotations
 
@@ -43,24 +43,23 @@ DRILLS = f"system:serviceaccount:{NAMESPACE}:drkit-drills"
 
 
 def test_the_cluster_takes_the_tree(workload: Lab, tmp_path: Path) -> None:
-    """Kubectl builds it, and the API takes every object in a dry run, unknown fields being errors."""
     manifest = built(workload, rendered(workload, tmp_path, drills={}), tmp_path)
-    namespace = next(each for each in yaml.safe_load_all(manifest) if each["kind"] == "Namespace")
+    namespace = next(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] == "Namespace")
     with applied(workload, yaml.safe_dump(namespace)):
-        tried = ["apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", "-"]
-        done = kubectl(workload, *tried, stdin=manifest)
-        assert done.status == 0, done.err
-        assert "Warning" not in done.err
+        dry_run = ["apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", "-"]
+        result = kubectl(workload, *dry_run, stdin=manifest)
+        assert result.status == 0, result.err
+        assert "Warning" not in result.err
 
 
 @pytest.fixture(scope="module")
 def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """The accounts and their rights, without the jobs."""
+    """Apply the service accounts and their RBAC objects, without the jobs."""
     directory = tmp_path_factory.mktemp("rights")
     manifest = built(workload, rendered(workload, directory, drills={}), directory)
     kinds = {"Namespace", "ServiceAccount", "Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"}
-    kept = yaml.safe_dump_all(each for each in yaml.safe_load_all(manifest) if each["kind"] in kinds)
-    with applied(workload, kept):
+    rbac = yaml.safe_dump_all(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] in kinds)
+    with applied(workload, rbac):
         yield workload
 
 
@@ -97,28 +96,27 @@ def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def test_an_account_may_what_its_job_needs(
     rights: Lab, who: str, may: bool, verb: str, resource: str, namespace: str
 ) -> None:
-    """The API itself says what each job's account may, and what it must not."""
-    where = ["-n", namespace] if namespace else []
+    namespace_args = ["-n", namespace] if namespace else []
     name, _, subresource = resource.partition("/")
-    more = [f"--subresource={subresource}"] if subresource else []
-    done = kubectl(rights, "auth", "can-i", verb, name, *more, *where, f"--as={who}")
-    assert done.out.split()[0] == ("yes" if may else "no"), done.err
+    subresource_args = [f"--subresource={subresource}"] if subresource else []
+    result = kubectl(rights, "auth", "can-i", verb, name, *subresource_args, *namespace_args, f"--as={who}")
+    assert result.out.split()[0] == ("yes" if may else "no"), result.err
 
 
 @pytest.fixture
 def talker(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
-    """A pod that carries the labels of the databases' job: whether it reaches a port."""
+    """Yield a function that tests a TCP port from a pod with the database job's labels."""
     database = kubectl(workload, "get", "pods", "-n", "postgres", "-l", "cnpg.io/cluster=main-db", "-o", "json")
     instance = json.loads(database.out)["items"][0]["spec"]
-    image = next(each["image"] for each in instance["containers"] if each["name"] == "postgres")
+    image = next(container["image"] for container in instance["containers"] if container["name"] == "postgres")
     container = {"name": "talker", "image": image, "imagePullPolicy": "Never", "command": ["sleep", "infinity"]}
     spec = {"containers": [container], "terminationGracePeriodSeconds": 0, "tolerations": instance["tolerations"]}
     metadata = {"name": "talker", "namespace": "postgres", "labels": labels("databases")}
     pod = json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
 
     def reaches(host: str, port: int) -> bool:
-        asked = ["timeout", "3", "bash", "-c", f"exec 3<>/dev/tcp/{host}/{port}"]
-        return kubectl(workload, "exec", "-n", "postgres", "talker", "--", *asked).status == 0
+        command = ["timeout", "3", "bash", "-c", f"exec 3<>/dev/tcp/{host}/{port}"]
+        return kubectl(workload, "exec", "-n", "postgres", "talker", "--", *command).status == 0
 
     with applied(workload, pod):
         ready = kubectl(workload, "wait", "-n", "postgres", "pod/talker", "--for=condition=Ready", "--timeout=90s")
@@ -129,25 +127,24 @@ def talker(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
 def test_a_jobs_pod_reaches_what_it_needs_alone(
     workload: Lab, tmp_path: Path, talker: Callable[[str, int], bool]
 ) -> None:
-    """The job's policy lets its pods to the Storage Box, the API and the cluster's DNS; a database's port is shut."""
     box = urlsplit(next(iter(yaml.safe_load(Path(workload["config"]).read_text())["vaults"].values()))["url"])
     needed = [(str(box.hostname), box.port or 23), ("kubernetes.default", 443), ("kube-dns.kube-system", 53)]
-    others = [("main-db-rw.postgres", 5432)]
-    assert [each for each in needed + others if not talker(*each)] == []
+    blocked = [("main-db-rw.postgres", 5432)]
+    assert [endpoint for endpoint in needed + blocked if not talker(*endpoint)] == []
     manifest = yaml.safe_load_all(built(workload, rendered(workload, tmp_path), tmp_path))
     policies = [
-        each for each in manifest if (each["kind"], each["metadata"]["name"]) == ("NetworkPolicy", "drkit-databases")
+        obj for obj in manifest if (obj["kind"], obj["metadata"]["name"]) == ("NetworkPolicy", "drkit-databases")
     ]
     policies[0]["metadata"]["namespace"] = "postgres"  # where the talker runs
     with applied(workload, yaml.safe_dump_all(policies)):
-        until(lambda: not any(talker(*each) for each in others), 30, 1)
-        assert [each for each in needed if not talker(*each)] == []
-    until(lambda: all(talker(*each) for each in others), 30, 1)
+        until(lambda: not any(talker(*endpoint) for endpoint in blocked), 30, 1)
+        assert [endpoint for endpoint in needed if not talker(*endpoint)] == []
+    until(lambda: all(talker(*endpoint) for endpoint in blocked), 30, 1)
 
 
 @pytest.fixture(scope="module")
 def image(workload: Lab) -> None:
-    """Drkit's image on every node, without a registry."""
+    """Import the drkit image on every node."""
     put_image(workload)
 
 
@@ -163,35 +160,33 @@ def image(workload: Lab) -> None:
 def test_a_job_ends_with_a_recovery_point(
     workload: Lab, tmp_path: Path, job: str, namespace: str, sources: set[str]
 ) -> None:
-    """The CronJob controller's Job ends well, and the Storage Box has a sealed point more, with what the job is for."""
-    # The first backup makes the repositories and the signing key: a pod only reads that one.
+    # The first backup creates the repositories and the signing key, which pods only read.
     before = points(workload, "backup", "databases")
     tree = rendered(workload, tmp_path)
     manifest = without_times(built(workload, tree, tmp_path))
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
         run_job(workload, job, namespace, 600)
-    new = [each for each in points(workload) if each["id"] not in {point["id"] for point in before}]
+    new = [entry for entry in points(workload) if entry["id"] not in {point["id"] for point in before}]
     assert len(new) == 1
     assert new[0]["complete"]
-    assert sources <= {each["name"] for each in new[0]["sources"]}
+    assert sources <= {source["name"] for source in new[0]["sources"]}
 
 
 @pytest.mark.usefixtures("image")
 @pytest.mark.skipif(not IMAGE, reason=MISSING)
 def test_the_jobs_of_a_night(workload: Lab, tmp_path: Path) -> None:
-    """Each Job from its CronJob ends well: everything, retention, verification, a restore within the pod, a drill."""
-    run(workload, "backup", "databases")  # it makes the signing key
+    run(workload, "backup", "databases")  # creates the signing key
     drills = {"allow": [SUITE], "address": workload["load_balancer"]["address"]}
     tree = rendered(workload, tmp_path, storage="256Mi", drills=drills)
     manifest = _with_scenario(without_times(built(workload, tree, tmp_path)))
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
         for job in ("drkit-everything", "drkit-prune", "drkit-verify", "drkit-verify-deep"):
-            how, said = try_job(workload, job, NAMESPACE, 1800)
-            assert how == "Complete", said
-        how, said = try_job(workload, "drkit-drills", NAMESPACE, 1800)
-        # A verdict in any case; on a machine that is too busy to measure it is that.
-        assert f"suite {SUITE}: kept, 1 drills" in said or "invalid: the prober was late" in said, said
-        assert (how == "Complete") is ("kept, 1 drills" in said)
+            condition, logs = try_job(workload, job, NAMESPACE, 1800)
+            assert condition == "Complete", logs
+        condition, logs = try_job(workload, "drkit-drills", NAMESPACE, 1800)
+        # On an overloaded machine the verdict is "invalid".
+        assert f"suite {SUITE}: kept, 1 drills" in logs or "invalid: the prober was late" in logs, logs
+        assert (condition == "Complete") is ("kept, 1 drills" in logs)
     newest = points(workload)[0]
     assert newest["complete"]
     assert newest["verified"]
@@ -207,49 +202,49 @@ faults: [{{fault: delete-pod, on: {{pod: coredns, which: all}}, lasts: 30s, opti
 
 
 def _with_scenario(manifest: str) -> str:
-    """The objects with a scenario beside the drill job's settings: shipped suites take the machines' power."""
-    found = list(yaml.safe_load_all(manifest))
-    for each in found:
-        if each["kind"] == "ConfigMap" and each["metadata"]["name"].startswith("drkit-drills"):
-            each["data"]["scenario"] = _SCENARIO
-        if each["kind"] == "CronJob" and each["metadata"]["name"] == "drkit-drills":
-            volumes = each["spec"]["jobTemplate"]["spec"]["template"]["spec"]["volumes"]
+    """Add a custom scenario to the drill job, because the shipped suites power off nodes."""
+    objects = list(yaml.safe_load_all(manifest))
+    for obj in objects:
+        if obj["kind"] == "ConfigMap" and obj["metadata"]["name"].startswith("drkit-drills"):
+            obj["data"]["scenario"] = _SCENARIO
+        if obj["kind"] == "CronJob" and obj["metadata"]["name"] == "drkit-drills":
+            volumes = obj["spec"]["jobTemplate"]["spec"]["template"]["spec"]["volumes"]
             settings = next(volume["configMap"] for volume in volumes if volume["name"] == "config")
             paths = {"drkit.yaml": "drkit.yaml", "scenario": f"chaos/{SUITE}.yaml"}
             settings["items"] = [{"key": key, "path": path} for key, path in paths.items()]
-    return yaml.safe_dump_all(found)
+    return yaml.safe_dump_all(objects)
 
 
 @pytest.fixture
 def hundred(workload: Lab) -> Iterator[list[str]]:
-    """A hundred small databases in the workload's cluster."""
+    """Create a hundred small databases in the workload's cluster."""
     names = [f"many{number:03}" for number in range(100)]
     try:
         psql(workload, f"create database {names[0]};\n\\c {names[0]}\ncreate table told as select 1 as number;\n")
-        psql(workload, "".join(f"create database {each} template {names[0]};\n" for each in names[1:]))
+        psql(workload, "".join(f"create database {name} template {names[0]};\n" for name in names[1:]))
         yield names
     finally:
-        psql(workload, "".join(f"drop database if exists {each};\n" for each in names))
+        psql(workload, "".join(f"drop database if exists {name};\n" for name in names))
 
 
 @pytest.mark.usefixtures("image")
 @pytest.mark.skipif(not IMAGE, reason=MISSING)
 def test_a_hundred_databases_end_in_one_point(workload: Lab, tmp_path: Path, hundred: list[str]) -> None:
-    """Four pods share a hundred databases out, each to a repository of its own, and a fifth seals one point of them."""
-    run(workload, "backup", "manifests")  # it makes the signing key
+    """Each pod writes to its own repository, and a fifth pod seals the point."""
+    run(workload, "backup", "manifests")  # creates the signing key
     tree = rendered(workload, tmp_path, named=hundred, shares=4)
     manifest = without_times(built(workload, tree, tmp_path))
     config = str(tmp_path / "drkit.yaml")
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
         run_job(workload, "drkit-databases", NAMESPACE, 1500)
-    listed = json.loads(run(workload, "points", "list", "--json", config=config))["points"]
-    shared = [each for each in listed if len({source["vault"] for source in each["sources"]}) > 1]
-    [point] = [each for each in shared if f"database/postgres/main-db/{hundred[0]}" in _names(each)]
+    listing = json.loads(run(workload, "points", "list", "--json", config=config))["points"]
+    shared = [entry for entry in listing if len({source["vault"] for source in entry["sources"]}) > 1]
+    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred[0]}" in _names(entry)]
     assert point["complete"]
-    assert {f"database/postgres/main-db/{each}" for each in hundred} <= _names(point)
-    assert len({each["vault"] for each in point["sources"]}) == 4
+    assert {f"database/postgres/main-db/{name}" for name in hundred} <= _names(point)
+    assert len({source["vault"] for source in point["sources"]}) == 4
     run(workload, "verify", point["id"], config=config)
 
 
 def _names(point: dict[str, Any]) -> set[str]:
-    return {each["name"] for each in point["sources"]}
+    return {source["name"] for source in point["sources"]}

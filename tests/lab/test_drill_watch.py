@@ -1,4 +1,4 @@
-"""The watcher and the Lease of a drill at a real API server, which is killed and started again. No nodes."""
+"""The drill's watcher and Lease against a real API server without nodes."""
 
 from __future__ import annotations
 
@@ -36,41 +36,38 @@ _SLICE = {
 
 @pytest.fixture(scope="module")
 def real() -> Iterator[Plane]:
-    """A control plane."""
-    with plane() as made:
-        yield made
+    with plane() as cluster:
+        yield cluster
 
 
 def test_a_real_api_is_watched_through_its_death(real: Plane) -> None:
-    """A change is seen at once, with the API's own time; an API that dies is lost, and watched again after."""
     slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
     with TemporaryDirectory() as directory:
         path = Path(directory) / "record.jsonl"
 
-        def seen(what: str) -> list[Event]:
-            return [each for each in record.read(path) if isinstance(each, Event) and each.what == what]
+        def events(what: str) -> list[Event]:
+            return [event for event in record.read(path) if isinstance(event, Event) and event.what == what]
 
         apis = [connect(real.running.access, PROMPT)]
         with Recorder(path, time.monotonic()) as recorder, Watcher(recorder, apis) as watcher:
             assert watcher.missing(60) == ()
             real.api.create(slices, _SLICE)
-            until(lambda: seen(record.ENDPOINT_ADDED))
+            until(lambda: events(record.ENDPOINT_ADDED))
             real.running.stop_api()
-            until(lambda: seen(record.API_LOST))
+            until(lambda: events(record.API_LOST))
             real.running.start_api()
-            until(lambda: seen(record.API_BACK))
+            until(lambda: events(record.API_BACK))
             real.api.delete(f"{slices}/web-1")
-            until(lambda: seen(record.ENDPOINT_REMOVED))
-        (added,) = seen(record.ENDPOINT_ADDED)
+            until(lambda: events(record.ENDPOINT_REMOVED))
+        (added,) = events(record.ENDPOINT_ADDED)
         assert (added.who, added.more) == ("default/web", {"address": "10.42.1.5"})
         assert added.stamp
-        (lost,) = seen(record.API_LOST)
+        (lost,) = events(record.API_LOST)
         assert float(lost.more[record.WITHIN]) >= servers.SILENCE
-        assert not seen(record.WATCH_TROUBLE)
+        assert not events(record.WATCH_TROUBLE)
 
 
 def test_a_real_api_knows_the_lease(real: Plane) -> None:
-    """The Lease is made, renewed, refused to another, released, and taken over from who does not renew it."""
     api = connect(real.running.access, PROMPT)
     with hold(api, "drill one", timing=QUICK) as holding:
         first = look(api)

@@ -1,4 +1,4 @@
-"""Drills of a whole cluster, as a user runs them; and each detector, shown to detect."""
+"""End-to-end drills on the lab cluster, with a test for each kind of verdict."""
 
 from __future__ import annotations
 
@@ -35,39 +35,37 @@ exit 0
 
 @pytest.fixture
 def driller(workload: Lab, lab_user: LabUser) -> Iterator[Driller]:
-    """Who finds the cluster whole, and leaves it whole."""
-    made = Driller(workload, lab_user)
-    made.settle()
-    yield made
-    made.clean()
-    made.settle()
+    """Yield a drill runner, and wait for a healthy cluster before and after the test."""
+    runner = Driller(workload, lab_user)
+    runner.settle()
+    yield runner
+    runner.clean()
+    runner.settle()
 
 
 def series(verdict: dict[str, Any], probe: str, *, session: bool = False) -> dict[str, Any]:
-    """What became of a probe's questions."""
-    return next(each for each in verdict["series"] if (each["probe"], each["session"]) == (probe, session))
+    return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
 
 
 def test_a_killed_primary_is_replaced_and_nothing_is_lost(driller: Driller) -> None:
-    """A shipped scenario from choice to reports: who was promoted, each window, and every write accounted for."""
     before = state(driller.lab, "main-db", "postgres")["currentPrimary"]
     status, verdict = driller.run("primary-pod-killed")
     assert status in {KEPT, EXCEEDED}, verdict["reasons"]
-    promoted = [each["who"] for each in verdict["happened"] if each["what"] == "promoted"]
+    promoted = [event["who"] for event in verdict["happened"] if event["what"] == "promoted"]
     assert promoted
     assert before not in promoted[0]
     (ledger,) = verdict["ledgers"]
     assert ledger["acknowledged"] > 0
     assert not ledger["lost"]
     assert not ledger["two_primaries"]
-    for each in verdict["series"]:
-        if each["window"] is not None:
-            assert (each["longest"] > each["window"]) == (each["beyond"] > 0)
-    assert any(each["failed"] for each in verdict["series"])
+    for entry in verdict["series"]:
+        if entry["window"] is not None:
+            assert (entry["longest"] > entry["window"]) == (entry["beyond"] > 0)
+    assert any(entry["failed"] for entry in verdict["series"])
     assert "stand-in" in " ".join(verdict["notes"])
     for path in verdict["files"].values():
         assert Path(path).stat().st_size
-    # The same record, the same verdict.
+    # The verdict is reproducible from the record.
     again = driller.finish("report", verdict["files"]["record"]).json()
     assert {key: again[key] for key in ("outcome", "reasons", "series")} == {
         key: verdict[key] for key in ("outcome", "reasons", "series")
@@ -76,14 +74,14 @@ def test_a_killed_primary_is_replaced_and_nothing_is_lost(driller: Driller) -> N
 
 @pytest.fixture
 def slow_to_start(driller: Driller) -> Iterator[None]:
-    """The application with one replica answers three seconds after its start, for the time of a test."""
+    """Delay the readiness of the single-replica application by three seconds."""
 
     def delay(seconds: int) -> None:
         probe = {"name": "app", "readinessProbe": {"initialDelaySeconds": seconds}}
         patch = {"spec": {"template": {"spec": {"containers": [probe]}}}}
-        which = ("-n", "docfast-staging", "deployment/docfast-staging")
-        assert kubectl(driller.lab, "patch", *which, "-p", json.dumps(patch)).status == 0
-        assert kubectl(driller.lab, "rollout", "status", *which, "--timeout=100s").status == 0
+        deployment = ("-n", "docfast-staging", "deployment/docfast-staging")
+        assert kubectl(driller.lab, "patch", *deployment, "-p", json.dumps(patch)).status == 0
+        assert kubectl(driller.lab, "rollout", "status", *deployment, "--timeout=100s").status == 0
 
     delay(3)
     yield
@@ -92,7 +90,6 @@ def slow_to_start(driller: Driller) -> Iterator[None]:
 
 @pytest.mark.usefixtures("slow_to_start")
 def test_an_application_without_a_second_replica_exceeds_its_window(driller: Driller) -> None:
-    """Of two applications whose pod is deleted, the one that has no other is seen to fail for longer than it may."""
     zone = driller.lab["dns"]["zone"]
     driller.scenario(
         "single-replica",
@@ -117,7 +114,7 @@ faults:
 
 @pytest.fixture
 def asynchronous(driller: Driller) -> Iterator[None]:
-    """The sample workload replicates synchronously, so that nothing is lost; not for the time of a test."""
+    """Switch the sample workload to asynchronous replication during the test."""
     assert replicate(driller, "false").status == 0
     yield
     driller.settle()
@@ -125,16 +122,14 @@ def asynchronous(driller: Driller) -> Iterator[None]:
 
 
 def replicate(driller: Driller, synchronously: str) -> Ran:
-    """Tell the manager of the instances how to replicate, which writes it where all of them read it."""
     primary = state(driller.lab, "main-db", "postgres")["currentPrimary"]
-    told = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
-    patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *told]
+    arguments = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
+    patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *arguments]
     return kubectl(driller.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)
 
 
 @pytest.mark.usefixtures("asynchronous")
 def test_writes_that_a_cut_off_primary_acknowledged_are_counted_as_lost(driller: Driller) -> None:
-    """Replication is asynchronous: what a primary acknowledges to those who are cut off with it, is gone, and told."""
     driller.scenario(
         "split",
         """
@@ -156,33 +151,31 @@ settle: 5m
 
 
 def test_a_prober_that_was_held_up_makes_the_drill_invalid(driller: Driller) -> None:
-    """A prober that gets no processor time measures itself: the drill proves nothing, and says so."""
     child = driller.hurt("primary-pod-killed")
     prober = children(child.pid, "drkit.drill.probes")
     os.kill(prober, signal.SIGSTOP)
     try:
-        # The drill goes on meanwhile; nothing shows from outside how late the prober's questions are by now.
+        # The prober's lag cannot be observed from outside, so wait for a fixed time.
         with pytest.raises(subprocess.TimeoutExpired):
             child.wait(3.0)
     finally:
         os.kill(prober, signal.SIGCONT)
-    done = finish(child, COLD_SECONDS)
-    assert done.status == INVALID, done.out
-    assert "late" in " ".join(done.json()["verdicts"][0]["reasons"])
+    result = finish(child, COLD_SECONDS)
+    assert result.status == INVALID, result.out
+    assert "late" in " ".join(result.json()["verdicts"][0]["reasons"])
 
 
 def children(parent: int, word: str) -> int:
-    """The descendant of a process whose command line has a word."""
-    found = subprocess.run(["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
-    rows = [line.split(None, 2) for line in found.splitlines()]
+    """Return the descendant of ``parent`` whose command line contains ``word``."""
+    output = subprocess.run(["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
+    rows = [line.split(None, 2) for line in output.splitlines()]
     family = {parent}
     for _ in range(4):
-        family |= {int(pid) for pid, above, _ in rows if int(above) in family}
+        family |= {int(pid) for pid, ppid, _ in rows if int(ppid) in family}
     return next(int(pid) for pid, _, args in rows if int(pid) in family and word in args and "setpriv" not in args)
 
 
 def test_a_fault_that_did_nothing_makes_the_drill_invalid(driller: Driller) -> None:
-    """What acknowledges and has no effect is not confirmed, whatever the probes saw."""
     zone = driller.lab["dns"]["zone"]
     driller.scenario(
         "idle",
@@ -197,8 +190,8 @@ faults:
     )
     fake = base64.b64encode(_IDLE_NFT.encode()).decode()
     nft = "/usr/sbin/nft"
-    put = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
-    assert ssh(driller.lab, "agent-1", put).status == 0
+    install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
+    assert ssh(driller.lab, "agent-1", install).status == 0
     try:
         status, verdict = driller.run("idle")
     finally:
@@ -209,7 +202,7 @@ faults:
 
 @pytest.mark.parametrize("fault", ["power-off", "isolate"])
 def test_a_drkit_that_was_killed_leaves_a_whole_cluster(driller: Driller, fault: str) -> None:
-    """Kill -9 while the fault is there: its timer undoes it, on the machine itself or by the watchdog."""
+    """A timer on the node, or the watchdog, reverts the fault."""
     zone = driller.lab["dns"]["zone"]
     driller.scenario(
         "killed",
@@ -232,7 +225,7 @@ faults:
 
 
 def test_a_suite_comes_to_one_total(driller: Driller) -> None:
-    """Each drill finds the cluster whole again; what this cluster has nothing for proves nothing, and is the worst."""
+    """A scenario that cannot run on this cluster makes the suite invalid."""
     zone = driller.lab["dns"]["zone"]
     for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
         driller.scenario(
@@ -248,18 +241,17 @@ faults:
   - {{fault: isolate, on: {{node: {node}}}, lasts: 15s}}
 """,
         )
-    done = driller.finish("run", "--suite", "evening")
-    total = done.json()
-    outcomes = {each["scenario"]: each["outcome"] for each in total["verdicts"]}
-    assert outcomes == {"one": "kept", "two": "exceeded"}, done.err
-    assert (total["outcome"], done.status) == ("invalid", INVALID)
-    assert [each["scenario"] for each in total["unrun"]] == ["three"]
+    result = driller.finish("run", "--suite", "evening")
+    total = result.json()
+    outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
+    assert outcomes == {"one": "kept", "two": "exceeded"}, result.err
+    assert (total["outcome"], result.status) == ("invalid", INVALID)
+    assert [entry["scenario"] for entry in total["unrun"]] == ["three"]
 
 
 def test_two_drills_at_once_are_refused(driller: Driller) -> None:
-    """The second one says who works on the cluster, and touches nothing."""
     first = driller.start("run", "coredns-gone")
-    # One that was killed, by another test, may still stand there.
+    # The Lease may still name a drill that another test killed.
     until(lambda: f"-{first.pid}-" in lease_holder(driller) or first.poll() is not None, 120.0, every=0.2)
     second = driller.finish("run", "coredns-gone")
     first.send_signal(signal.SIGINT)
@@ -270,7 +262,6 @@ def test_two_drills_at_once_are_refused(driller: Driller) -> None:
 
 
 def lease_holder(driller: Driller) -> str:
-    """Who holds the cluster's Lease."""
     path = "jsonpath={.spec.holderIdentity}"
-    done: Ran = kubectl(driller.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
-    return done.out.strip() if done.status == 0 else ""
+    result: Ran = kubectl(driller.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
+    return result.out.strip() if result.status == 0 else ""

@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.lab, pytest.mark.drill, pytest.mark.timeout(COLD_SECONDS)]
 
 REFERENCE = ("--memory", "2", "--disk", "6")
-"""As the reference cluster, of machines whose memory and whose disk can run out."""
+"""The reference topology, with memory and disk limits that a fault can exhaust."""
 THREE_SERVERS = ("--servers", "3", "--agents", "1")
 OF_THREE_SERVERS = {"one-server-down", "one-server-unreachable-for-client"}
 MOST_TRIES = 3
-"""There is no verdict where this machine was short of time for its probes, as while another lab comes up."""
+"""A drill is invalid if the probes are starved of CPU, for example while another lab starts."""
 
 SCENARIOS = sorted((path.stem for path in shipped().glob("*.yaml")), key=lambda name: (name in OF_THREE_SERVERS, name))
-"""Those of a lab one after the other. Each is a group of its own: it goes to the next process that is free."""
+"""Sorted by topology. Each scenario is its own xdist group, so it goes to the next free worker."""
 
 
 @pytest.fixture(scope="module")
 def drilled(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
-    """Makes a lab of a shape, with the workload; each process that runs tests has one at a time."""
+    """Yield a factory for labs with the workload. Each test process has one lab at a time."""
     name = f"{lab_user.prefix}-drills"
     shapes: list[Sequence[str]] = []
 
@@ -39,26 +39,25 @@ def drilled(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
         if shapes[-1:] != [shape]:
             lab_user.run("down", name=name)
             shapes.append(shape)
-        made: Lab = lab_user.run("up", "--workload", *shape, "--json", name=name).json()
-        return made
+        lab: Lab = lab_user.run("up", "--workload", *shape, "--json", name=name).json()
+        return lab
 
     yield make
     lab_user.run("down", name=name)
 
 
-@pytest.mark.parametrize("scenario", [pytest.param(each, marks=pytest.mark.xdist_group(each)) for each in SCENARIOS])
+@pytest.mark.parametrize("scenario", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in SCENARIOS])
 def test_a_shipped_scenario_comes_to_a_verdict(
     drilled: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
 ) -> None:
-    """The fault was seen, nothing that was acknowledged is lost, and the cluster is whole afterwards."""
     lab = drilled(THREE_SERVERS if scenario in OF_THREE_SERVERS else REFERENCE)
     driller = Driller(lab, lab_user)
 
-    def judged(left: int) -> Ran:
+    def run_until_valid(left: int) -> Ran:
         driller.settle()
-        done = driller.finish("run", scenario)
-        return judged(left - 1) if done.status == INVALID and left else done
+        result = driller.finish("run", scenario)
+        return run_until_valid(left - 1) if result.status == INVALID and left else result
 
-    done = judged(MOST_TRIES - 1)
+    done = run_until_valid(MOST_TRIES - 1)
     assert done.status in {KEPT, EXCEEDED}, f"{done.out}\n{done.err}"
     driller.settle()

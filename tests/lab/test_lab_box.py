@@ -1,4 +1,4 @@
-"""The lab's Storage Box: what a user's backup meets there."""
+"""The lab's Storage Box: backups, access restrictions, append-only keys and quotas."""
 
 from __future__ import annotations
 
@@ -24,33 +24,31 @@ Lab = dict[str, Any]
 
 
 def vault_of(lab: Lab) -> str:
-    """The vault's keys for a site that backs up into the lab's box."""
+    """Return the vault settings for the lab's Storage Box."""
     keys = f"{{key: {lab['box']['append_only_key']}, known_hosts: {lab['ssh']['known_hosts']}}}"
     return f", ssh: {keys}, remote_path: borg-1.4"
 
 
 def small_account(lab: Lab) -> str:
-    """The address of the account that is soon full."""
     account = lab["box"]["accounts"][1]
     return f"ssh://{account['user']}@{lab['box']['address']}:{lab['box']['port']}/./"
 
 
 def borg(site: Site, lab: Lab, key: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """Borg itself, on the repository that ``BORG_REPO`` of the site names, with one of the box's keys."""
+    """Run Borg directly with one of the Storage Box's keys."""
     rsh = f"ssh -F none -i {lab['box'][key]} -o UserKnownHostsFile={lab['ssh']['known_hosts']} -o BatchMode=yes"
     env = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_RSH": rsh, "BORG_REMOTE_PATH": "borg-1.4"}
     return subprocess.run([BORG, *words], env=env, capture_output=True, text=True, timeout=60, check=False)
 
 
 def stored(engine: DockerClient, lab: Lab, repository: str) -> int:
-    """The bytes of a repository of the lab's own account, as the box sees them."""
+    """Return the bytes that a repository of the main account uses on the Storage Box."""
     box = engine.containers.get(f"drkit-lab-{lab['name']}-box")
     home = f"/home/{lab['box']['accounts'][0]['user']}"
     return int(inside.run_in(box, "du", "-sb", f"{home}/{repository}")[1].split()[0])
 
 
 def test_a_backup_into_the_box_and_back(lab: Lab, site: Site, small: str, absent: Callable[..., str]) -> None:
-    """With the append-only key a database goes into the box on port 23, is verified there, and restored from it."""
     restored = absent()
     site.write({"shop": small}, targets={"shop": restored}, url=f"{lab['box']['url']}trip", vault=vault_of(lab))
     site.run("check")
@@ -65,24 +63,22 @@ def test_a_backup_into_the_box_and_back(lab: Lab, site: Site, small: str, absent
 
 
 def test_the_labs_own_configuration_reaches_the_box(lab: Lab, site: Site) -> None:
-    """The drkit.yaml that ``lab up`` wrote works as it is: key, host key, address and passphrase fit the box."""
-    ran = site.run("points", "--config", str(lab["config"]), "--json", expect=10)
-    assert "does not exist" in ran.json()["error"]["message"].lower()
+    result = site.run("points", "--config", str(lab["config"]), "--json", expect=10)
+    assert "does not exist" in result.json()["error"]["message"].lower()
 
 
 @pytest.mark.parametrize("key", ["append_only_key", "full_access_key"])
 def test_no_shell(lab: Lab, key: str) -> None:
-    """Neither key gives a shell, a terminal, files over SFTP or a way through: whatever is asked for, Borg answers."""
     user = lab["box"]["accounts"][0]["user"]
     known_hosts, destination = lab["ssh"]["known_hosts"], f"{user}@{lab['box']['address']}"
     for command in ([], ["id"], ["sh", "-c", "id"], ["cat", "/etc/passwd"]):
-        ran = login(lab["box"][key], known_hosts, destination, *command, port=lab["box"]["port"])
-        assert "uid=" not in ran.out
-        assert "root:" not in ran.out
+        result = login(lab["box"][key], known_hosts, destination, *command, port=lab["box"]["port"])
+        assert "uid=" not in result.out
+        assert "root:" not in result.out
     options = ("-o", "ExitOnForwardFailure=yes", "-W", f"{lab['dns']['address']}:53")
-    ran = login(lab["box"][key], known_hosts, destination, port=lab["box"]["port"], options=options)
-    assert ran.status != 0
-    assert "forwarding" in ran.err or "prohibited" in ran.err
+    result = login(lab["box"][key], known_hosts, destination, port=lab["box"]["port"], options=options)
+    assert result.status != 0
+    assert "forwarding" in result.err or "prohibited" in result.err
     argv = ["sftp", "-F", "none", "-b", "-", "-i", lab["box"][key], "-o", f"UserKnownHostsFile={known_hosts}"]
     for port in (lab["box"]["port"], 22):
         alias = f"-oHostKeyAlias=[{lab['box']['address']}]:{lab['box']['port']}"
@@ -93,23 +89,21 @@ def test_no_shell(lab: Lab, key: str) -> None:
 
 
 def test_an_account_cannot_reach_another(lab: Lab, site: Site) -> None:
-    """A key of one sub-account opens nothing in the home of another."""
     url = f"{small_account(lab)[:-2]}home/{lab['box']['accounts'][0]['user']}/stolen"
-    done = borg(site, lab, "full_access_key", "init", "--encryption=none", url)
-    assert done.returncode != 0
-    assert "not within" in done.stderr.lower() or "not allowed" in done.stderr.lower()
+    result = borg(site, lab, "full_access_key", "init", "--encryption=none", url)
+    assert result.returncode != 0
+    assert "not within" in result.stderr.lower() or "not allowed" in result.stderr.lower()
 
 
 def test_what_the_append_only_key_deletes_is_not_gone(
     lab: Lab, site: Site, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """Whoever has the backup machine's key alone cannot free a byte; the full-access key can."""
     url, name = f"{lab['box']['url']}appended", "appended"
     bulk = tmp_path_factory.mktemp("bulk") / "bulk"
     bulk.write_bytes(bytes(range(256)) * 4096)
     assert borg(site, lab, "append_only_key", "init", "--encryption=repokey", url).returncode == 0
-    done = borg(site, lab, "append_only_key", "create", "--compression=none", f"{url}::one", str(bulk))
-    assert done.returncode == 0, done.stderr
+    result = borg(site, lab, "append_only_key", "create", "--compression=none", f"{url}::one", str(bulk))
+    assert result.returncode == 0, result.stderr
     before = stored(docker_engine, lab, name)
     assert borg(site, lab, "append_only_key", "delete", f"{url}::one").returncode == 0
     borg(site, lab, "append_only_key", "compact", url)
@@ -120,9 +114,8 @@ def test_what_the_append_only_key_deletes_is_not_gone(
 
 
 def test_the_quota_is_reached(lab: Lab, site: Site, database: Callable[..., str]) -> None:
-    """An account that is full ends the backup with 3 and says so, and nothing of it counts."""
     too_much = BULKY.replace("1, 3000", "1, 6000")
     site.write({"bulky": database(too_much)}, url=f"{small_account(lab)}full", vault=vault_of(lab))
-    ran = site.run("backup", "--json", expect=3)
-    assert "quota" in json.dumps(ran.json()).lower() or "room" in json.dumps(ran.json()).lower()
+    result = site.run("backup", "--json", expect=3)
+    assert "quota" in json.dumps(result.json()).lower() or "room" in json.dumps(result.json()).lower()
     assert site.points() == []

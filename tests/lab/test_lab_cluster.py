@@ -1,4 +1,4 @@
-"""The lab's cluster: pods that really run, on nodes that really reach each other."""
+"""The lab's cluster: running pods, networking between nodes, and DNS."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ for name in sys.argv[1:]:
 
 
 def pod(node: str) -> dict[str, Any]:
-    """A pod on that node, which serves its own files and can run Python."""
+    """Return a pod for ``node`` that serves its own files and can run Python."""
     volumes = [{"name": name, "hostPath": {"path": path}} for name, path in HOST_PATHS.items()]
     mounts = [{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in HOST_PATHS]
     return {
@@ -61,7 +61,7 @@ def pod(node: str) -> dict[str, Any]:
 
 @pytest.fixture
 def pods(lab: Lab) -> Iterator[list[str]]:
-    """A running pod on each node; the namespace is gone after the test."""
+    """Run one pod on each node, in a temporary namespace."""
     nodes = [node["name"] for node in lab["nodes"]]
     service = {
         "apiVersion": "v1",
@@ -71,8 +71,8 @@ def pods(lab: Lab) -> Iterator[list[str]]:
     }
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     items = [namespace, service, *(pod(node) for node in nodes)]
-    made = kubectl(lab, "apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
-    assert made.status == 0, made.err
+    result = kubectl(lab, "apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+    assert result.status == 0, result.err
     ready = kubectl(lab, "wait", "-n", NAMESPACE, "--for=condition=Ready", "pod", "--all", "--timeout=60s")
     assert ready.status == 0, kubectl(lab, "describe", "pods", "-n", NAMESPACE).out
     yield [f"on-{node}" for node in nodes]
@@ -80,41 +80,37 @@ def pods(lab: Lab) -> Iterator[list[str]]:
 
 
 def test_pods_reach_each_other_by_name_across_nodes(lab: Lab, pods: list[str]) -> None:
-    """A pod on each node fetches a file from every other one, under the name that the cluster's DNS gives it."""
 
-    def answered(name: str) -> list[str]:
-        asked = kubectl(lab, "exec", "-n", NAMESPACE, name, "--", "/usr/bin/python3", "-c", ASK, *pods)
-        return asked.out.split()
+    def fetch_hostnames(name: str) -> list[str]:
+        result = kubectl(lab, "exec", "-n", NAMESPACE, name, "--", "/usr/bin/python3", "-c", ASK, *pods)
+        return result.out.split()
 
-    # The DNS hears of a pod after it is ready, and who asked too early is told for half a minute that there is none.
-    until(lambda: all(answered(name) == pods for name in pods), 90, 2)
+    # DNS learns of a pod only after it is ready, and negative answers are cached for 30 s.
+    until(lambda: all(fetch_hostnames(name) == pods for name in pods), 90, 2)
 
 
 def test_pods_find_the_labs_members(lab: Lab, pods: list[str]) -> None:
-    """A pod resolves what stands beside the cluster, as a backup job in the cluster must."""
     box = f"box.{lab['dns']['zone']}"
-    ask = f"import socket; print(socket.gethostbyname({box!r}))"
-    asked = kubectl(lab, "exec", "-n", NAMESPACE, pods[0], "--", "/usr/bin/python3", "-c", ask)
-    assert asked.out.strip() == lab["box"]["address"], asked.err
+    script = f"import socket; print(socket.gethostbyname({box!r}))"
+    result = kubectl(lab, "exec", "-n", NAMESPACE, pods[0], "--", "/usr/bin/python3", "-c", script)
+    assert result.out.strip() == lab["box"]["address"], result.err
 
 
 def test_the_kubeconfig_works_from_this_machine(lab: Lab) -> None:
-    """The kubeconfig that ``status`` names reaches the API by the server's own address."""
     with open(lab["kubeconfig"], encoding="utf-8") as file:  # noqa: PTH123 - a path in a JSON document
         text = file.read()
     assert f"server: https://{lab['nodes'][0]['address']}:6443" in text
-    ran = kubectl(lab, "--kubeconfig=/dev/stdin", "get", "--raw=/readyz", stdin=text)
-    assert ran.out == "ok", ran.err
+    result = kubectl(lab, "--kubeconfig=/dev/stdin", "get", "--raw=/readyz", stdin=text)
+    assert result.out == "ok", result.err
 
 
 def test_a_node_whose_power_was_cut_is_ready_again(lab: Lab, pods: list[str], docker_engine: DockerClient) -> None:
-    """After a power cut a node runs its pods again, and they are reached by name as before."""
-    cut = docker_engine.containers.get(lab["nodes"][1]["container"])
-    cut.kill()
-    cut.start()
+    container = docker_engine.containers.get(lab["nodes"][1]["container"])
+    container.kill()
+    container.start()
 
-    def answered() -> bool:
-        asked = kubectl(lab, "exec", "-n", NAMESPACE, pods[1], "--", "/usr/bin/python3", "-c", ASK, *pods)
-        return asked.out.split() == pods
+    def reaches_all_pods() -> bool:
+        result = kubectl(lab, "exec", "-n", NAMESPACE, pods[1], "--", "/usr/bin/python3", "-c", ASK, *pods)
+        return result.out.split() == pods
 
-    until(answered)
+    until(reaches_all_pods)

@@ -1,4 +1,4 @@
-"""The suite for faults that a lab's own provider does: the power of its machines, its load balancer's targets."""
+"""The fault contract for the lab provider: node power and load balancer targets."""
 
 from __future__ import annotations
 
@@ -36,57 +36,54 @@ HIT = "agent-1"
 
 @pytest.fixture(autouse=True)
 def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Notes of these tests are nobody else's."""
+    """Keep revert notes in a private state directory."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.fixture(scope="module")
 def small(lab_user: LabUser) -> Iterator[dict[str, Any]]:
-    """A lab of its own: machines of the shared one keep their power."""
+    """Start a separate lab, so that the shared lab's nodes stay powered on."""
     name = f"{lab_user.prefix}-faults"
-    found: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
-    yield found
+    lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
+    yield lab
     lab_user.run("down", name=name)
 
 
 @pytest.fixture
 def topology(small: dict[str, Any], docker_engine: DockerClient) -> Topology:
-    """What it consists of."""
     return machines.lab_of(docker_engine, small["name"])
 
 
 @pytest.fixture
 def power(small: dict[str, Any], docker_engine: DockerClient) -> LabPower:
-    """Who has its power."""
     return LabPower(docker_engine, small["name"])
 
 
 @pytest.fixture
 def means(small: dict[str, Any], power: LabPower) -> Iterator[Means]:
-    """Watched by this machine."""
+    """Yield a fault context with a local watchdog."""
     with machine(small, HIT) as node:
         yield Means("20261122T024500Z-lab", small["name"], {HIT: node}, power=power, watchdog=LocalWatchdog())
 
 
 class InLab(FaultSuite):
-    """What a subclass has to say: ``kind`` and ``does``."""
+    """The base class for lab faults. Subclasses set ``kind`` and ``provider_method``."""
 
     kind: ClassVar[str]
     does: ClassVar[str]
 
     @pytest.fixture
     def make(self, means: Means) -> Make:
-        """The fault."""
         return lambda: find.make(Injection(self.kind, HIT, 0.0, 1.0), means)
 
     @pytest.fixture
     def remains(self) -> Callable[[], str]:
-        """Notes."""
-        return lambda: " ".join(each.name for each in notes.path_of("").parent.glob("*"))
+        """Return a function that lists leftover revert notes."""
+        return lambda: " ".join(path.name for path in notes.path_of("").parent.glob("*"))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The lab acknowledges, and does nothing."""
+        """Make the provider accept the request and do nothing."""
         monkeypatch.setattr(LabPower, self.does, lambda *_: None)
 
 
@@ -98,39 +95,37 @@ class TestPowerOff(InLab):
 
     @pytest.fixture
     def there(self, docker_engine: DockerClient, topology: Topology) -> There:
-        """By the engine."""
+        """Detect the fault through the Docker engine."""
 
-        def off() -> bool:
-            found = machines.find(docker_engine, topology, HIT)
-            return found is not None and found.status != RUNNING
+        def is_off() -> bool:
+            container = machines.find(docker_engine, topology, HIT)
+            return container is not None and container.status != RUNNING
 
-        return off
+        return is_off
 
 
 class TestDetach(InLab):
-    """``detach``: HAProxy has one server less."""
+    """``detach``: the node is removed from HAProxy."""
 
     kind = "detach"
     does = "detach"
 
     @pytest.fixture
     def there(self, docker_engine: DockerClient, topology: Topology) -> There:
-        """By its configuration."""
+        """Detect the fault in HAProxy's configuration."""
         balancer = docker_engine.containers.get(topology.the(Role.BALANCER).name)
         return lambda: HIT not in traffic.setting(balancer).targets
 
     def test_it_is_checked_again(self, make: Make, power: LabPower) -> None:
-        """After the undo the load balancer asks it as before."""
         fault = make()
         fault.arm(LONG)
         fault.inject()
         assert power.health({HIT}) == ()
         fault.undo()
-        until(lambda: {each.port for each in power.health({HIT})} == {80, 443})
+        until(lambda: {target.port for target in power.health({HIT})} == {80, 443})
 
 
 def test_a_reset_machine_has_started_anew(means: Means) -> None:
-    """A reset is confirmed by another start of the machine, and never before it."""
     fault = find.make(Injection("reset", HIT, 0.0, 1.0), means)
     assert fault.prepare().impossible == ""
     fault.arm(LONG)
@@ -142,12 +137,11 @@ def test_a_reset_machine_has_started_anew(means: Means) -> None:
 
 
 def test_a_lab_is_watched_from_here(means: Means, power: LabPower) -> None:
-    """No other host has this machine's Docker engine: that is said beforehand."""
+    """No other host can reach the local Docker engine."""
     note = notes.Note("a-note", means.cluster, "power-off", Recall("server-1"), HIT)
     assert "has to be local" in HostWatchdog(means.nodes[HIT]).lacks(note, power)
 
 
 def test_nothing_is_left_of_it(docker_engine: DockerClient, small: dict[str, Any], means: Means) -> None:
-    """After all of that every machine of the lab runs."""
     assert set(containers.states(docker_engine, small["name"]).values()) == {RUNNING}
     assert means.nodes[HIT].run(["true"], deadline=30).status == 0

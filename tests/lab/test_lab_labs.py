@@ -1,4 +1,4 @@
-"""Several labs, and runs of ``drkit lab`` that are cut short."""
+"""The lab lifecycle: several labs at once, power cuts, and interrupted runs of ``drkit lab``."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ Lab = dict[str, Any]
 
 
 def remains(engine: DockerClient, name: str) -> int:
-    """How many containers, networks and volumes carry the label of a lab."""
-    mine: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={name}"}
+    """Count the containers, networks and volumes of a lab."""
+    filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={name}"}
     return (
-        len(engine.containers.list(all=True, filters=mine))
-        + len(engine.networks.list(filters=mine))
-        + len(engine.volumes.list(filters=mine))
+        len(engine.containers.list(all=True, filters=filters))
+        + len(engine.networks.list(filters=filters))
+        + len(engine.volumes.list(filters=filters))
     )
 
 
 @pytest.fixture(scope="module")
 def single(lab_user: LabUser) -> Iterator[Lab]:
-    """One server whose cluster keeps its objects in an external PostgreSQL."""
+    """Start one server with an external PostgreSQL datastore."""
     name = f"{lab_user.prefix}-single"
     yield lab_user.run("up", "--agents", "0", "--datastore", "postgres", "--json", name=name).json()
     lab_user.run("down", name=name)
@@ -46,28 +46,25 @@ def single(lab_user: LabUser) -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def quorum(lab_user: LabUser) -> Iterator[Lab]:
-    """A lab of three servers, which carry the sample workload themselves."""
+    """Start three servers that run the sample workload without agents."""
     name = f"{lab_user.prefix}-quorum"
     yield lab_user.run("up", "--servers", "3", "--agents", "0", "--workload", "--json", name=name).json()
     lab_user.run("down", name=name)
 
 
 def test_three_servers_are_one_cluster(quorum: Lab) -> None:
-    """Each server of three runs the control plane and a member of etcd, and each answers for the whole cluster."""
     for server in ("server-1", "server-2", "server-3"):
-        listed = json.loads(kubectl(quorum, "get", "nodes", "-o", "json", server=server).out)["items"]
-        assert {node["metadata"]["name"] for node in listed} == {"server-1", "server-2", "server-3"}
-        assert all("node-role.kubernetes.io/etcd" in node["metadata"]["labels"] for node in listed)
+        listing = json.loads(kubectl(quorum, "get", "nodes", "-o", "json", server=server).out)["items"]
+        assert {node["metadata"]["name"] for node in listing} == {"server-1", "server-2", "server-3"}
+        assert all("node-role.kubernetes.io/etcd" in node["metadata"]["labels"] for node in listing)
 
 
 def test_three_servers_carry_the_workload(quorum: Lab) -> None:
-    """Without agents the sample workload runs on the servers, and is healthy."""
     assert quorum["workload"]["problems"] == []
     assert quorum["workload"]["healthy"] is True
 
 
 def test_two_labs_do_not_meet(single: Lab, quorum: Lab) -> None:
-    """A node of one lab reaches neither nodes nor names of another."""
     assert single["network"] != quorum["network"]
     other = quorum["nodes"][0]["address"]
     reach = f"timeout 3 bash -c 'exec 3<>/dev/tcp/{other}/22'"
@@ -77,7 +74,6 @@ def test_two_labs_do_not_meet(single: Lab, quorum: Lab) -> None:
 
 
 def test_a_power_cut_of_all_nodes_is_survived(quorum: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
-    """After all servers lost power at once they are a cluster again with all that was written, the workload healthy."""
     assert kubectl(quorum, "create", "configmap", "written", "--from-literal=before=cut").status == 0
     nodes = [docker_engine.containers.get(node["container"]) for node in quorum["nodes"]]
     for node in nodes:
@@ -88,8 +84,8 @@ def test_a_power_cut_of_all_nodes_is_survived(quorum: Lab, lab_user: LabUser, do
     until(lambda: kubectl(quorum, "get", "--raw=/readyz", server="server-3").out == "ok")
 
     def healthy() -> bool:
-        found = lab_user.run("status", "--json", name=quorum["name"]).json()["workload"]
-        return found is not None and found["healthy"] is True
+        status = lab_user.run("status", "--json", name=quorum["name"]).json()["workload"]
+        return status is not None and status["healthy"] is True
 
     until(healthy, 300, 2)
 
@@ -97,33 +93,30 @@ def test_a_power_cut_of_all_nodes_is_survived(quorum: Lab, lab_user: LabUser, do
 def test_up_waits_for_what_a_node_says_after_its_start(
     quorum: Lab, lab_user: LabUser, docker_engine: DockerClient
 ) -> None:
-    """A node whose power was cut counts once it was heard of again, though the cluster has not missed it meanwhile."""
-    cut = docker_engine.containers.get(
-        next(each["container"] for each in quorum["nodes"] if each["name"] == "server-3")
+    """The node may still be marked Ready from before the power cut."""
+    container = docker_engine.containers.get(
+        next(node["container"] for node in quorum["nodes"] if node["name"] == "server-3")
     )
-    cut.kill()
+    container.kill()
     again = lab_user.run("up", "--servers", "3", "--agents", "0", "--json", name=quorum["name"]).json()
     assert again["state"] == "up"
-    cut.reload()
-    heard = last_heard(kubectl(quorum, "get", "nodes", "-o", "json").out)["server-3"]
-    assert heard > datetime.fromisoformat(cut.attrs["State"]["StartedAt"]).timestamp()
+    container.reload()
+    heartbeat = last_heard(kubectl(quorum, "get", "nodes", "-o", "json").out)["server-3"]
+    assert heartbeat > datetime.fromisoformat(container.attrs["State"]["StartedAt"]).timestamp()
 
 
 def test_a_lab_of_another_shape_is_refused(quorum: Lab, lab_user: LabUser) -> None:
-    """``up`` does not change a lab into another one behind its user's back."""
-    ran = lab_user.run("up", "--servers", "1", name=quorum["name"], expect=14)
-    assert "3 servers" in ran.err
+    result = lab_user.run("up", "--servers", "1", name=quorum["name"], expect=14)
+    assert "3 servers" in result.err
 
 
 def test_an_absent_lab_is_said(single: Lab, lab_user: LabUser) -> None:
-    """Asked for a lab that is not there, ``status`` says so and names those that are; ``down`` has nothing to do."""
-    ran = lab_user.run("status", name=f"{lab_user.prefix}-none", expect=16)
-    assert single["name"] in ran.err
+    result = lab_user.run("status", name=f"{lab_user.prefix}-none", expect=16)
+    assert single["name"] in result.err
     assert lab_user.run("down", "--json", name=f"{lab_user.prefix}-none").json()["removed"] == 0
 
 
 def test_an_interrupted_up_leaves_nothing(single: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
-    """Ctrl-C while a new lab is being made removes what was made of it, and the exit code says so."""
     name = f"{lab_user.prefix}-interrupted"
     child = lab_user.start("up", "--agents", "0", name=name)
     until(lambda: containers.get(docker_engine, f"drkit-lab-{name}-server-1") is not None)
@@ -134,7 +127,6 @@ def test_an_interrupted_up_leaves_nothing(single: Lab, lab_user: LabUser, docker
 
 
 def test_a_killed_up_is_gone_on_with(single: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
-    """After ``kill -9`` the next ``up`` adopts what is there, a second one beside it waits, ``down`` clears all."""
     name = f"{lab_user.prefix}-killed"
     child = lab_user.start("up", "--agents", "0", "--datastore", "sqlite", name=name)
     until(lambda: containers.get(docker_engine, f"drkit-lab-{name}-box") is not None)
@@ -144,15 +136,15 @@ def test_a_killed_up_is_gone_on_with(single: Lab, lab_user: LabUser, docker_engi
     assert adopted is not None
 
     arguments = ("--agents", "0", "--datastore", "sqlite", "--json")
-    both = [ended(each) for each in [lab_user.start("up", *arguments, name=name) for _ in range(2)]]
-    assert [ran.status for ran in both] == [0, 0], both
+    both = [ended(process) for process in [lab_user.start("up", *arguments, name=name) for _ in range(2)]]
+    assert [result.status for result in both] == [0, 0], both
     assert "waiting for it" in both[0].err + both[1].err
-    made = both[0].json()
-    assert made["state"] == "up"
+    lab = both[0].json()
+    assert lab["state"] == "up"
     assert docker_engine.containers.get(f"drkit-lab-{name}-dns").id == adopted.id
-    assert kubectl(made, "get", "--raw=/readyz").out == "ok"
+    assert kubectl(lab, "get", "--raw=/readyz").out == "ok"
 
-    directory = Path(made["config"]).parent
+    directory = Path(lab["config"]).parent
     lab_user.run("down", name=name)
     assert remains(docker_engine, name) == 0
     assert not directory.exists()
@@ -160,6 +152,5 @@ def test_a_killed_up_is_gone_on_with(single: Lab, lab_user: LabUser, docker_engi
 
 
 def test_the_datastore_can_be_a_postgresql(single: Lab) -> None:
-    """A lab whose cluster keeps its objects in an external PostgreSQL comes up, and keeps them there."""
     assert single["database"]
     assert kubectl(single, "get", "nodes", "-o", "name").out.strip() == "node/server-1"

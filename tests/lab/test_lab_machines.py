@@ -1,4 +1,4 @@
-"""A restore's machines and traffic through Hetzner's API, whose stand-in makes containers, killed again and again."""
+"""Provisioning and cutover through the Hetzner API stand-in, with the restore killed repeatedly."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _SECONDS = 400.0
 
 @dataclass
 class Owner:
-    """Whoever restores the lab's cluster to new machines."""
+    """A user who restores the lab's cluster to new servers."""
 
     directory: Path
     lab: dict[str, Any]
@@ -51,16 +51,14 @@ class Owner:
 
     @property
     def site(self) -> str:
-        """The name that leads to the application."""
+        """The application's DNS name."""
         return f"shop.{self.topology.zone}"
 
     @property
     def config(self) -> Path:
-        """The configuration."""
         return self.directory / "drkit.yaml"
 
     def configure(self) -> None:
-        """Write it."""
         address = self.topology.the(Role.SERVER).address
         lines = [
             f"cluster: {{name: lab, servers: [{{name: server-1, address: {address}}}]}}",
@@ -73,7 +71,7 @@ class Owner:
         self.config.write_text("\n".join(lines))
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Begin, or go on."""
+        """Start or resume the restore."""
         return subprocess.Popen(
             [sys.executable, "-m", "tests.lab.machines_once", str(self.config), *arguments],
             env={
@@ -89,16 +87,14 @@ class Owner:
         )
 
     def journal(self) -> list[str]:
-        """The lines of its journal."""
-        found = sorted((self.directory / f"state/drkit/restores/{TARGET}").glob("*.jsonl"))
-        return found[-1].read_text(errors="replace").splitlines() if found else []
+        paths = sorted((self.directory / f"state/drkit/restores/{TARGET}").glob("*.jsonl"))
+        return paths[-1].read_text(errors="replace").splitlines() if paths else []
 
     def has(self, step: str, status: str = "started") -> bool:
-        """Whether the restore has come that far."""
         return any(f'"step": "{step}", "status": "{status}"' in line for line in self.journal())
 
     def kill_when(self, condition: Callable[[], object]) -> None:
-        """Begin, or go on, and kill -9 what does it when the condition holds."""
+        """Start or resume the restore, and send SIGKILL once the condition holds."""
         child = self.start()
         until(lambda: condition() or child.poll() is not None, _SECONDS)
         assert child.poll() is None, child.communicate()[1]
@@ -106,24 +102,23 @@ class Owner:
         child.communicate()
 
     def asked(self, method: str, path: str) -> bool:
-        """Whether the API was asked that."""
-        return any(each[0] == method and path in each[1] for each in self.api.asked)
+        return any(request[0] == method and path in request[1] for request in self.api.asked)
 
     def ended(self, child: subprocess.Popen[str] | None = None) -> tuple[int, str]:
-        """Go on to the end: status, and what it said."""
+        """Run the restore to completion and return its exit status and stderr."""
         child = child or self.start()
-        _, said = child.communicate(timeout=_SECONDS)
-        return child.returncode, said
+        _, output = child.communicate(timeout=_SECONDS)
+        return child.returncode, output
 
     def made(self, name: str) -> Container | None:
-        """The machine that was made for an old one of this name, once it runs."""
-        beginning = full_name(self.topology.spec.name, f"{name}-r")
-        return next((each for each in self.engine.containers.list() if str(each.name).startswith(beginning)), None)
+        """Return the running container that replaces the server ``name``, if any."""
+        prefix = full_name(self.topology.spec.name, f"{name}-r")
+        return next((container for container in self.engine.containers.list() if str(container.name).startswith(prefix)), None)
 
 
 @pytest.fixture
 def owner(lab_user: LabUser, docker_engine: DockerClient, tmp_path: Path) -> Iterator[Owner]:
-    """With a lab of their own, seen as a Hetzner project."""
+    """Yield an owner whose lab is served as a Hetzner project."""
     name = f"{lab_user.prefix}-machines"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
     topology = machines.lab_of(docker_engine, name)
@@ -131,25 +126,22 @@ def owner(lab_user: LabUser, docker_engine: DockerClient, tmp_path: Path) -> Ite
     now = traffic.answers(dns)
     traffic.answer(dns, type(now)({**now.records, f"shop.{topology.zone}": ["192.0.2.7"]}))
     with serving_lab(docker_engine, name, TOKEN, Heard()) as api:
-        made = Owner(tmp_path, lab, topology, docker_engine, api)
-        made.configure()
-        yield made
+        user = Owner(tmp_path, lab, topology, docker_engine, api)
+        user.configure()
+        yield user
     lab_user.run("down", name=name)
 
 
 def test_killed_in_every_action_it_ends_the_same(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After kill -9 in the middle of each action there are the machines once, traffic and names lead to them.
-
-    While the old cluster lives nothing is made; destroy leaves no trace.
-    """
+    """Nothing is created while the old cluster is alive, and destroy leaves no trace."""
     before = everything(owner.engine, owner.topology)
-    status, said = owner.ended()
+    status, output = owner.ended()
     assert status != 0
-    assert "the old cluster is not dead" in said
+    assert "the old cluster is not dead" in output
     assert everything(owner.engine, owner.topology) == before
-    old = [owner.engine.containers.get(each.name) for each in owner.topology.nodes]
-    for each in old:
-        each.kill()
+    old = [owner.engine.containers.get(node.name) for node in owner.topology.nodes]
+    for container in old:
+        container.kill()
     owner.kill_when(lambda: owner.has("network"))
     owner.kill_when(lambda: owner.asked("POST", "/servers"))
     owner.kill_when(lambda: owner.asked("PUT", "/servers/"))
@@ -157,52 +149,50 @@ def test_killed_in_every_action_it_ends_the_same(owner: Owner, monkeypatch: pyte
     assert resolved(owner.lab, owner.site) == "192.0.2.7"
     owner.kill_when(lambda: owner.has("balancer"))
     owner.kill_when(lambda: owner.has("dns"))
-    status, said = owner.ended()
-    assert status == 0, said
+    status, output = owner.ended()
+    assert status == 0, output
     see_that_it_is_whole(owner)
     monkeypatch.setenv("HCLOUD_ENDPOINT", owner.api.endpoint)
     monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
     restore = restore_of(owner)
     find.provider(load(owner.config), TARGET, Heard()).destroy(restore)
     owner.api.project.close()
-    for each in old:
-        machines.power_on(each)
+    for container in old:
+        machines.power_on(container)
     assert everything(owner.engine, owner.topology) == before
     assert resolved(owner.lab, owner.site) == "192.0.2.7"
 
 
 def test_a_machine_that_never_boots_is_named(owner: Owner) -> None:
-    """Within its bound it is waited for, while the other is made; then it is said which, and --resume waits again."""
-    for each in owner.topology.nodes:
-        owner.engine.containers.get(each.name).kill()
+    for node in owner.topology.nodes:
+        owner.engine.containers.get(node.name).kill()
     child = owner.start(BOOT_SECONDS)
     until(lambda: owner.made("server-1") or child.poll() is not None, _SECONDS)
     dead = owner.made("server-1")
     assert dead is not None, owner.ended(child)
-    dead.kill()  # the API goes on saying that it runs
-    status, said = owner.ended(child)
+    dead.kill()  # the API still reports the server as running
+    status, output = owner.ended(child)
     name = f"server-1-r{naming.short(restore_of(owner))}"
     assert status != 0
-    assert f"{name} is there, and did not let drkit in within {BOOT_SECONDS} s" in said
+    assert f"{name} exists, but SSH login did not succeed within {BOOT_SECONDS} s" in output
     assert owner.has("server agent-1", "done")
     machines.power_on(dead)
-    status, said = owner.ended()
-    assert status == 0, said
+    status, output = owner.ended()
+    assert status == 0, output
     see_that_it_is_whole(owner)
 
 
 def restore_of(owner: Owner) -> str:
-    """The restore's id."""
     return next((owner.directory / f"state/drkit/restores/{TARGET}").glob("*.jsonl")).stem
 
 
 def see_that_it_is_whole(owner: Owner) -> None:
-    """Each machine is there once, with one host key that the journal has; traffic and the name lead to the new ones."""
+    """Assert that each server exists once with its final host key, and that traffic and DNS have moved."""
     restore = restore_of(owner)
-    mine = [each for each in owner.api.project.things["servers"].values() if restore in each["labels"].values()]
+    servers = [server for server in owner.api.project.things["servers"].values() if restore in server["labels"].values()]
     suffix = f"-r{naming.short(restore)}"
-    assert sorted(each["name"] for each in mine) == [f"agent-1{suffix}", f"server-1{suffix}"]
-    assert all("drkit-first-key" not in each["labels"] for each in mine)
+    assert sorted(server["name"] for server in servers) == [f"agent-1{suffix}", f"server-1{suffix}"]
+    assert all("drkit-first-key" not in server["labels"] for server in servers)
     states = containers.states(owner.engine, owner.topology.spec.name)
     assert sum(suffix in name for name in states) == 2
     agent = machines.find(owner.engine, owner.topology, f"agent-1{suffix}")
@@ -213,4 +203,4 @@ def see_that_it_is_whole(owner: Owner) -> None:
     until(lambda: resolved(owner.lab, owner.site) == owner.lab["load_balancer"]["address"])
     report = (owner.directory / f"state/drkit/reports/{TARGET}/{restore}.txt").read_text()
     assert "192.0.2.7" in report
-    assert f"change by hand: shop.example.org A {owner.lab['load_balancer']['address']}" in report
+    assert f"update this DNS record manually: shop.example.org A {owner.lab['load_balancer']['address']}" in report

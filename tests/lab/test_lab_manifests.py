@@ -1,4 +1,4 @@
-"""The export of a real cluster's objects: whole, applicable, and with read-only rights."""
+"""Exports of a real cluster are complete, can be applied, and need only read permissions."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ _APPS = frozenset({"apps", "autoscaling", "batch", "policy"})
 
 @pytest.fixture(scope="module")
 def api(lab: dict[str, Any]) -> HttpApi:
-    """The lab's API, as its administrator."""
+    """Connect to the lab's API server as the administrator."""
     return connect(read_kubeconfig(Path(str(lab["kubeconfig"]))))
 
 
 class Place:
-    """What a test may make: a namespace, and names in the cluster that begin alike; all of it is removed after it."""
+    """A namespace and a name prefix that are reserved for one test."""
 
     def __init__(self, lab: dict[str, Any]) -> None:
         self.lab = lab
@@ -54,41 +54,38 @@ class Place:
         self.namespace = f"{self.prefix}-in"
 
     def apply(self, objects: list[Object], *options: str) -> None:
-        """Apply objects with kubectl."""
         self.kubectl(
             "apply", *options, "-f", "-", stdin=json.dumps({"kind": "List", "apiVersion": "v1", "items": objects})
         )
 
     def kubectl(self, *words: str, stdin: str | None = None) -> str:
-        """What kubectl says; it has to succeed."""
-        done = kubectl(self.lab, *words, stdin=stdin)
-        assert done.status == 0, done.err
-        return done.out
+        """Run a kubectl command that must succeed and return its output."""
+        result = kubectl(self.lab, *words, stdin=stdin)
+        assert result.status == 0, result.err
+        return result.out
 
     def files(self, exported: Exported) -> dict[str, bytes]:
-        """The files of what was made here."""
-        own = f"/namespaces/{self.namespace}/"
+        """Return the exported files that belong to this sandbox."""
+        namespace_path = f"/namespaces/{self.namespace}/"
         return {
             path: content
             for path, content in exported.files.items()
-            if path.startswith("objects/") and (own in path or ("/cluster/" in path and self.prefix in path))
+            if path.startswith("objects/") and (namespace_path in path or ("/cluster/" in path and self.prefix in path))
         }
 
     def clear(self, objects: list[Object]) -> None:
-        """Delete all of it and see that it is gone."""
-        own = [obj for obj in objects if "namespace" not in obj["metadata"]]  # the others go with their namespace
-        every = {"kind": "List", "apiVersion": "v1", "items": own}
-        self.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=json.dumps(every))
+        """Delete the objects and wait for their removal."""
+        top_level = [obj for obj in objects if "namespace" not in obj["metadata"]]  # the others go with their namespace
+        object_list = {"kind": "List", "apiVersion": "v1", "items": top_level}
+        self.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=json.dumps(object_list))
 
 
 @pytest.fixture
 def place(lab: dict[str, Any]) -> Place:
-    """A place of the test's own."""
     return Place(lab)
 
 
 def test_what_was_exported_can_be_applied_and_is_the_same_again(api: HttpApi, place: Place) -> None:
-    """Export, delete, restore, export: every file is equal, for objects of every built-in kind."""
     definition = every_kind.definition(place.prefix)
     objects = every_kind.objects(place.prefix, place.namespace)
     everything = [definition, *objects]
@@ -115,23 +112,23 @@ def _compare(first: dict[str, bytes], second: dict[str, bytes]) -> None:
 
 
 def _restore(api: HttpApi, exported: Exported, files: dict[str, bytes]) -> None:
-    """The objects of these files, as a restore applies them."""
-    wished = [
+    """Apply the objects in ``files`` as a restore does."""
+    selected = [
         (kind, obj)
         for kind, obj in exported.wished
         if paths.of_object(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
     ]
-    with gather(wished) as objects:
+    with gather(selected) as objects:
         apply(api, objects)
 
 
 def _lacking_kinds(exported: Exported, files: dict[str, bytes]) -> list[str]:
-    """The built-in kinds that could be in an export of these files and are not."""
-    there = {"/".join(path.split("/")[-3:-1]) for path in files}
+    """Return the exportable built-in kinds that ``files`` does not cover."""
+    present = {"/".join(path.split("/")[-3:-1]) for path in files}
     return [
         path
         for path, kind in exported.details["kinds"].items()
-        if path not in there
+        if path not in present
         and (kind["group"] in _APPS or kind["group"].endswith(_BUILT_IN[1]) or not kind["group"])
         and "create" in kind["verbs"]
         and (kind["group"], kind["plural"]) not in KINDS
@@ -143,7 +140,7 @@ def _rights() -> str:
 
 
 def _reader(lab: dict[str, Any], place: Place) -> HttpApi:
-    """The API as an account that has the rights in drkit/cluster/rbac.yaml alone."""
+    """Connect with only the permissions in drkit/cluster/rbac.yaml."""
     place.kubectl("apply", "-f", "-", stdin=_rights())
     token = place.kubectl("create", "token", "drkit-reader", "-n", "drkit").strip()
     access = read_kubeconfig(Path(str(lab["kubeconfig"])))
@@ -151,13 +148,12 @@ def _reader(lab: dict[str, Any], place: Place) -> HttpApi:
 
 
 def test_reading_rights_are_enough(lab: dict[str, Any], place: Place, api: HttpApi) -> None:
-    """An account that may read everything and nothing else exports everything, and may not change a thing."""
     try:
         reader = _reader(lab, place)
-        made = export(reader)
-        assert made.details["lacking"] == {}
-        assert made.details["kinds"].keys() == export(api).details["kinds"].keys()
-        assert {obj["kind"] for obj in made.raw} >= {"Secret", "Node", "ClusterRole", "Pod", "Lease"}
+        exported = export(reader)
+        assert exported.details["lacking"] == {}
+        assert exported.details["kinds"].keys() == export(api).details["kinds"].keys()
+        assert {obj["kind"] for obj in exported.raw} >= {"Secret", "Node", "ClusterRole", "Pod", "Lease"}
         changed = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "default"}}
         with pytest.raises(KubeRefused) as caught:
             reader.apply("/api/v1/namespaces/default/configmaps/a", changed, dry_run=True)
@@ -167,7 +163,6 @@ def test_reading_rights_are_enough(lab: dict[str, Any], place: Place, api: HttpA
 
 
 def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
-    """An aggregated API whose backend is down is named; a definition that serves nothing hides nothing else."""
     service: Object = {
         "apiVersion": "apiregistration.k8s.io/v1",
         "kind": "APIService",
@@ -187,10 +182,10 @@ def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
     try:
         place.apply([service, definition])
         until(lambda: f"{place.prefix}.example.com/v1" in api.discover().failed, every=0.5)
-        made = export(api)
-        assert list(made.details["lacking"]) == [f"{place.prefix}.example.com/v1"]
-        assert not [path for path in made.details["kinds"] if f"{place.prefix}-none" in path]
-        names = {obj["metadata"]["name"] for obj in made.raw}
+        exported = export(api)
+        assert list(exported.details["lacking"]) == [f"{place.prefix}.example.com/v1"]
+        assert not [path for path in exported.details["kinds"] if f"{place.prefix}-none" in path]
+        names = {obj["metadata"]["name"] for obj in exported.raw}
         assert {service["metadata"]["name"], definition["metadata"]["name"]} <= names
     finally:
         place.clear([service, definition])
@@ -198,7 +193,6 @@ def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
 
 
 def test_large_objects_and_odd_names_come_back(api: HttpApi, place: Place) -> None:
-    """Objects of a megabyte, and names with every character that Kubernetes allows, are exported and can be applied."""
     role: Object = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "rules": []}
     names = [f"{place.prefix}:a:B", f"{place.prefix}:A:b", f"{place.prefix}-{'x' * 230}", f"{place.prefix} a\\,;=@~#ä"]
     namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}
@@ -213,15 +207,15 @@ def test_large_objects_and_odd_names_come_back(api: HttpApi, place: Place) -> No
             large = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": place.namespace}}
             path = f"/api/v1/namespaces/{place.namespace}/configmaps/{name}"
             api.apply(path, {**large, "data": data}, dry_run=False)
-        made = export(api)
-        assert made.details["lacking"] == {}
-        ours = [
-            obj for kind, obj in made.wished if _is_ours(place, obj) and kind.plural in {"clusterroles", "configmaps"}
+        exported = export(api)
+        assert exported.details["lacking"] == {}
+        created = [
+            obj for kind, obj in exported.wished if _is_ours(place, obj) and kind.plural in {"clusterroles", "configmaps"}
         ]
-        assert sorted(obj["metadata"]["name"] for obj in ours if obj["kind"] == "ClusterRole") == sorted(names)
-        assert len([obj for obj in ours if len(str(obj)) > 1_000_000]) == 6
-        tried = rehearse(api, [(kind, obj) for kind, obj in made.wished if _is_ours(place, obj)])
-        assert (tried.refused, tried.untried) == ((), ())
+        assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
+        assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
+        dry_run = rehearse(api, [(kind, obj) for kind, obj in exported.wished if _is_ours(place, obj)])
+        assert (dry_run.refused, dry_run.untried) == ((), ())
     finally:
         place.clear([*odd, namespace])
 
@@ -232,18 +226,17 @@ def _is_ours(place: Place, obj: Object) -> bool:
 
 
 def test_a_cluster_would_take_back_its_own_objects(api: HttpApi) -> None:
-    """Nothing that a restore would apply is refused by the very server that it comes from."""
-    tried = rehearse(api, export(api).wished)
-    assert tried.refused == ()
-    assert tried.untried == ()
-    assert tried.taken > 100
+    dry_run = rehearse(api, export(api).wished)
+    assert dry_run.refused == ()
+    assert dry_run.untried == ()
+    assert dry_run.taken > 100
 
 
 _SAMPLE = frozenset({"docfast", "postgres"})
 
 
 def _copies(exported: Exported, place: Place) -> list[tuple[Resource, Object]]:
-    """The sample workload's objects, in the test's namespace and no larger than needed."""
+    """Return scaled-down copies of the sample workload's objects in the test's namespace."""
     copies: list[tuple[Resource, Object]] = []
     for kind, obj in exported.wished:
         metadata = obj["metadata"]
@@ -260,7 +253,6 @@ def _copies(exported: Exported, place: Place) -> list[tuple[Resource, Object]]:
 
 
 def test_the_sample_workload_comes_back(workload: dict[str, object], api: HttpApi, place: Place) -> None:
-    """Export, delete, restore, export: a database cluster with its passwords and an application are the same again."""
     everything: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}]
     copies = _copies(export(api), place)
     kinds = {kind.kind for kind, _ in copies}
@@ -272,7 +264,7 @@ def test_the_sample_workload_comes_back(workload: dict[str, object], api: HttpAp
 
     try:
         place.apply(everything)
-        for kind, obj in sorted(copies, key=lambda each: order.phase(each[0], each[1], order.Operators())):
+        for kind, obj in sorted(copies, key=lambda entry: order.phase(entry[0], entry[1], order.Operators())):
             api.apply(kind.object_path(place.namespace, obj["metadata"]["name"]), obj, dry_run=False)
         until(is_ready, seconds=200, every=1)
         before = export(api)

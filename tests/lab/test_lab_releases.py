@@ -61,9 +61,9 @@ def spec(mirror: Mirror, lab_user: LabUser, docker_engine: DockerClient) -> Iter
     """Return a lab of one node; remove it afterwards, with the node images that it caused."""
     repository = "drkit-lab/released-k3s-node"
     before = set(docker_engine.images.list(repository))
-    wanted = LabSpec(f"{lab_user.prefix}-releases", agents=0)
-    yield wanted
-    up.down(docker_engine, wanted.name, REPORTER)
+    lab_spec = LabSpec(f"{lab_user.prefix}-releases", agents=0)
+    yield lab_spec
+    up.down(docker_engine, lab_spec.name, REPORTER)
     for image in set(docker_engine.images.list(repository)) - before:
         image.remove(force=True)
 
@@ -158,10 +158,10 @@ def test_failing_k3s_is_replaced_by_the_stand_in(
 ) -> None:
     """The user gets k3s's own error and a working lab, and the next ``up`` does not try again."""
     serve_failing_program(mirror, releases.K3S, tmp_path)
-    ran = lab_user.run("up", "--agents", "0", "--json", name=spec.name)
-    assert "failed to find memory cgroup" in ran.err
-    assert "continuing with the stand-in" in ran.err
-    assert (ran.json()["state"], ran.json()["k3s"]["kind"]) == ("up", "stand-in")
+    result = lab_user.run("up", "--agents", "0", "--json", name=spec.name)
+    assert "failed to find memory cgroup" in result.err
+    assert "continuing with the stand-in" in result.err
+    assert (result.json()["state"], result.json()["k3s"]["kind"]) == ("up", "stand-in")
     mirror.requests.clear()
     lab_user.run("up", "--agents", "0", name=spec.name)
     assert mirror.requests == []
@@ -178,21 +178,21 @@ def test_lab_runs_and_keeps_the_releases(
     mirror.files.clear()
     lab = up.up(docker_engine, spec, REPORTER, workload=True)
 
-    found = status(docker_engine, spec.name)
-    assert found["workload"]["problems"] == []
+    lab_status = status(docker_engine, spec.name)
+    assert lab_status["workload"]["problems"] == []
     assert lab.spec.k3s_image == releases.K3S.reference(mirror.address)
-    assert ssh(found, "agent-1", "pgrep -f '/opt/k3s/bin/.*k3s [a]gent'").status == 0
-    running = kubectl(found, "get", "pods", "-A", "-o", "jsonpath={..image}").out
+    assert ssh(lab_status, "agent-1", "pgrep -f '/opt/k3s/bin/.*k3s [a]gent'").status == 0
+    running = kubectl(lab_status, "get", "pods", "-A", "-o", "jsonpath={..image}").out
     assert releases.CNPG.reference(mirror.address) in running
     assert releases.TRAEFIK.reference(mirror.address) in running
     assert "stand-in" not in running
 
     # A lab that has been ready holds data: it is not replaced when k3s fails later.
-    ssh(found, "agent-1", "chmod -x /usr/local/bin/k3s && systemctl stop k3s-agent")
+    ssh(lab_status, "agent-1", "chmod -x /usr/local/bin/k3s && systemctl stop k3s-agent")
     monkeypatch.setattr(join, "_READY_SECONDS", 0.0)
-    with pytest.raises(DrkitError, match="agent-1 Ready"):
+    with pytest.raises(DrkitError, match="agent-1 did not become Ready"):
         up.up(docker_engine, spec, REPORTER)
-    assert kubectl(found, "get", "namespace", "docfast").status == 0
+    assert kubectl(lab_status, "get", "namespace", "docfast").status == 0
 
     node_image = docker_engine.containers.get(lab.nodes[0].name).image
     for node in lab.nodes:

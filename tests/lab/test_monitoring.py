@@ -1,4 +1,4 @@
-"""What watches drkit, as it really is: a Pushgateway, Prometheus, and the schema by which Grafana reads a dashboard."""
+"""Monitoring against a real Pushgateway, a real Prometheus and Grafana's dashboard schema."""
 
 from __future__ import annotations
 
@@ -31,41 +31,39 @@ SCHEMA = Module(
     place=Path(__file__).parent / "modules",
 )
 ANY = ".*"
-"""What Grafana puts in place of the dashboard's variable where all clusters are chosen."""
+"""The value of the dashboard's variable when all clusters are selected."""
 
 
 @pytest.fixture
 def gateway(tmp_path: Path) -> Iterator[str]:
-    """A real one."""
     with pushgateway(tmp_path) as address:
         yield address
 
 
 def _kept(gateway: str) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    """What the gateway has of the one cluster, as ``values`` has it."""
+    """Return the gateway's samples for the cluster, by metric name and labels."""
     [group] = asked(f"{gateway}/api/v1/metrics")
     assert group["last_push_successful"]
     assert group["labels"] == {"job": "drkit", "cluster": "shop"}
-    found = {}
+    samples = {}
     for name, family in group.items():
         for metric in family["metrics"] if name.startswith("drkit_") else ():
             labels = {
                 key: value for key, value in metric["labels"].items() if key not in {"job", "cluster", "instance"}
             }
-            found[name, tuple(sorted(labels.items()))] = float(metric["value"])
-    return found
+            samples[name, tuple(sorted(labels.items()))] = float(metric["value"])
+    return samples
 
 
 def test_what_is_pushed_is_there_when_it_is_asked_for(site: Site, small: str, gateway: str) -> None:
-    """Every sample of the command is in the gateway, and those of a source that is no more go with the next push."""
     site.write({"first": small})
     site.run("backup")
     site.run("metrics", "--push", gateway)
-    kept = _kept(gateway)
+    pushed = _kept(gateway)
     printed = values(site.run("metrics").out, cluster="shop")
-    assert kept.keys() == printed.keys()
-    assert {key for key in kept if kept[key] != printed[key]} <= {("drkit_collected_timestamp_seconds", ())}
-    assert any(("source", "database/first") in labels for _, labels in kept)
+    assert pushed.keys() == printed.keys()
+    assert {key for key in pushed if pushed[key] != printed[key]} <= {("drkit_collected_timestamp_seconds", ())}
+    assert any(("source", "database/first") in labels for _, labels in pushed)
 
     site.write({"second": small})
     site.run("backup")
@@ -75,67 +73,63 @@ def test_what_is_pushed_is_there_when_it_is_asked_for(site: Site, small: str, ga
 
 
 def test_a_scheduler_publishes_after_each_job(site: Site, small: str, gateway: str) -> None:
-    """With one key in drkit.yaml the gateway and the text file know of a run as soon as it has ended."""
     site.write({"first": small}, vault=NIGHTLY, more=f"metrics: {{push: {gateway!r}, textfile: drkit.prom}}")
     off_for_days(site)
     file = site.path / "drkit.prom"
     with scheduler(site) as child:
         until(lambda: asked(f"{gateway}/api/v1/metrics"))
-        said = ended(child)
-    assert not [line for line in said if "metrics" in line["message"]]
+        logs = ended(child)
+    assert not [line for line in logs if "metrics" in line["message"]]
     succeeded = ("drkit_job_last_success_timestamp_seconds", (("job_name", BACKUP), ("kind", "backup")))
-    kept = _kept(gateway)
-    assert kept[succeeded] > 0
-    assert values(file.read_text(), cluster="shop").keys() == kept.keys()
+    pushed = _kept(gateway)
+    assert pushed[succeeded] > 0
+    assert values(file.read_text(), cluster="shop").keys() == pushed.keys()
 
 
 def test_a_gateway_that_is_away_fails_no_job(site: Site, small: str) -> None:
-    """The run ends with 0 and the text file is written; one line says why nothing was pushed, and `check` warns."""
     more = "metrics: {push: 'http://127.0.0.1:1', textfile: drkit.prom}"
     site.write({"first": small}, vault=NIGHTLY, more=more)
-    done = site.run("schedule", "once", BACKUP)
-    said = [json.loads(line) for line in done.err.splitlines()]
-    [told] = [line for line in said if "metrics" in line["message"]]
-    assert told["level"] == "warning"
-    assert "http://127.0.0.1:1 did not take" in told["message"]
+    result = site.run("schedule", "once", BACKUP)
+    logs = [json.loads(line) for line in result.err.splitlines()]
+    [warning] = [line for line in logs if "metrics" in line["message"]]
+    assert warning["level"] == "warning"
+    assert "http://127.0.0.1:1 did not accept" in warning["message"]
     assert "drkit_build_info" in (site.path / "drkit.prom").read_text()
-    checks = {each["name"]: each for each in site.run("check", "--json").json()["checks"]}
-    assert {name: each["status"] for name, each in checks.items() if name.startswith("metrics")} == {
+    checks = {check["name"]: check for check in site.run("check", "--json").json()["checks"]}
+    assert {name: check["status"] for name, check in checks.items() if name.startswith("metrics")} == {
         "metrics.push": "warning",
         "metrics.textfile": "ok",
     }
 
 
 def test_pods_push_beside_each_other(site: Site, small: str, gateway: str) -> None:
-    """What one job's pod told stays when another's pushes; `check` asks the gateway and changes nothing there."""
     for name, vaults in (("databases-postgres", "[databases]"), ("prune-drkit", "[]")):
         part = f"{{name: {name}, vaults: {vaults}}}"
         site.write({"first": small}, vault=NIGHTLY, more=f"metrics: {{push: {gateway!r}, part: {part}}}")
         site.run("schedule", "once", "prune" if name == "prune-drkit" else BACKUP)
-    found = {frozenset(group["labels"].items()): group for group in asked(f"{gateway}/api/v1/metrics")}
-    own = {("job", "drkit"), ("cluster", "shop")}
+    groups = {frozenset(group["labels"].items()): group for group in asked(f"{gateway}/api/v1/metrics")}
+    common = {("job", "drkit"), ("cluster", "shop")}
     expected = {"part": "databases-postgres"}, {"part": "prune-drkit"}, {"vault": "databases"}
-    assert found.keys() == {frozenset(own | set(labels.items())) for labels in expected}
-    assert "drkit_source_copies" in found[frozenset(own | {("vault", "databases")})]
-    checks = {each["name"]: each for each in site.run("check", "--json").json()["checks"]}
+    assert groups.keys() == {frozenset(common | set(labels.items())) for labels in expected}
+    assert "drkit_source_copies" in groups[frozenset(common | {("vault", "databases")})]
+    checks = {check["name"]: check for check in site.run("check", "--json").json()["checks"]}
     assert checks["metrics.push"]["status"] == "ok"
-    assert len(asked(f"{gateway}/api/v1/metrics")) == len(found)
+    assert len(asked(f"{gateway}/api/v1/metrics")) == len(groups)
 
 
 def test_every_panel_has_something_to_show(tmp_path: Path, gateway: str) -> None:
-    """Prometheus answers each query of the dashboard, out of what drkit pushes for a cluster that has seen a lot."""
     job = JobSeen("backup", "backup", failing=False, exit_code=0, succeeded="2026-03-01T12:01:00Z")
     exposition.push(standing(jobs=(job,), escrow=EscrowSeen("2026-03-01T12:00:00Z")), gateway)
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
-    queries = {(panel["title"], each["expr"]) for panel in panels for each in panel.get("targets", ())}
+    queries = {(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())}
     with prometheus(tmp_path, gateway) as address:
 
-        def answer(query: str) -> list[Any]:
-            found: list[Any] = asked(f"{address}/api/v1/query", query=query.replace("$cluster", ANY))["result"]
-            return found
+        def evaluate(query: str) -> list[Any]:
+            series: list[Any] = asked(f"{address}/api/v1/query", query=query.replace("$cluster", ANY))["result"]
+            return series
 
-        until(lambda: answer("drkit_build_info"), every=0.2)
-        assert [title for title, query in sorted(queries) if not answer(query)] == []
+        until(lambda: evaluate("drkit_build_info"), every=0.2)
+        assert [title for title, query in sorted(queries) if not evaluate(query)] == []
 
 
 @pytest.mark.skipif(build.find_go() is None, reason="no Go on this machine that is new enough")
@@ -149,7 +143,7 @@ def test_every_panel_has_something_to_show(tmp_path: Path, gateway: str) -> None
     ],
 )
 def test_the_dashboard_is_one_by_grafana_s_own_schema(right: str, wrong: str, said: str) -> None:
-    """Each field is known there and of its type, and none that is wanted is missing; one that is wrong is seen."""
+    """The corrupted variants show that the validator detects errors."""
     program = build.build(SCHEMA, lambda _: None)["dashboard"]
     text = DASHBOARD.read_text(encoding="utf-8").replace(right, wrong)
     read = subprocess.run([program], input=text, capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""Pods of the rendered CronJobs that come to harm in mid-backup, in a real cluster: the backups go on by themselves."""
+"""CronJob backups in a real cluster recover when their pod fails mid-backup."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ Lab = dict[str, Any]
 DATABASE_NAMESPACE, JOB, DATABASE = "postgres", "drkit-databases", "bulky"
 _PODS = "app.kubernetes.io/component=databases"
 _PATIENCE = 900
-"""Seconds for what takes one minute on an idle machine."""
-# New rows each time: what a repository has already is not sent again.
+"""A generous limit for operations that take one minute on an idle machine."""
+# The rows are random because Borg does not upload data that it already has.
 _FILL = """
 create table if not exists bulky (id int, content text);
 truncate bulky;
@@ -69,7 +69,7 @@ insert into bulky select g, (select string_agg(md5(random()::text || g || h), ''
 
 @dataclass(frozen=True)
 class Jobs:
-    """The databases' CronJob in the lab's cluster, suspended, and what its runs leave in the box."""
+    """The suspended database CronJob and its repository on the Storage Box."""
 
     lab: Lab
     config: str
@@ -77,69 +77,66 @@ class Jobs:
     manifest: str
 
     def points(self) -> dict[str, dict[str, Any]]:
-        """The recovery points by their ids."""
-        listed = json.loads(run(self.lab, "points", "list", "--json", config=self.config))["points"]
-        return {each["id"]: each for each in listed}
+        """Return the recovery points by id."""
+        listing = json.loads(run(self.lab, "points", "list", "--json", config=self.config))["points"]
+        return {point["id"]: point for point in listing}
 
     def begin(self) -> str:
-        """New data, and a Job that the CronJob controller has made with the next minute; its name."""
         psql(self.lab, f"\\c {DATABASE}\n{_FILL}")
         return self.next()
 
     def next(self) -> str:
-        """A Job more, which the CronJob controller makes."""
-        before = {each["metadata"]["name"] for each in items(self.lab, "jobs", NAMESPACE)}
+        """Let the CronJob controller create another Job and return its name."""
+        before = {job["metadata"]["name"] for job in items(self.lab, "jobs", NAMESPACE)}
         change(self.lab, JOB, NAMESPACE, schedule="* * * * *", suspend=False)
-        made: list[str] = []
+        new_jobs: list[str] = []
 
-        def there() -> bool:
-            made[:] = [name for each in items(self.lab, "jobs", NAMESPACE) if (name := _of_ours(each)) not in before]
-            return bool([name for name in made if name])
+        def has_new_job() -> bool:
+            new_jobs[:] = [name for job in items(self.lab, "jobs", NAMESPACE) if (name := _of_ours(job)) not in before]
+            return bool([name for name in new_jobs if name])
 
-        until(there, _PATIENCE, 1)
+        until(has_new_job, _PATIENCE, 1)
         change(self.lab, JOB, NAMESPACE, suspend=True)
-        return next(name for name in made if name)
+        return next(name for name in new_jobs if name)
 
     def pod(self, job: str) -> dict[str, Any]:
-        """The newest pod of a Job that is not being deleted."""
-        found: list[dict[str, Any]] = []
+        """Return the Job's newest pod that is not being deleted."""
+        pods: list[dict[str, Any]] = []
 
-        def there() -> bool:
-            found[:] = self._pods(job)  # the last one may be gone by the next look
-            return bool(found)
+        def has_pod() -> bool:
+            pods[:] = self._pods(job)  # saved because the pod may disappear before a second query
+            return bool(pods)
 
-        until(there, _PATIENCE, 1)
-        return found[-1]
+        until(has_pod, _PATIENCE, 1)
+        return pods[-1]
 
     def _pods(self, job: str) -> list[dict[str, Any]]:
-        found = items(self.lab, "pods", NAMESPACE, f"batch.kubernetes.io/job-name={job}")
-        living = [each for each in found if not each["metadata"].get("deletionTimestamp")]
-        return sorted(living, key=lambda each: str(each["metadata"]["creationTimestamp"]))
+        pods = items(self.lab, "pods", NAMESPACE, f"batch.kubernetes.io/job-name={job}")
+        active = [pod for pod in pods if not pod["metadata"].get("deletionTimestamp")]
+        return sorted(active, key=lambda pod: str(pod["metadata"]["creationTimestamp"]))
 
     def logs(self, job: str) -> str:
-        """What all pods of a Job have said that are there."""
-        said = kubectl(self.lab, "logs", "-n", NAMESPACE, "-l", f"batch.kubernetes.io/job-name={job}", "--tail=-1")
-        return said.out + said.err
+        result = kubectl(self.lab, "logs", "-n", NAMESPACE, "-l", f"batch.kubernetes.io/job-name={job}", "--tail=-1")
+        return result.out + result.err
 
     def completed(self, job: str, seconds: float = _PATIENCE) -> None:
-        """See a Job to its good end."""
         until(lambda: ended(self.lab, job, NAMESPACE), seconds, 1)
         assert ended(self.lab, job, NAMESPACE) == "Complete", self.logs(job)
 
 
 def _of_ours(job: dict[str, Any]) -> str:
     owners = job["metadata"].get("ownerReferences") or []
-    ours = any((each["kind"], each["name"]) == ("CronJob", JOB) for each in owners)
-    return str(job["metadata"]["name"]) if ours else ""
+    owned = any((owner["kind"], owner["name"]) == ("CronJob", JOB) for owner in owners)
+    return str(job["metadata"]["name"]) if owned else ""
 
 
 @pytest.fixture(scope="module")
 def ready(workload: Lab) -> Iterator[Lab]:
-    """The lab with drkit's image on its nodes, a repository, and an empty database more."""
+    """Prepare the lab with the drkit image, a repository and an additional empty database."""
     put_image(workload)
     psql(workload, f"drop database if exists {DATABASE};\ncreate database {DATABASE};\n")
     try:
-        run(workload, "backup", "databases")  # it makes the repository and the signing key: a pod only reads that one
+        run(workload, "backup", "databases")  # creates the repository and the signing key, which pods only read
         yield workload
     finally:
         psql(workload, f"drop database if exists {DATABASE} with (force);\n")
@@ -147,10 +144,10 @@ def ready(workload: Lab) -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def jobs(ready: Lab, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Jobs]:
-    """The databases' job, with what ``cronjobs:`` says for it, suspended."""
+    """Apply the suspended database CronJob, with the fixture parameter as its ``cronjobs`` settings."""
     directory = tmp_path_factory.mktemp("jobs")
-    three = [DATABASE, "docfast", "docfast_staging"]
-    tree = rendered(ready, directory, named=three, storage="256Mi", **request.param)
+    databases = [DATABASE, "docfast", "docfast_staging"]
+    tree = rendered(ready, directory, named=databases, storage="256Mi", **request.param)
     manifest = without_times(built(ready, tree, directory))
     box = HeldBox(ready["nodes"][0]["container"].removesuffix("server-1") + "box", "/home/u1-sub1/k3s-db")
     with applied(ready, manifest), applied(ready, yaml.safe_dump_all(secrets(ready, tree))):
@@ -158,40 +155,39 @@ def jobs(ready: Lab, tmp_path_factory: pytest.TempPathFactory, request: pytest.F
 
 
 BY_DEFAULT = pytest.mark.parametrize("jobs", [{}], indirect=True, ids=["claim"])
-"""What a run remembers is on a claim, which keeps the pods on one node."""
+"""The default: state is kept on a claim, which ties the pods to one node."""
 ROAMING = pytest.mark.parametrize("jobs", [{"roam": True}], indirect=True, ids=["roam"])
 
 
 @contextmanager
 def more_points(jobs: Jobs, points: int = 1) -> Iterator[None]:
-    """The body ends with so many recovery points more, all whole; nothing else is left: no archive, lock or dump."""
+    """Assert that the block adds ``points`` complete points and leaves no stray archive, lock or dump."""
     before = jobs.points()
     yield
     after = jobs.points()
     new = [point for name, point in after.items() if name not in before]
     assert len(new) == points
-    for each in new:
-        assert each["complete"]
-        assert f"database/postgres/main-db/{DATABASE}" in {source["name"] for source in each["sources"]}
-        run(jobs.lab, "verify", each["id"], config=jobs.config)
+    for point in new:
+        assert point["complete"]
+        assert f"database/postgres/main-db/{DATABASE}" in {source["name"] for source in point["sources"]}
+        run(jobs.lab, "verify", point["id"], config=jobs.config)
     assert not jobs.box.holder
     vault = vaults(load(Path(jobs.config)))["databases"]
-    stored = {parts.point for each in vault.archives() if (parts := names.parse(each.name))}
+    stored = {parts.point for archive in vault.archives() if (parts := names.parse(archive.name))}
     assert stored <= set(after)
     primary = state(jobs.lab, "main-db", DATABASE_NAMESPACE)["currentPrimary"]
-    asked = kubectl(jobs.lab, "exec", "-n", DATABASE_NAMESPACE, primary, "-c", "postgres", "--", "ps", "-eo", "comm")
-    assert asked.status == 0, asked.err
-    assert "pg_dump" not in asked.out.split()
+    result = kubectl(jobs.lab, "exec", "-n", DATABASE_NAMESPACE, primary, "-c", "postgres", "--", "ps", "-eo", "comm")
+    assert result.status == 0, result.err
+    assert "pg_dump" not in result.out.split()
 
 
 @ROAMING
 def test_the_node_of_a_job_dies_in_mid_backup(
     jobs: Jobs, docker_engine: DockerClient, record_testsuite_property: Record
 ) -> None:
-    """Another node ends the same Job with a whole point, and the next Job begins, while the first node stays dead."""
     lab = jobs.lab
     dead = _node_without_the_primary(lab)
-    machine = docker_engine.containers.get(next(each["container"] for each in lab["nodes"] if each["name"] == dead))
+    machine = docker_engine.containers.get(next(node["container"] for node in lab["nodes"] if node["name"] == dead))
     with more_points(jobs, 2):
         with _only_on(lab, dead):
             job = jobs.begin()
@@ -212,8 +208,8 @@ def test_the_node_of_a_job_dies_in_mid_backup(
 def _node_without_the_primary(lab: Lab) -> str:
     primary = get(lab, "pod", state(lab, "main-db", DATABASE_NAMESPACE)["currentPrimary"], DATABASE_NAMESPACE)
     assert primary is not None
-    agents = [str(each["name"]) for each in lab["nodes"] if each["role"] == "agent"]
-    return next(each for each in agents if each != _node(primary))
+    agents = [str(node["name"]) for node in lab["nodes"] if node["role"] == "agent"]
+    return next(agent for agent in agents if agent != _node(primary))
 
 
 def _node(pod: dict[str, Any]) -> str:
@@ -227,11 +223,10 @@ def _is_ready(lab: Lab, node: str) -> bool:
 
 @contextmanager
 def _only_on(lab: Lab, node: str) -> Iterator[None]:
-    """No other node takes pods for the body."""
-    others = [each["name"] for each in lab["nodes"] if each["name"] != node]
+    others = [entry["name"] for entry in lab["nodes"] if entry["name"] != node]
     try:
-        done = kubectl(lab, "cordon", *others)
-        assert done.status == 0, done.err
+        result = kubectl(lab, "cordon", *others)
+        assert result.status == 0, result.err
         yield
     finally:
         kubectl(lab, "uncordon", *others)
@@ -239,7 +234,6 @@ def _only_on(lab: Lab, node: str) -> Iterator[None]:
 
 @BY_DEFAULT
 def test_a_container_that_was_killed_in_mid_backup(jobs: Jobs) -> None:
-    """The Job's next pod clears what the dead one left, locks included, and seals a whole point."""
     with more_points(jobs):
         job = jobs.begin()
         with jobs.box.in_mid_write():
@@ -251,36 +245,34 @@ def test_a_container_that_was_killed_in_mid_backup(jobs: Jobs) -> None:
 
 
 def _phase(lab: Lab, pod: dict[str, Any]) -> str:
-    found = get(lab, "pod", pod["metadata"]["name"], NAMESPACE)
-    return "" if found is None else str(found["status"]["phase"])
+    current = get(lab, "pod", pod["metadata"]["name"], NAMESPACE)
+    return "" if current is None else str(current["status"]["phase"])
 
 
 @BY_DEFAULT
 def test_a_pod_that_is_evicted_in_mid_backup(jobs: Jobs) -> None:
-    """As by ``kubectl drain``: the Job's next pod seals a whole point."""
     with more_points(jobs):
         job = jobs.begin()
         with jobs.box.in_mid_write():
             evicted = jobs.pod(job)
-            meant = {"name": evicted["metadata"]["name"], "namespace": NAMESPACE}
-            eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": meant}
-            path = f"/api/v1/namespaces/{NAMESPACE}/pods/{meant['name']}/eviction"
-            done = kubectl(jobs.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
-            assert done.status == 0, done.err
+            metadata = {"name": evicted["metadata"]["name"], "namespace": NAMESPACE}
+            eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
+            path = f"/api/v1/namespaces/{NAMESPACE}/pods/{metadata['name']}/eviction"
+            result = kubectl(jobs.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
+            assert result.status == 0, result.err
             until(lambda: not _runs(jobs.lab, evicted), _PATIENCE, 1)
         jobs.completed(job)
-    assert jobs.pod(job)["metadata"]["name"] != meant["name"]
+    assert jobs.pod(job)["metadata"]["name"] != metadata["name"]
 
 
 @BY_DEFAULT
 def test_a_live_pod_keeps_its_locks(jobs: Jobs) -> None:
-    """Started by hand beside it, a second one waits, and says for whom; both end with whole points."""
     with more_points(jobs, 2):
         job = jobs.begin()
         with jobs.box.in_mid_write():
             second = f"{JOB}-second"
-            made = kubectl(jobs.lab, "create", "job", f"--from=cronjob/{JOB}", second, "-n", NAMESPACE)
-            assert made.status == 0, made.err
+            result = kubectl(jobs.lab, "create", "job", f"--from=cronjob/{JOB}", second, "-n", NAMESPACE)
+            assert result.status == 0, result.err
             until(lambda: "waiting for vault databases, which is in use by" in jobs.logs(second), _PATIENCE, 1)
         jobs.completed(job)
         jobs.completed(second)
@@ -288,60 +280,59 @@ def test_a_live_pod_keeps_its_locks(jobs: Jobs) -> None:
 
 @BY_DEFAULT
 def test_an_account_that_is_gone_in_mid_backup(jobs: Jobs) -> None:
-    """The pod says what to do, and seals nothing as whole; with the account there again the Job ends well."""
     before = jobs.points()
     job = jobs.begin()
     with jobs.box.in_mid_write():
         pod = jobs.pod(job)
         token = _in(jobs.lab, pod, "cat", "/var/run/secrets/kubernetes.io/serviceaccount/token")
         assert _answers(jobs.lab, token) != 401
-        done = kubectl(jobs.lab, "delete", "serviceaccount", JOB, "-n", NAMESPACE)
-        assert done.status == 0, done.err
+        result = kubectl(jobs.lab, "delete", "serviceaccount", JOB, "-n", NAMESPACE)
+        assert result.status == 0, result.err
         until(lambda: _answers(jobs.lab, token) == 401, _PATIENCE, 1)
     try:
         until(lambda: _phase(jobs.lab, pod) == "Failed", _PATIENCE, 1)
-        said = jobs.logs(job)
-        assert _exit_code(jobs.lab, pod) == 3, said
-        assert "401" in said
-        assert "ServiceAccount" in said
-        assert token not in said
+        output = jobs.logs(job)
+        assert _exit_code(jobs.lab, pod) == 3, output
+        assert "401" in output
+        assert "ServiceAccount" in output
+        assert token not in output
         assert not any(point["complete"] for name, point in jobs.points().items() if name not in before)
     finally:
-        accounts = [each for each in yaml.safe_load_all(jobs.manifest) if each["kind"] == "ServiceAccount"]
-        made = kubectl(jobs.lab, "apply", "--server-side", "-f", "-", stdin=yaml.safe_dump_all(accounts))
-        assert made.status == 0, made.err
+        accounts = [obj for obj in yaml.safe_load_all(jobs.manifest) if obj["kind"] == "ServiceAccount"]
+        recreated = kubectl(jobs.lab, "apply", "--server-side", "-f", "-", stdin=yaml.safe_dump_all(accounts))
+        assert recreated.status == 0, recreated.err
     jobs.completed(job)
     assert max(jobs.points().values(), key=lambda point: point["created"])["complete"]
 
 
 def _answers(lab: Lab, token: str) -> int:
-    """The status with which the API answers to whoever has this token."""
+    """Return the HTTP status of an API request with ``token``."""
     [cluster] = yaml.safe_load(Path(lab["kubeconfig"]).read_text())["clusters"]
     authority = base64.b64decode(cluster["cluster"]["certificate-authority-data"]).decode()
-    asked = urllib3.PoolManager(ca_cert_data=authority).request(
+    response = urllib3.PoolManager(ca_cert_data=authority).request(
         "GET", f"{cluster['cluster']['server']}/version", headers={"Authorization": f"Bearer {token}"}, timeout=30
     )
-    return int(asked.status)
+    return int(response.status)
 
 
 def _in(lab: Lab, pod: dict[str, Any], *argv: str) -> str:
-    done = kubectl(lab, "exec", "-n", NAMESPACE, pod["metadata"]["name"], "--", *argv)
-    assert done.status == 0, done.err
-    return done.out
+    result = kubectl(lab, "exec", "-n", NAMESPACE, pod["metadata"]["name"], "--", *argv)
+    assert result.status == 0, result.err
+    return result.out
 
 
 def _exit_code(lab: Lab, pod: dict[str, Any]) -> int:
-    found = get(lab, "pod", pod["metadata"]["name"], NAMESPACE)
-    assert found is not None
-    [container] = found["status"]["containerStatuses"]
+    current = get(lab, "pod", pod["metadata"]["name"], NAMESPACE)
+    assert current is not None
+    [container] = current["status"]["containerStatuses"]
     return int(container["state"]["terminated"]["exitCode"])
 
 
 def _runs(lab: Lab, pod: dict[str, Any]) -> bool:
-    """Whether a pod's container still does, whatever the API knows of it."""
+    """Return whether containerd still runs the pod's container, regardless of the API's view."""
     name = _container(pod)
-    listed = _runtime(lab, pod, "tasks", "ls")
-    return any(line.split()[0] == name and "RUNNING" in line for line in listed.splitlines())
+    listing = _runtime(lab, pod, "tasks", "ls")
+    return any(line.split()[0] == name and "RUNNING" in line for line in listing.splitlines())
 
 
 def _container(pod: dict[str, Any]) -> str:
@@ -350,12 +341,12 @@ def _container(pod: dict[str, Any]) -> str:
 
 
 def _runtime(lab: Lab, pod: dict[str, Any], *argv: str) -> str:
-    """What the runtime of a pod's node says."""
-    node = next(each["container"] for each in lab["nodes"] if each["name"] == _node(pod))
-    asked = ["docker", "exec", node, "k3s", "ctr", *argv]
-    return subprocess.run(asked, check=True, timeout=120, capture_output=True, text=True).stdout
+    """Run ``ctr`` on the pod's node and return its output."""
+    node = next(node["container"] for node in lab["nodes"] if node["name"] == _node(pod))
+    command = ["docker", "exec", node, "k3s", "ctr", *argv]
+    return subprocess.run(command, check=True, timeout=120, capture_output=True, text=True).stdout
 
 
 def _kill(lab: Lab, pod: dict[str, Any]) -> None:
-    """Kill all processes of a pod's container, at once and without a word."""
+    """Send SIGKILL to all processes in the pod's container."""
     _runtime(lab, pod, "tasks", "kill", "--all", "--signal", "SIGKILL", _container(pod))

@@ -1,4 +1,4 @@
-"""What a restore whose way was cut left at work in a server, met by the attempt after it, in both ways to a server."""
+"""How a resumed restore handles the database sessions that an interrupted attempt left behind."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 
 OURS, ANOTHERS = remains.application("20260102t030405z-aaaaaa"), remains.application("20260102t030405z-bbbbbb")
 HELD = "select pg_advisory_lock(x'64726B6974'::bigint)"
-"""As ``databases`` holds a database that it restores: ``drkit`` in ASCII."""
+"""The advisory lock that a restore takes on its database. The key is ``drkit`` in ASCII."""
 
 
 @dataclass(frozen=True)
 class Met:
-    """A database that is restored, its dump, and what is connected to it meanwhile.
+    """A dump, its target server, and the stale sessions on that server.
 
     Attributes:
-        server: makes the way to a database that sessions of this name go.
+        server: a factory that takes a database name and an application name.
     """
 
     server: Callable[[str, str], InPod | ByDsn]
@@ -46,39 +46,37 @@ class Met:
     stack: ExitStack
 
     def place(self, database: str) -> Place:
-        """Where this restore brings it."""
-        found = self.server(database, OURS)
-        return Place(Fixed(found) if isinstance(found, InPod) else found, self.entry)
+        server = self.server(database, OURS)
+        return Place(Fixed(server) if isinstance(server, InPod) else server, self.entry)
 
     def load(self, database: str) -> None:
-        """Take the step again, of which an attempt before this one is cut off."""
+        """Run the load step as if an earlier attempt had been interrupted."""
         origin = Origin(self.vault, None, Path("/nonexistent"), Quiet())
         databases.loading(self.place(database), origin, sessions=1, resumed=True)
 
     def left(self, database: str, application: str, *statements: str) -> OwnSession:
-        """A session that nobody ends, and in which something was begun."""
+        """Open a session, run the statements and leave it open."""
         session = self.stack.enter_context(closing(self.server(database, application).connect()))
-        for each in statements:
-            session.execute(each)
+        for statement in statements:
+            session.execute(statement)
         return session
 
 
 @pytest.fixture(params=["pod", "connection"])
 def met(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path, small: str) -> Iterator[Met]:
-    """A server that is reached inside its pod, or by a connection string."""
-    here = PodHere(postgres, lab_directory / "postgres")
+    """Yield a restore whose server is reached inside its pod or by connection string."""
+    pod = PodHere(postgres, lab_directory / "postgres")
 
     def server(database: str, application: str) -> InPod | ByDsn:
         if request.param == "pod":
-            return InPod(here, "space", "pod", database, application=application)
+            return InPod(pod, "space", "pod", database, application=application)
         return ByDsn(replace(postgres.dsn(database), application=application), None, (Path(postgres.bin_dir),))
 
     with ExitStack() as stack:
-        yield Met(server, *sealed(here, small), stack)
+        yield Met(server, *sealed(pod, small), stack)
 
 
 def test_a_load_that_was_cut_off_is_begun_again(met: Met, absent: Callable[..., str]) -> None:
-    """What this restore left in the database that is made anew is ended at once, and nothing of it stays."""
     name = absent()
     databases.create(met.place(name))
     old = met.left(aside.working_name(name), OURS, "begin", "create table public.half ()", "commit", HELD)
@@ -89,7 +87,6 @@ def test_a_load_that_was_cut_off_is_begun_again(met: Met, absent: Callable[..., 
 
 
 def test_a_load_in_place_that_was_cut_off_is_begun_again(met: Met, database: Callable[..., str]) -> None:
-    """What this restore left in a database that was there, in a transaction and with its lock, is undone."""
     name = database()
     met.left(name, OURS, HELD)
     met.left(name, OURS, "begin", "create table public.customer ()")
@@ -98,7 +95,6 @@ def test_a_load_in_place_that_was_cut_off_is_begun_again(met: Met, database: Cal
 
 
 def test_a_proof_that_was_cut_off_keeps_no_name_back(met: Met, absent: Callable[..., str]) -> None:
-    """Who still counts in a database for an attempt that is over does not keep it from getting its name."""
     name = absent()
     databases.create(met.place(name))
     met.load(name)
@@ -109,29 +105,28 @@ def test_a_proof_that_was_cut_off_keeps_no_name_back(met: Met, absent: Callable[
 
 
 def test_others_are_named_and_not_ended(met: Met, absent: Callable[..., str], database: Callable[..., str]) -> None:
-    """Who is of no attempt of this restore stays, is named, and after its end the restore goes on."""
-    name, there = absent(), database()
+    name, existing = absent(), database()
     databases.create(met.place(name))
-    working = aside.working_name(name)
+    staging = aside.working_name(name)
     pid = {
-        where: (session := met.left(where, ANOTHERS, HELD)).execute("select pg_backend_pid()").fetchone()
-        for where in (working, there)
+        target: (session := met.left(target, ANOTHERS, HELD)).execute("select pg_backend_pid()").fetchone()
+        for target in (staging, existing)
     }
-    for where, held in ((name, working), (there, there)):
+    for target, locked in ((name, staging), (existing, existing)):
         with pytest.raises(TargetNotEmpty, match="is being restored by another drkit") as refused:
-            met.load(where)
-        found = pid[held]
-        assert found is not None
-        assert f"in {held} are {found[0]} ({ANOTHERS})" in refused.value.hint
+            met.load(target)
+        row = pid[locked]
+        assert row is not None
+        assert f"in {locked} are {row[0]} ({ANOTHERS})" in refused.value.hint
     assert session.execute("select 1").fetchone() == (1,)
     met.stack.close()
-    for where in (name, there):
-        met.load(where)
-        databases.prove(met.place(where))
+    for target in (name, existing):
+        met.load(target)
+        databases.prove(met.place(target))
 
 
 def test_who_has_no_restores_name_ends_nobody(met: Met, database: Callable[..., str]) -> None:
-    """Sessions that are called as those of all of drkit's are may be of a backup."""
+    """A session with the plain application name ``drkit`` may belong to a backup."""
     name = database()
     other = met.left(name, "drkit")
     session = met.left(name, "drkit")

@@ -1,4 +1,4 @@
-"""The main job: backup, points, verify, restore, and what a user sees of them."""
+"""The main workflow from the user's side: backup, points, verify, restore and prune."""
 
 from __future__ import annotations
 
@@ -17,16 +17,15 @@ if TYPE_CHECKING:
 
 
 def test_backup_restores_into_a_database_that_is_not_there(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """A dropped database comes back with the rows, views and sequences that it had."""
-    there = absent()
-    site.write({"shop": small}, targets={"shop": there})
-    made = site.run("backup", "--json").json()
-    assert made["complete"] is True
+    target = absent()
+    site.write({"shop": small}, targets={"shop": target})
+    backup = site.run("backup", "--json").json()
+    assert backup["complete"] is True
     report = site.run("restore", "--to", "spare", "--only", "databases", "--json").json()
     assert report["proofs_equal"] is True
     assert report["rto_seconds"] > 0
     assert [step["status"] for step in report["steps"]] == ["done"] * 7
-    with site.connect(there) as connection:
+    with site.connect(target) as connection:
         assert connection.execute("select count(*), sum(amount) from purchase").fetchone() == (2000, 2001000)
         assert connection.execute("select count(*) from spent").fetchone() == (500,)
         assert connection.execute("select nextval('customer_id_seq')").fetchone() == (501,)
@@ -34,7 +33,6 @@ def test_backup_restores_into_a_database_that_is_not_there(site: Site, small: st
 
 
 def test_points_lists_what_was_sealed(site: Site, small: str) -> None:
-    """`points --json` has one entry a run, newest first, with the fields that scripts rely on."""
     site.write({"shop": small})
     site.run("backup")
     site.run("backup")
@@ -49,7 +47,6 @@ def test_points_lists_what_was_sealed(site: Site, small: str) -> None:
 
 
 def test_diff_shows_tables_rows_and_versions(site: Site, small: str) -> None:
-    """What changed between two runs reads as a history: tables that came and went, rows that were added."""
     site.write({"shop": small})
     site.run("backup")
     with site.connect(small) as connection:
@@ -63,7 +60,6 @@ def test_diff_shows_tables_rows_and_versions(site: Site, small: str) -> None:
 
 
 def test_deep_verification_is_noted_in_the_vault(site: Site, small: str) -> None:
-    """After `verify --deep` every machine that looks at the vault sees that the point was restored and compared."""
     site.write({"shop": small})
     site.run("backup")
     assert site.run("verify", "--deep", "--json").json()["verified"] is True
@@ -73,7 +69,6 @@ def test_deep_verification_is_noted_in_the_vault(site: Site, small: str) -> None
 
 
 def test_content_proofs_notice_a_changed_value(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """With `proofs: content` the checksums in the descriptor are those of a restored copy, row order aside."""
     site.write({"shop": small}, targets={"shop": absent()}, more="proofs: content")
     site.run("backup")
     tables = site.run("points", "show", "--json").json()["sources"][0]["details"]["proof"]["tables"]
@@ -83,9 +78,8 @@ def test_content_proofs_notice_a_changed_value(site: Site, small: str, absent: C
 
 
 def test_staging_dumps_in_parallel_and_leaves_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """With `staging` a directory dump goes through that directory, restores from it, and nothing stays there."""
-    there = absent()
-    site.write({"shop": small}, targets={"shop": there}, more="staging: staged")
+    target = absent()
+    site.write({"shop": small}, targets={"shop": target}, more="staging: staged")
     site.run("backup")
     site.run("verify", "--deep")
     assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["proofs_equal"] is True
@@ -93,7 +87,6 @@ def test_staging_dumps_in_parallel_and_leaves_nothing(site: Site, small: str, ab
 
 
 def test_restore_into_a_directory(site: Site, small: str) -> None:
-    """`restore --into DIR` writes whole files that PostgreSQL's own programs read, and overwrites none."""
     site.write({"shop": small})
     site.run("backup")
     site.run("restore", "--into", "out", "--only", "databases")
@@ -105,47 +98,44 @@ def test_restore_into_a_directory(site: Site, small: str) -> None:
 
 
 def test_restore_at_a_time_takes_the_newest_at_or_before_it(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """`--at` goes back to what was true then; before the first backup there is nothing."""
-    there = absent()
-    site.write({"shop": small}, targets={"shop": there})
+    target = absent()
+    site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
     first = site.points()[0]["created"]
     with site.connect(small) as connection:
         connection.execute("delete from purchase")
     site.run("backup")
     site.run("restore", "--to", "spare", "--at", first)
-    with site.connect(there) as connection:
+    with site.connect(target) as connection:
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
     site.run("restore", "--to", "spare", "--at", "2001-01-01", "--plan", expect=15)
 
 
 def test_plan_changes_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """`--plan` shows steps and the age of what they draw on, and makes no database."""
-    there = absent()
-    site.write({"shop": small}, targets={"shop": there})
+    target = absent()
+    site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
     actions = [step["action"] for step in plan["steps"]]
-    assert actions == ["roles", "create", "load", "analyze", "prove", "publish", "settings"]
+    assert actions == ["roles", "create", "load", "analyze", "verify", "rename-database", "settings"]
     assert plan["draws_on"][0]["age"] >= 0
     with site.connect("postgres") as server:
-        assert server.execute("select from pg_database where datname = %s", [there]).fetchone() is None
+        assert server.execute("select from pg_database where datname = %s", [target]).fetchone() is None
 
 
 def test_a_restore_leaves_its_report(site: Site, small: str, absent: Callable[..., str]) -> None:
-    """The report is kept as page, JSON and text, says where, holds no secret, and gives the next plan its estimates."""
-    there = absent()
-    site.write({"shop": small}, targets={"shop": there})
+    target = absent()
+    site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
-    ran = site.run("restore", "--to", "spare", "--json")
-    page = Path(ran.json()["report"])
-    assert f"report: {page}" in ran.err
-    assert "every proof is equal" in page.read_text()
+    result = site.run("restore", "--to", "spare", "--json")
+    page = Path(result.json()["report"])
+    assert f"report: {page}" in result.err
+    assert "all fingerprints match" in page.read_text()
     assert json.loads(page.with_suffix(".json").read_text())["restore"] == page.stem
-    assert page.with_suffix(".txt").read_text().splitlines()[-1].endswith("every proof is equal")
-    kept = list(page.parent.iterdir())
-    assert len(kept) == 3
-    assert all(file.stat().st_mode & 0o077 == 0 and site.postgres.password not in file.read_text() for file in kept)
+    assert page.with_suffix(".txt").read_text().splitlines()[-1].endswith("all fingerprints match")
+    reports = list(page.parent.iterdir())
+    assert len(reports) == 3
+    assert all(file.stat().st_mode & 0o077 == 0 and site.postgres.password not in file.read_text() for file in reports)
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
     assert plan["estimate"]["never_run"] == []
     assert plan["estimate"]["seconds"] > 0
@@ -154,37 +144,35 @@ def test_a_restore_leaves_its_report(site: Site, small: str, absent: Callable[..
 def test_missing_roles_are_made_and_existing_ones_left_alone(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    """A role that the target lacks comes back with its password and memberships; one that exists keeps its own."""
     script = """
         create role clerk login password 'clerk-secret'; create role staff; grant staff to clerk;
         create role keeper login connection limit 3;
         create table t (id int); alter table t owner to clerk; grant select on t to keeper;
     """
-    source, there = database(script), absent()
+    source, target = database(script), absent()
     try:
-        site.write({"shop": source}, targets={"shop": there})
+        site.write({"shop": source}, targets={"shop": target})
         site.run("backup")
         with site.connect("postgres") as server:
             server.execute(f'drop database "{source}"')
             server.execute("drop role clerk; drop role staff; alter role keeper connection limit 7")
         report = site.run("restore", "--to", "spare", "--only", "databases", "--json").json()
         assert sorted(report["roles_made"]) == ["clerk", "staff"]
-        with site.postgres.dsn(there, user="clerk", password="clerk-secret").connect() as connection:
+        with site.postgres.dsn(target, user="clerk", password="clerk-secret").connect() as connection:
             assert connection.execute("select count(*) from t").fetchone() == (0,)
             assert connection.execute("select pg_has_role('clerk', 'staff', 'member')").fetchone() == (True,)
         with site.connect("postgres") as server:
             assert server.execute("select rolconnlimit from pg_roles where rolname = 'keeper'").fetchone() == (7,)
     finally:
         with site.connect("postgres") as server:
-            server.execute(f'drop database if exists "{there}" with (force)')
+            server.execute(f'drop database if exists "{target}" with (force)')
             server.execute("drop role if exists clerk; drop role if exists staff; drop role if exists keeper")
 
 
 def test_over_ssh(site: Site, small: str, absent: Callable[..., str], box: LabBox) -> None:
-    """The same over SSH to a forced `borg serve`, with the vault's own key and known_hosts."""
-    there = absent()
+    target = absent()
     ssh = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
-    site.write({"shop": small}, targets={"shop": there}, url=box.url("db"), vault=ssh)
+    site.write({"shop": small}, targets={"shop": target}, url=box.url("db"), vault=ssh)
     site.run("check")
     site.run("backup")
     site.run("verify", "--deep")
@@ -192,7 +180,6 @@ def test_over_ssh(site: Site, small: str, absent: Callable[..., str], box: LabBo
 
 
 def test_prune_keeps_what_the_rules_say(site: Site, small: str) -> None:
-    """`prune` removes whole points, keeps the newest of the day and the newest verified, and frees the room."""
     site.write({"shop": small}, vault=", keep: {daily: 1, weekly: 0}")
     site.run("backup")
     site.run("verify", "latest")
@@ -210,8 +197,7 @@ def test_prune_keeps_what_the_rules_say(site: Site, small: str) -> None:
 def test_what_belongs_to_the_database_itself_comes_back(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    """Owner, privileges, settings, comment and limit of a database are those of the original, search paths included."""
-    source, there = database("create role lodger login; create table t (id int)"), absent()
+    source, target = database("create role lodger login; create table t (id int)"), absent()
     try:
         with site.connect(source) as connection:
             connection.execute(
@@ -223,26 +209,26 @@ def test_what_belongs_to_the_database_itself_comes_back(
                     alter role lodger in database {source} set work_mem = '7MB';
                     comment on database {source} is 'it''s a shop'"""
             )
-        site.write({"shop": source}, targets={"shop": there})
+        site.write({"shop": source}, targets={"shop": target})
         site.run("backup")
         site.run("verify", "--deep")
         assert site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["warnings"] == []
-        with site.connect(there) as connection:
+        with site.connect(target) as connection:
             connection.execute("reset all")
-            shown = connection.execute("select current_setting('search_path'), current_setting('timezone')").fetchone()
-            assert shown == ('"$user", public, "odd, name"', "Europe/Vienna")
+            settings = connection.execute("select current_setting('search_path'), current_setting('timezone')").fetchone()
+            assert settings == ('"$user", public, "odd, name"', "Europe/Vienna")
             row = connection.execute(
                 """select pg_get_userbyid(datdba), datconnlimit, shobj_description(oid, 'pg_database'),
                           has_database_privilege('public', oid, 'connect')
                      from pg_database where datname = current_database()"""
             ).fetchone()
             assert row == ("lodger", 17, "it's a shop", False)
-        with site.postgres.dsn(there, user="postgres").connect() as connection:
-            found = connection.execute("select setconfig from pg_db_role_setting where setrole <> 0").fetchall()
-            assert (["work_mem=7MB"],) in found
+        with site.postgres.dsn(target, user="postgres").connect() as connection:
+            rows = connection.execute("select setconfig from pg_db_role_setting where setrole <> 0").fetchall()
+            assert (["work_mem=7MB"],) in rows
     finally:
         with site.connect("postgres") as server:
-            for name in (source, there):
+            for name in (source, target):
                 server.execute(f"drop database if exists {name} with (force)")
             server.execute("drop role if exists lodger")
 
@@ -279,9 +265,8 @@ alter default privileges grant select on tables to public;
 def test_everything_that_a_database_has_comes_back(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    """Definitions, rights and rows are the same, dealt to several sessions or loaded in one transaction."""
-    rich, away, there = database(RICH), absent(), database()
-    for target in (away, there):
+    rich, missing, existing = database(RICH), absent(), database()
+    for target in (missing, existing):
         site.write({"rich": rich}, targets={"rich": target})
         site.run("backup")
         assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"] is True
@@ -299,11 +284,11 @@ def _definitions(site: Site, database: str) -> str:
 def _contents(site: Site, database: str) -> list[object]:
     tables = ("parent", "child", "parted_old", "parted_new", "wide", "counted")
     with site.connect(database) as connection:
-        found: list[object] = [
+        rows: list[object] = [
             connection.execute(f"select count(*), sum(hashtext(t::text)::int8) from {table} t").fetchone()
             for table in tables
         ]
-        found += connection.execute(
+        rows += connection.execute(
             "select loid, md5(string_agg(data, '' order by pageno)) from pg_largeobject group by loid order by loid"
         ).fetchall()
-        return [*found, connection.execute("select last_value from child_id_seq").fetchone()]
+        return [*rows, connection.execute("select last_value from child_id_seq").fetchone()]

@@ -1,6 +1,7 @@
-"""The runbooks' commands, given in the situations that their pages are about; the tests stand in the order of a story.
+"""Run each recovery runbook in the situation that it describes.
 
-One owner, one cluster: first it lives, then all of it is lost, and comes back in one way after the other.
+The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored in
+several ways.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ DATABASE = "postgres/main-db"
 
 @pytest.fixture(scope="module")
 def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Scene]:
-    """One server and one agent with the sample workload, seen as a Hetzner project; backed up twice."""
+    """Start a two-node lab with the workload, serve it as a Hetzner project, and back it up twice."""
     name = f"{lab_user.prefix}-runbooks"
     options = ("--servers", "1", "--agents", "1", "--workload", "--json")
     lab = lab_user.run("up", *options, name=name).json()
@@ -52,59 +53,54 @@ def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Scene]:
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert files_of(name).directory == files
-        made = Scene(lab_user, lab, machines.lab_of(docker_engine, name), docker_engine, api, files)
-        made.equip()
-        made.write(10)
-        made.backup()
-        made.well = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        made.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
-        made.backup()
-        yield made
+        runbook_lab = Scene(lab_user, lab, machines.lab_of(docker_engine, name), docker_engine, api, files)
+        runbook_lab.equip()
+        runbook_lab.write(10)
+        runbook_lab.backup()
+        runbook_lab.well = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
+        runbook_lab.backup()
+        yield runbook_lab
     lab_user.run("down", name=name)
 
 
 def follow(scene: Scene, page: str) -> list[str]:
-    """Give all commands of a page; what each block printed."""
+    """Run all commands of a runbook and return the output of each block."""
     return [done.out for done in scene.follow(page)]
 
 
 def test_an_object_is_gone(scene: Scene) -> None:
-    """It comes back as it was, and nothing else changes."""
     before = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     scene.kubectl("-n", "docfast", "delete", "configmap", "settings")
-    differences, written, _, shown = follow(scene, "deleted-object")
+    differences, written, _, manifest = follow(scene, "deleted-object")
     assert "later" in differences
     assert "recovered" in written
-    assert "name: settings" in shown
+    assert "name: settings" in manifest
     after = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     assert after["data"] == before["data"]
 
 
 def test_something_is_wanted_beside_what_lives(scene: Scene) -> None:
-    """Settings come back under another namespace, and the living ones stay as they are."""
     before = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
-    _, listed, _ = follow(scene, "beside-the-living")
-    assert "configmap/settings" in listed
+    _, listing, _ = follow(scene, "restore-to-namespace")
+    assert "configmap/settings" in listing
     after = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
 
 
 def test_a_restore_is_tried_while_all_is_well(scene: Scene) -> None:
-    """The application is there a second time, for so long, and the living one does not notice."""
-    _, listed, _ = follow(scene, "rehearse")
-    assert "deployment.apps/docfast" in listed
+    _, listing, _ = follow(scene, "rehearse")
+    assert "deployment.apps/docfast" in listing
     assert scene.serves()
 
 
 def test_all_is_there_and_nothing_answers(scene: Scene) -> None:
-    """From the pods to the ingress each command shows what a site leans on."""
-    pods, ways = follow(scene, "restored-and-silent")
+    pods, routes = follow(scene, "sites-down-after-restore")
     assert "docfast" in pods
-    assert scene.host in ways
+    assert scene.host in routes
 
 
 def test_a_database_is_damaged(scene: Scene) -> None:
-    """Its rows are back, the damaged one is kept beside it, and the application serves them."""
     primary = json.loads(scene.kubectl("-n", "postgres", "get", "clusters.postgresql.cnpg.io", "main-db", "-o", "json"))
     pod = primary["status"]["currentPrimary"]
     in_pod = ("-n", "postgres", "exec", pod, "-c", "postgres", "--", "psql", "-XqtA", "-d")
@@ -112,63 +108,58 @@ def test_a_database_is_damaged(scene: Scene) -> None:
     assert not scene.serves()
     follow(scene, "damaged-database")
     until(scene.serves, 60, 0.5)
-    listed = scene.kubectl(*in_pod, "postgres", "-c", "select datname from pg_database").split()
-    assert {"docfast", "docfast_damaged"} <= set(listed)
+    listing = scene.kubectl(*in_pod, "postgres", "-c", "select datname from pg_database").split()
+    assert {"docfast", "docfast_damaged"} <= set(listing)
 
 
 def test_the_target_is_not_empty(scene: Scene) -> None:
-    """A cluster that lives is not touched by a restore onto its own machines."""
     follow(scene, "target-not-empty")
     assert scene.serves()
 
 
 def test_the_old_cluster_is_alive(scene: Scene) -> None:
-    """A restore elsewhere is refused before anything is done, unless its owner vouches for the old one's death."""
     with scene.spare():
         follow(scene, "old-cluster-alive")
     assert scene.serves()
 
 
 def test_the_vault_does_not_open(scene: Scene) -> None:
-    """Where all is well, the commands that tell so tell so."""
     follow(scene, "vault-does-not-open")
 
 
 def test_the_machine_that_drkit_ran_on_is_gone(scene: Scene) -> None:
-    """With bundle and identity alone the points are there again."""
-    whole = scene.config.read_text()
+    original = scene.config.read_text()
     key = pyrage.x25519.Identity.generate()
     (scene.directory / "identity").write_text(f"{key}\n")
-    scene.config.write_text(f'{whole}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
+    scene.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
     exported = finish(scene.shell("drkit keys export --to escrow.age"))
     assert exported.status in {0, 3}, exported
-    assert "NOT IN IT: k3s-token" not in exported.out
+    assert "NOT INCLUDED: k3s-token" not in exported.out
     scene.config.unlink()
     try:
-        proven, _, points = follow(scene, "drkit-machine-lost")
-        assert "descriptor is whole and signed" in proven
+        checked, _, points = follow(scene, "drkit-machine-lost")
+        assert "descriptor is intact and signed" in checked
         assert scene.point in points
         assert Path("/dev/shm/escrow/keys/k3s-token").read_text().strip()
     finally:
-        scene.config.write_text(whole)
+        scene.config.write_text(original)
         shutil.rmtree("/dev/shm/escrow", ignore_errors=True)
 
 
 def test_the_point_is_incomplete(scene: Scene) -> None:
-    """A point of which a source failed is told by, and taken only where that is accepted."""
-    whole = scene.config.read_text()
+    original = scene.config.read_text()
     (scene.directory / "nowhere").write_text("postgresql://nobody@127.0.0.1:1/nothing\n")
-    scene.config.write_text(f"{whole}\ndatabases: [{{name: nothing, dsn: {{file: nowhere}}}}]\n")
+    scene.config.write_text(f"{original}\ndatabases: [{{name: nothing, dsn: {{file: nowhere}}}}]\n")
     scene.point = scene.backup(status=3)["id"]
-    scene.config.write_text(whole)
+    scene.config.write_text(original)
     refused = finish(scene.shell(f"drkit restore --to {TARGET} --point {scene.point} --plan"))
     assert refused.status == 16, refused
     follow(scene, "incomplete-point")
 
 
 def test_volumes_that_no_source_has(scene: Scene) -> None:
-    """They are named; what uses them is not started empty unasked. The whole of it is told at the end of the story."""
-    whole = scene.config.read_text()
+    """The last test in this file restores this backup."""
+    original = scene.config.read_text()
     claim = {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -198,53 +189,50 @@ def test_volumes_that_no_source_has(scene: Scene) -> None:
             "template": {"metadata": {"labels": labels}, "spec": pod},
         },
     }
-    for each in (claim, deployment):
-        scene.kubectl("apply", "-f", "-", stdin=json.dumps(each))
+    for obj in (claim, deployment):
+        scene.kubectl("apply", "-f", "-", stdin=json.dumps(obj))
     scene.kubectl("-n", "docfast", "rollout", "status", "deployment", "cache", "--timeout=120s")
-    # Vaults of its own: elsewhere in the story nothing is to be accepted.
-    lines = [line for line in whole.splitlines() if not line.startswith(("  cluster: {url", "  databases: {url"))]
+    # Use separate vaults, so that the other restores do not have to accept an empty volume.
+    lines = [line for line in original.splitlines() if not line.startswith(("  cluster: {url", "  databases: {url"))]
     vaults = [f"  {name}: {{url: with-{name}, passphrase: {{file: passphrase}}}}" for name in ("cluster", "databases")]
     lines[lines.index("vaults:") + 1 : lines.index("vaults:") + 1] = vaults
     (scene.directory / "with-volume.yaml").write_text("\n".join([*lines, ""]))
-    done = finish(scene.shell("drkit backup --config with-volume.yaml --json"))
-    assert done.status == 0, f"{done.out}\n{done.err}"
-    for each in (deployment, claim):
-        scene.kubectl("delete", "-f", "-", stdin=json.dumps(each))
+    result = finish(scene.shell("drkit backup --config with-volume.yaml --json"))
+    assert result.status == 0, f"{result.out}\n{result.err}"
+    for obj in (deployment, claim):
+        scene.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
 
 
 def test_every_server_is_lost(scene: Scene) -> None:
-    """The whole cluster comes back behind the same load balancer; and gives its names back where it has to."""
     scene.lose()
     before = scene.names()
     status, plan, done = follow(scene, "every-server-lost")
     assert "datastore" in status
     assert "server-1" in plan
-    assert "equal" in done
+    assert "all fingerprints match" in done
     until(scene.serves, 120, 1)
-    refused = finish(scene.shell(scene.blocks("names-back")[0].text))
+    refused = finish(scene.shell(scene.blocks("revert-cutover")[0].text))
     assert refused.status == 14, refused
     power_off(scene.api)
-    assert follow(scene, "names-back")
+    assert follow(scene, "revert-cutover")
     assert scene.names() == before
 
 
 def test_a_server_is_not_to_be_had_and_the_restore_is_cut_short(scene: Scene) -> None:
-    """One to an earlier time meets a limit; it goes on when that is gone, is killed, goes on again, and is whole."""
     scene.api.project.trouble.limits = {"servers": 1}
-    plan_of, at_that_time = scene.blocks("earlier-time")[1:]
+    plan_block, restore_block = scene.blocks("earlier-time")[1:]
     points = scene.give(scene.blocks("earlier-time")[0]).out
     assert scene.point in points
-    scene.give(plan_of)
-    stopped = finish(scene.shell(at_that_time.text))
+    scene.give(plan_block)
+    stopped = finish(scene.shell(restore_block.text))
     assert (stopped.status, "server limit exceeded" in stopped.err) == (1, True), stopped
     scene.api.project.trouble.limits = {}
-    scene.kill_in(scene.blocks("server-not-to-be-had")[0], f"postgres {DATABASE}")
-    follow(scene, "restore-cut-short")
+    scene.kill_in(scene.blocks("server-unavailable")[0], f"postgres {DATABASE}")
+    follow(scene, "restore-interrupted")
     until(scene.serves, 120, 1)
 
 
 def test_start_again(scene: Scene) -> None:
-    """What the restore made is gone, and nothing is in the way of the next one."""
     power_off(scene.api)
     removed, _ = follow(scene, "start-again")
     assert "server-1" in removed
@@ -252,7 +240,6 @@ def test_start_again(scene: Scene) -> None:
 
 
 def test_a_fresh_identity(scene: Scene) -> None:
-    """All objects and data come back in a cluster with keys of its own."""
     follow(scene, "fresh-identity")
     until(scene.serves, 120, 1)
     power_off(scene.api)
@@ -260,31 +247,28 @@ def test_a_fresh_identity(scene: Scene) -> None:
 
 
 def test_hosts_of_your_own(scene: Scene) -> None:
-    """The cluster comes back on hosts that nobody's API knows."""
-    with scene.spare() as found:
-        follow(scene, "hosts-of-your-own")
-        until(lambda: scene.serves(found[SPARES[1]]), 120, 1)
+    with scene.spare() as addresses:
+        follow(scene, "existing-servers")
+        until(lambda: scene.serves(addresses[SPARES[1]]), 120, 1)
 
 
 def test_a_private_cluster(scene: Scene) -> None:
-    """The same over one host, which every connection goes through."""
-    with scene.spare(through="bastion") as found:
+    with scene.spare(through="bastion") as addresses:
         follow(scene, "private-cluster")
-        until(lambda: scene.serves(found[SPARES[1]]), 120, 1)
+        until(lambda: scene.serves(addresses[SPARES[1]]), 120, 1)
         bastion = machines.find(scene.engine, scene.topology, "bastion")
         assert bastion is not None
-        _, seen = inside.run_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
-        assert "Accepted publickey for root" in seen
+        _, ssh_log = inside.run_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
+        assert "Accepted publickey for root" in ssh_log
 
 
 def test_what_uses_an_empty_volume_starts_where_that_is_accepted(scene: Scene) -> None:
-    """The page's commands, with the backup that has such a volume."""
-    whole = scene.config.read_text()
+    original = scene.config.read_text()
     shutil.copy(scene.directory / "with-volume.yaml", scene.config)
     refused = finish(scene.shell(f"drkit restore --to {TARGET}"))
     assert refused.status == 16, refused
     assert "docfast/cache" in refused.err
-    told, _ = follow(scene, "volumes-without-a-source")
-    assert "docfast/cache" in told
+    output, _ = follow(scene, "volumes-without-backup")
+    assert "docfast/cache" in output
     until(scene.serves, 120, 1)
-    scene.config.write_text(whole)
+    scene.config.write_text(original)

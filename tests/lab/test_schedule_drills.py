@@ -1,6 +1,6 @@
-"""The scheduler and the jobs that lose something on purpose, as real processes.
+"""Scheduled drills and rehearsals, run as real processes.
 
-Of the cluster there is its API alone, in memory, and for the rehearsal no engine that could run its containers.
+The cluster is only an in-memory API server, and the rehearsal has no Docker engine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ faults: [{fault: delete-pod, on: {pod: any, labels: {app: shop}}, lasts: 2s, opt
 
 
 def pod(uid: str) -> Object:
-    """The shop's."""
     owner = {"kind": "ReplicaSet", "name": "shop", "uid": "of-the-set", "controller": True}
     metadata = {"namespace": "shop", "name": "shop", "uid": uid, "labels": {"app": "shop"}, "ownerReferences": [owner]}
     status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
@@ -43,7 +42,6 @@ def pod(uid: str) -> Object:
 
 
 def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) -> None:
-    """The night's suite hurts the cluster and comes to a verdict; why a rehearsal could not be is told."""
     site.environment["DOCKER_HOST"] = "unix:///nowhere/docker.sock"
     with memory_api() as api, sink() as page:
         leases = resource("leases", "Lease", "coordination.k8s.io")
@@ -51,8 +49,8 @@ def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) ->
         api.add(NAMESPACES, {"metadata": {"name": "kube-system", "uid": "the-cluster"}})
         api.add(PODS, pod("first"))
         site.write({"shop": small}, more=JOBS)
-        reached = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
-        site.config.write_text(site.config.read_text().replace("{name: shop}", reached, 1))
+        cluster_config = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
+        site.config.write_text(site.config.read_text().replace("{name: shop}", cluster_config, 1))
         (site.path / "chaos").mkdir()
         (site.path / "chaos/shop-pod-deleted.yaml").write_text(SCENARIO % page.place)
         site.run("backup", "databases")
@@ -60,12 +58,12 @@ def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) ->
         off_for_days(site, DRILLS, REHEARSAL)
         with scheduler(site) as child:
             until(lambda: not api.objects[PODS.path], seconds=120)
-            page.status, asked = 503, len(page.sent)
-            until(lambda: len(page.sent) > asked + 3)
+            page.status, request_count = 503, len(page.sent)
+            until(lambda: len(page.sent) > request_count + 3)
             api.put(PODS, pod("second"))
             page.status = 200
             until(lambda: all(json.loads(record(site, job).read_text())["last"] for job in (DRILLS, REHEARSAL)), 120)
-            said = ended(child)
+            logs = ended(child)
     drill, rehearsal = (standing(site, job)["last"] for job in (DRILLS, REHEARSAL))
     [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
     verdict = json.loads(file.read_text())
@@ -75,5 +73,5 @@ def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) ->
     assert verdict["series"][0]["failed"] >= 3
     assert rehearsal["exit_code"] == 16
     assert "Docker" in rehearsal["summary"]
-    told = {line["job"]: line["event"]["change"] for line in said if "event" in line}
-    assert told[REHEARSAL] == "failure"
+    changes = {line["job"]: line["event"]["change"] for line in logs if "event" in line}
+    assert changes[REHEARSAL] == "failure"

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.lab
 
 
-# In a mount namespace of the command's own, so that nobody else misses them.
+# These run in a private mount namespace, so other processes still see the programs.
 _HIDING = {
     "server programs": "for program in /usr/lib/postgresql/*/bin/initdb; do mount --bind /dev/null $program; done",
     "all programs": "mount -t tmpfs none /usr/lib/postgresql",
@@ -30,7 +30,7 @@ _HIDING = {
 
 
 def _hide(site: Site, what: str, more: str = "") -> None:
-    """From now on the site's command does not find PostgreSQL's programs."""
+    """Hide PostgreSQL's programs from the site's subsequent commands."""
     if os.geteuid() != 0 or not Path("/usr/lib/postgresql").is_dir():
         pytest.skip("hiding this machine's PostgreSQL needs root, and Debian's directories")
     site.wrapper = ("unshare", "--mount", "sh", "-ec", f'{_HIDING[what]}{more}; exec "$@"', "sh")
@@ -38,7 +38,7 @@ def _hide(site: Site, what: str, more: str = "") -> None:
 
 @pytest.fixture
 def bare(site: Site, lab_directory: Path) -> Site:
-    """A site whose temporary directory is its own, with a path that is short enough for a socket."""
+    """Return a site with a private temporary directory whose path is short enough for a socket."""
     temporary = lab_directory / "t"
     temporary.mkdir(exist_ok=True)
     site.environment["TMPDIR"] = str(temporary)
@@ -46,7 +46,7 @@ def bare(site: Site, lab_directory: Path) -> Site:
 
 
 def _containers(pid: int) -> str:
-    """The scratch containers of one drkit."""
+    """Return the ids of the scratch containers of one drkit process."""
     owner = f"{Path('/proc/self/ns/pid').stat().st_ino}.{pid}"
     return docker("ps", "--all", "--quiet", "--filter", f"label={container.LABEL}={owner}").stdout
 
@@ -58,16 +58,15 @@ def _left(site: Site) -> list[str]:
 @pytest.mark.parametrize("staged", [False, True], ids=["custom format", "directory format"])
 @pytest.mark.parametrize("hidden", _HIDING)
 def test_passes_in_a_container(bare: Site, small: str, scratch_image: str, hidden: str, staged: bool) -> None:
-    """Without local server programs the restore is tried in a container, with its own clients."""
     staging = f"staging: {bare.environment['TMPDIR']}\n" if staged else ""
     bare.write({"shop": small}, more=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
     _hide(bare, hidden)
     child = bare.start("verify", "--deep", "--json")
-    ran = finish(child)
-    assert ran.status == 0, ran
-    assert ran.json()["verified"] is True
-    assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in ran.err
+    result = finish(child)
+    assert result.status == 0, result
+    assert result.json()["verified"] is True
+    assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in result.err
     assert bare.points()[0]["verified"]["level"] == "restored"
     assert _containers(child.pid) == ""
     assert _left(bare) == []
@@ -78,15 +77,14 @@ def test_passes_in_a_container(bare: Site, small: str, scratch_image: str, hidde
 def test_interrupted(
     bare: Site, database: Callable[..., str], scratch_image: str, number: signal.Signals, moment: str
 ) -> None:
-    """After Ctrl-C or SIGTERM, while the container is made or used, it is gone when the command ends, with exit 130."""
     bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
     _hide(bare, "server programs")
     child = bare.start("verify", "--deep")
     until(lambda: _reached(child.pid, moment, _so_far(child)) or child.poll() is not None)
     child.send_signal(number)
-    ran = finish(child)
-    assert ran.status == 130, ran
+    result = finish(child)
+    assert result.status == 130, result
     assert _containers(child.pid) == ""
     assert _left(bare) == []
 
@@ -96,7 +94,6 @@ def _reached(pid: int, moment: str, said: str) -> bool:
 
 
 def test_killed(bare: Site, database: Callable[..., str], scratch_image: str) -> None:
-    """After kill -9 the container ends and goes by itself, and the next run removes the directory that was left."""
     bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
     _hide(bare, "server programs")
@@ -111,26 +108,25 @@ def test_killed(bare: Site, database: Callable[..., str], scratch_image: str) ->
 
 _NO_DOCKER = '; for program in $(which -a docker); do mount --bind /dev/null "$program"; done'
 _MISSING = {
-    "docker command": (_NO_DOCKER, {}, "there is no docker command"),
-    "engine": ("", {"DOCKER_HOST": "unix:///nowhere"}, "no Docker engine answers"),
+    "docker command": (_NO_DOCKER, {}, "the docker command was not found"),
+    "engine": ("", {"DOCKER_HOST": "unix:///nowhere"}, "the Docker engine is unreachable"),
     "image": ("", {}, "the image 127.0.0.1:1/absent:"),
 }
 
 
 @pytest.mark.parametrize("missing", _MISSING)
 def test_what_is_missing_is_named(bare: Site, small: str, missing: str) -> None:
-    """Where neither programs nor a container can be had, exit 16 says which server is needed and what is not there."""
-    hiding, environment, named = _MISSING[missing]
+    script, environment, reason = _MISSING[missing]
     if missing == "image":
         need_engine()
     bare.write({"shop": small}, more="postgresql:\n  scratch_image: 127.0.0.1:1/absent:{major}")
     bare.run("backup")
-    _hide(bare, "all programs", hiding)
+    _hide(bare, "all programs", script)
     bare.environment |= environment
-    ran = bare.run("verify", "--deep", expect=16)
+    result = bare.run("verify", "--deep", expect=16)
     major = bare.postgres.major
     assert (
-        f"a scratch PostgreSQL {major} is needed: its server programs are not here or have no sandbox, and {named}"
-        in ran.err
+        f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}"
+        in result.err
     )
-    assert f"postgresql-{major}" in ran.err
+    assert f"postgresql-{major}" in result.err

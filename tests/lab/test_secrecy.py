@@ -1,4 +1,4 @@
-"""No secret ever: a full run, with secrets wherever drkit takes one, and everything that it wrote is searched."""
+"""Run the main commands with every kind of secret, and search everything they write for leaks."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ TOKEN_FILE = "var/lib/rancher/k3s/server/token"
 
 
 def secret(what: str) -> str:
-    """One that nothing else holds, with characters that addresses, shells and JSON quote."""
+    """Return a unique secret with characters that URLs, shells and JSON have to quote."""
     return f"{what}/{secrets.token_hex(8)} @\"ü'%+:"
 
 
 @dataclass(frozen=True)
 class ServerFiles:
-    """The files of a server, as they would come from one: k3s's token."""
+    """A fake server-files source that contains only the k3s token."""
 
     token: str
     name: str = "server-files/server-1"
@@ -61,18 +61,17 @@ class ServerFiles:
     file_name: str = "server-files.tar"
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        """The archive."""
-        packed, passed = io.BytesIO(), io.BytesIO()
+        packed, repacked = io.BytesIO(), io.BytesIO()
         writer = Writer(packed.write)
         writer.add(Entry(TOKEN_FILE), f"{self.token}\n".encode())
         writer.close()
         packed.seek(0)
-        listed = files.repack(packed, passed.write)
-        return MemoryStream(passed.getvalue(), {"node": "server-1", "files": listed})
+        listing = files.repack(packed, repacked.write)
+        return MemoryStream(repacked.getvalue(), {"node": "server-1", "files": listing})
 
 
 class Owner:
-    """Somebody with a secret of each kind, and the site, box, database and services that take them."""
+    """A user with one secret of each kind, and the site and services that use them."""
 
     def __init__(
         self, site: Site, box: LabBox, people: Sink, api: hetzner.Api, cluster: MemoryApi, elsewhere: Path
@@ -116,12 +115,12 @@ class Owner:
 
     @property
     def by_nature(self) -> list[Path]:
-        """The files that are secrets, and hold nothing else."""
+        """The files that are meant to contain a secret."""
         names = ("kubeconfig", "passphrase", "from.dsn", "to.dsn", "signing.key", "server_key")
-        return [*(self.site.path / each for each in names), self.box.key, self.box.directory / "host_key"]
+        return [*(self.site.path / name for name in names), self.box.key, self.box.directory / "host_key"]
 
     def write(self, database: str, target: str, user: str) -> None:
-        """Write the configuration and what it names."""
+        """Write the configuration and the files that it references."""
         self.passphrase(self.secrets["the passphrase"])
         self.database(database, user, self.secrets["the database's password"])
         address = self.site.postgres.address(target, user=user, password=self.secrets["the database's password"])
@@ -149,21 +148,18 @@ class Owner:
         self.site.config.write_text("\n".join(lines))
 
     def application(self, value: str) -> None:
-        """Put it into the cluster's Secret."""
-        held = {"DATABASE_URL": base64.b64encode(value.encode()).decode()}
+        data = {"DATABASE_URL": base64.b64encode(value.encode()).decode()}
         metadata = {"namespace": "shop", "name": "shop"}
-        self.cluster.put(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": held})
+        self.cluster.put(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
 
     def passphrase(self, value: str) -> None:
-        """Say another one."""
         (self.site.path / "passphrase").write_text(f"{value}\n")
 
     def database(self, database: str, user: str, password: str) -> None:
-        """Say how it is reached."""
         (self.site.path / "from.dsn").write_text(self.site.postgres.address(database, user=user, password=password))
 
     def every_secret(self) -> dict[str, str]:
-        """Those that were made meanwhile too: of keys, a line that is long enough to be nobody else's."""
+        """Return all secrets, including one distinctive line of each generated private key."""
         private = {
             "the box's key": self.box.key.read_text().splitlines()[-3],
             "the signing key": (self.site.path / "signing.key").read_text().splitlines()[1],
@@ -173,7 +169,7 @@ class Owner:
 
 @pytest.fixture
 def user(postgres: LabPostgres) -> Iterator[str]:
-    """An administrator of the server with a name of its own; the password comes later."""
+    """Create a superuser with a unique name. The test sets its password."""
     name = f"keeper_{secrets.token_hex(4)}"
     with postgres.dsn("postgres").connect() as server:
         server.execute(sql.SQL("create role {} superuser login").format(sql.Identifier(name)))
@@ -184,45 +180,43 @@ def user(postgres: LabPostgres) -> Iterator[str]:
 
 @pytest.fixture
 def owner(postgres: LabPostgres, lab_directory: Path, box: LabBox) -> Iterator[Owner]:
-    """One whose site is where a server without rights can work: deep verification starts one."""
+    """Yield an owner whose site is accessible to the unprivileged server of a deep verification."""
     home = Path(tempfile.mkdtemp(prefix="secrecy-", dir=lab_directory))
     home.chmod(0o755)
-    for each in ("site", "site/tmp", "elsewhere"):
-        (home / each).mkdir()
+    for directory in ("site", "site/tmp", "elsewhere"):
+        (home / directory).mkdir()
     site = Site(home / "site", postgres)
     site.environment["TMPDIR"] = str(site.path / "tmp")
-    with sink() as people, hetzner.serving({"servers": [], "ssh_keys": []}) as api, memory_api() as cluster:
-        yield Owner(site, box, people, api, cluster, home / "elsewhere")
+    with sink() as receiver, hetzner.serving({"servers": [], "ssh_keys": []}) as api, memory_api() as cluster:
+        yield Owner(site, box, receiver, api, cluster, home / "elsewhere")
     shutil.rmtree(home, ignore_errors=True)
 
 
-@pytest.mark.timeout(1800)  # thirty commands, watched
+@pytest.mark.timeout(1800)  # about thirty monitored commands
 @pytest.mark.parametrize("form", ["json", "text"])
 def test_no_secret_is_in_anything_that_a_full_run_writes(
     form: str, owner: Owner, user: str, small: str, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From backup to restore, well and in trouble: none is said, kept, sent to people or in a process list."""
     owner.site.environment["DRKIT_LOG"] = form
     with owner.site.connect("postgres") as server:
-        given = sql.Literal(owner.secrets["the database's password"])
-        server.execute(sql.SQL("alter role {} password {}").format(sql.Identifier(user), given))
+        password = sql.Literal(owner.secrets["the database's password"])
+        server.execute(sql.SQL("alter role {} password {}").format(sql.Identifier(user), password))
     owner.write(small, absent(), user)
-    watch = Watch(owner.site, owner.site.path / "tmp")
-    _all_is_well(watch, owner, monkeypatch)
-    _in_trouble(watch, owner, small, user)
-    watch.keep(owner.site.path, owner.by_nature)
-    watch.keep(owner.box.directory, owner.by_nature)
-    for number, each in enumerate(owner.people.sent):
-        watch.seen[f"message {number}"] = each.body.encode()
-    assert not watch.found(owner.every_secret())
-    watch.keep(owner.site.path, ())
-    seen = {each.partition(":")[0] for each in watch.found(owner.every_secret())}
-    assert {"the passphrase", "the database's password", "the box's key", "the signing key"} <= seen  # it is not blind
-    assert {"borg", "pg_dump", "ssh", "gate.py", "postgres"} <= watch.programs
+    detector = Watch(owner.site, owner.site.path / "tmp")
+    _all_is_well(detector, owner, monkeypatch)
+    _in_trouble(detector, owner, small, user)
+    detector.keep(owner.site.path, owner.by_nature)
+    detector.keep(owner.box.directory, owner.by_nature)
+    for number, request in enumerate(owner.people.sent):
+        detector.seen[f"message {number}"] = request.body.encode()
+    assert not detector.found(owner.every_secret())
+    detector.keep(owner.site.path, ())
+    leaked = {leak.partition(":")[0] for leak in detector.found(owner.every_secret())}
+    assert {"the passphrase", "the database's password", "the box's key", "the signing key"} <= leaked  # control case
+    assert {"borg", "pg_dump", "ssh", "gate.py", "postgres"} <= detector.programs
 
 
 def _all_is_well(watch: Watch, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything that a machine does in its months, once."""
     watch.run("schedule", "once", "backup/databases")
     _seal_server_files(owner, monkeypatch)
     watch.run("backup", "databases", "--json")
@@ -237,7 +231,7 @@ def _all_is_well(watch: Watch, owner: Owner, monkeypatch: pytest.MonkeyPatch) ->
     watch.run("restore", "--to", "spare", "--only", "database")
     watch.run("prune")
     exported = watch.run("keys", "export", "--to", "b.age", "--printable", "b.html", "--json").json()
-    assert "k3s-token" in {each["name"] for each in exported["items"]}
+    assert "k3s-token" in {item["name"] for item in exported["items"]}
     watch.run("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity))
     watch.run("status", "--html", "status.html")
     watch.run("status", "--json")
@@ -249,7 +243,6 @@ def _all_is_well(watch: Watch, owner: Owner, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def _in_trouble(watch: Watch, owner: Owner, database: str, user: str) -> None:
-    """What goes wrong in those months, once."""
     wrong = owner.secrets["a wrong password"]
     owner.database(database, user, wrong)
     watch.run("schedule", "once", "backup/databases", expect=3)
@@ -272,7 +265,7 @@ def _in_trouble(watch: Watch, owner: Owner, database: str, user: str) -> None:
 
 
 def _seal_server_files(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A point with k3s's token in it, as if a server were there."""
+    """Create a recovery point that contains the k3s token, without a real server."""
     for name, value in owner.site.env().items():
         monkeypatch.setenv(name, value)
     config = load(owner.site.config)
@@ -281,11 +274,10 @@ def _seal_server_files(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_secret_is_found_in_every_form() -> None:
-    """The search itself: quoted, in JSON, and within longer texts in base64, wherever it begins."""
     value = secret("it")
     for before in ("", "a", "ab", "abc"):
         text = base64.b64encode(f"{before}{value}, and more".encode())
-        assert any(each in text for each in forms(value))
-    for said in (quote(value), quote_plus(f"x={value}"), json.dumps({"x": value})):
-        assert any(each in said.encode() for each in forms(value))
-    assert not any(each in b"nothing of it" for each in forms(value))
+        assert any(form in text for form in forms(value))
+    for encoded in (quote(value), quote_plus(f"x={value}"), json.dumps({"x": value})):
+        assert any(form in encoded.encode() for form in forms(value))
+    assert not any(form in b"nothing of it" for form in forms(value))

@@ -1,4 +1,4 @@
-"""The files of real servers and agents: what a rebuild needs is there, and only what changed differs."""
+"""Backups of the files on real servers and agents."""
 
 from __future__ import annotations
 
@@ -30,13 +30,11 @@ SERVER = "var/lib/rancher/k3s/server"
 
 @pytest.fixture
 def server(lab: Lab) -> Iterator[SshNode]:
-    """The shared lab's server."""
     with machine(lab, "server-1") as node:
         yield node
 
 
 def test_a_server_can_be_rebuilt_from_its_files(server: SshNode, tmp_path: Path) -> None:
-    """Token, keys, certificates, manifests, settings and units are there as on the server; its datastore is not."""
     content, details = copied(ServerFilesSource(server))
     assert details["node"] == "server-1"
     names = set(details["files"])
@@ -47,15 +45,14 @@ def test_a_server_can_be_rebuilt_from_its_files(server: SshNode, tmp_path: Path)
     assert files.listing(io.BytesIO(content)) == details["files"]
 
     unpack(io.BytesIO(content), tmp_path / "out")
-    there = shell(server, f"cd / && find {SERVER}/tls {SERVER}/token -type f -exec sha256sum {{}} +")
-    for line in there.splitlines():
+    checksums = shell(server, f"cd / && find {SERVER}/tls {SERVER}/token -type f -exec sha256sum {{}} +")
+    for line in checksums.splitlines():
         digest, name = line.split()
         assert details["files"][name]["sha256"] == digest
     assert (tmp_path / "out" / SERVER / "node-token").read_text() == shell(server, f"cat /{SERVER}/token")
 
 
 def test_equal_files_give_equal_bytes(server: SshNode) -> None:
-    """Times do not count; a change of content or rights names its file and nothing else."""
     before, first = copied(ServerFilesSource(server))
     path = f"/{SERVER}/manifests/drkit-test.yaml"
     shell(server, f"touch /{SERVER}/tls/server-ca.crt")
@@ -73,7 +70,6 @@ def test_equal_files_give_equal_bytes(server: SshNode) -> None:
 
 
 def test_an_agents_settings_are_kept(lab: Lab) -> None:
-    """An agent has settings, a unit and a password of its own; of its containers nothing is taken."""
     with machine(lab, "agent-1") as agent:
         _, details = copied(ServerFilesSource(agent))
     names = set(details["files"])
@@ -82,8 +78,7 @@ def test_an_agents_settings_are_kept(lab: Lab) -> None:
 
 
 def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
-    """Odd names, links, empty directories and what a link leads to are there; sockets are passed over."""
-    make = r"""
+    script = r"""
     mkdir -p "$1/deep/empty" "$1/real"
     printf one >"$1/deep/ odd ' name *"
     printf two >"$1/deep/$(printf 'line\nfeed')"
@@ -94,13 +89,13 @@ def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
     """
     extra = shell(server, "mktemp -d /srv/extra.XXXXXX").strip()
     try:
-        shell(server, make, extra)
+        shell(server, script, extra)
         _, details = copied(ServerFilesSource(server, (f"{extra}/deep", f"{extra}/link")))
     finally:
         shell(server, 'rm -r "$1"', extra)
-    here = extra.lstrip("/")
-    found = {name.removeprefix(here): each for name, each in details["files"].items() if name.startswith(here)}
-    assert set(found) == {
+    prefix = extra.lstrip("/")
+    entries = {name.removeprefix(prefix): entry for name, entry in details["files"].items() if name.startswith(prefix)}
+    assert set(entries) == {
         "/deep",
         "/deep/empty",
         "/deep/ odd ' name *",
@@ -110,19 +105,17 @@ def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
         "/real/file",
         "/real/hard",
     }
-    assert found["/link"] == {"link": "real"}
-    assert found["/real/hard"] == found["/real/file"]
+    assert entries["/link"] == {"link": "real"}
+    assert entries["/real/hard"] == entries["/real/file"]
     json.dumps(details)
 
 
 def test_an_extra_path_that_is_not_there_is_a_failure(server: SshNode) -> None:
-    """What the user asked for and cannot be saved is named, never passed over."""
     with pytest.raises(SourceFailed, match=r"server-1.*\n.*extra: /srv/no such is not there"):
         copied(ServerFilesSource(server, ("/etc/hostname", "/srv/no such")))
 
 
 def test_files_that_come_and_go_do_not_fail_it(server: SshNode) -> None:
-    """A backup of a directory in which another program works is made of what is there."""
     extra = shell(server, "mktemp -d /srv/busy.XXXXXX").strip()
     busy = (
         'echo on; while :; do for i in 1 2 3 4 5; do echo "$i" >"$1/$i"; echo more >>"$1/log"; rm "$1/$i"; done; done'

@@ -1,4 +1,4 @@
-"""A source that fails, moves while it is read, or has names that nobody expected."""
+"""Database sources that fail, change during the dump, or have unusual names."""
 
 from __future__ import annotations
 
@@ -31,27 +31,25 @@ ODD_NAMES = [
 
 
 def test_database_that_does_not_exist_beside_one_that_does(site: Site, small: str) -> None:
-    """One source fails, the other is sealed; exit 3 names the failed one, and so does the point."""
     site.write({"shop": small, "nowhere": "there_is_no_such_database"})
-    ran = site.run("backup", "--json", expect=3)
-    made = ran.json()
-    assert made["complete"] is False
-    status = {source["name"]: source["status"] for source in made["point"]["sources"]}
+    result = site.run("backup", "--json", expect=3)
+    backup = result.json()
+    assert backup["complete"] is False
+    status = {source["name"]: source["status"] for source in backup["point"]["sources"]}
     assert status == {"database/shop": "ok", "database/nowhere": "failed", "globals/shop": "ok"}
-    assert "database/nowhere" in ran.err
+    assert "database/nowhere" in result.err
     point = site.points()[0]
     assert point["complete"] is False
     site.run("verify")
     assert site.run("restore", "--into", "out", "--point", point["id"], expect=16).out == ""
-    ran = site.run("restore", "--into", "out", "--point", point["id"], "--accept-incomplete")
-    assert "incomplete" in ran.err
+    result = site.run("restore", "--into", "out", "--point", point["id"], "--accept-incomplete")
+    assert "incomplete" in result.err
 
 
 def test_every_source_failing_seals_nothing(site: Site) -> None:
-    """When all sources fail there is no recovery point, and exit 3 says so."""
     site.write({"nowhere": "there_is_no_such_database"})
-    ran = site.run("backup", expect=3)
-    assert "there_is_no_such_database" in ran.err
+    result = site.run("backup", expect=3)
+    assert "there_is_no_such_database" in result.err
     site.write({"nowhere": "there_is_no_such_database"})
     points = site.points()
     assert all(not point["complete"] for point in points)
@@ -61,51 +59,49 @@ def test_every_source_failing_seals_nothing(site: Site) -> None:
 
 
 def test_pg_dump_killed_in_mid_dump(site: Site, small: str, database: Callable[..., str]) -> None:
-    """A dump that is killed leaves no archive, the other database is sealed, and the next run is whole."""
     victim = database("create table t (id int); insert into t select generate_series(1, 1000)")
     site.write({"victim": victim, "shop": small})
     with site.connect(victim) as blocker:
         blocker.autocommit = False
-        # pg_dump reads this catalog after its own locks and before its first byte of data: there it stands still.
+        # pg_dump reads this catalog after its own locks and before its first byte of data, so it blocks there.
         blocker.execute("lock table pg_catalog.pg_largeobject_metadata in access exclusive mode")
         child = site.start("backup", "--json")
 
-        def waits() -> bool:
-            """The victim's dump stands still, and the other one, which runs beside it, is over."""
-            held = blocker.execute("select 1 from pg_locks where not granted").fetchone() is not None
-            return held and len(list(all_named(child.pid, "pg_dump"))) == 1
+        def is_blocked() -> bool:
+            """Return whether the victim's dump is blocked and the concurrent dump has finished."""
+            waiting = blocker.execute("select 1 from pg_locks where not granted").fetchone() is not None
+            return waiting and len(list(all_named(child.pid, "pg_dump"))) == 1
 
-        until(lambda: waits() or child.poll() is not None)
+        until(lambda: is_blocked() or child.poll() is not None)
         [pid] = all_named(child.pid, "pg_dump")
         os.kill(pid, signal.SIGKILL)
         until(lambda: not alive(pid))
         blocker.rollback()
-    ran = finish(child)
-    assert ran.status == 3, ran.err
-    status = {source["name"]: source["status"] for source in ran.json()["point"]["sources"]}
+    result = finish(child)
+    assert result.status == 3, result.err
+    status = {source["name"]: source["status"] for source in result.json()["point"]["sources"]}
     assert status == {"database/victim": "failed", "database/shop": "ok", "globals/victim": "ok"}
     assert not any(".database-victim" in name for name in site.archives())
-    assert "was killed" in ran.err
+    assert "was killed" in result.err
     site.run("backup")
     site.run("verify", "--deep")
 
 
 def test_table_dropped_while_it_is_dumped(site: Site, database: Callable[..., str]) -> None:
-    """A DROP waits for the dump: the point has the table and its rows, and then the table goes."""
     name = database("create table doomed as select generate_series(1, 1000) as id; create table kept (id int)")
     site.write({"shop": name})
     with site.connect(name) as blocker, site.connect(name) as dropper:
         blocker.autocommit = False
-        # Holds pg_dump up before its first lock, with drkit's own locks taken.
+        # Block pg_dump before its first lock, after drkit has taken its own locks.
         blocker.execute("lock table pg_catalog.pg_largeobject_metadata in access exclusive mode")
         child = site.start("backup", "--json")
         until(lambda: _holds_lock(blocker, "doomed") or child.poll() is not None)
         pending = _drop_in_background(dropper)
         blocker.rollback()
-        ran = finish(child)
+        result = finish(child)
         pending()
-    assert ran.status == 0, ran.err
-    tables = ran.json()["point"]["sources"][0]["details"]["proof"]["tables"]
+    assert result.status == 0, result.err
+    tables = result.json()["point"]["sources"][0]["details"]["proof"]["tables"]
     assert tables.get("public.doomed", {"rows": 1000}) == {"rows": 1000}
     site.run("verify", "--deep")
     with site.connect(name) as connection:
@@ -116,7 +112,7 @@ def test_table_dropped_while_it_is_dumped(site: Site, database: Callable[..., st
     "rewriting", ["truncate prices; insert into prices select 2, 2", "alter table prices alter b type text"]
 )
 def test_a_table_that_is_rewritten_as_the_dump_begins(site: Site, database: Callable[..., str], rewriting: str) -> None:
-    """With a snapshot from before it would be empty, though it never was: another one is taken."""
+    """The table would appear empty in a snapshot from before the rewrite."""
     name = database("create table prices as select 1 as a, 1 as b")
     site.write({"shop": name})
     with site.connect(name) as importing:
@@ -125,10 +121,10 @@ def test_a_table_that_is_rewritten_as_the_dump_begins(site: Site, database: Call
         child = site.start("backup", "--json")
         until(lambda: _is_waited_for(importing) or child.poll() is not None)
         importing.commit()
-        ran = finish(child)
-    assert ran.status == 0, ran.err
-    assert "starting again" in ran.err
-    assert ran.json()["point"]["sources"][0]["details"]["proof"]["tables"]["public.prices"]["rows"] == 1
+        result = finish(child)
+    assert result.status == 0, result.err
+    assert "; retrying" in result.err
+    assert result.json()["point"]["sources"][0]["details"]["proof"]["tables"]["public.prices"]["rows"] == 1
 
 
 def _is_waited_for(connection: psycopg.Connection[tuple[object, ...]]) -> bool:
@@ -146,7 +142,7 @@ def _holds_lock(connection: psycopg.Connection[tuple[object, ...]], table: str) 
 
 
 def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> Callable[[], None]:
-    import threading  # noqa: PLC0415 - here alone
+    import threading  # noqa: PLC0415 - only used here
 
     thread = threading.Thread(target=lambda: connection.execute("drop table doomed"))
     thread.start()
@@ -154,9 +150,8 @@ def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> C
 
 
 def test_odd_names_everywhere(site: Site, database: Callable[..., str], absent: Callable[..., str]) -> None:
-    """Databases, schemas, tables, columns, roles and sources with any name are saved, verified and restored."""
     name = database(name="data base/{now} \"x\" 'y' имя")
-    there = absent("copy of /{now} \"x\" 'y' имя")
+    target = absent("copy of /{now} \"x\" 'y' имя")
     roles = [f"role {odd}".replace("\n", " ") for odd in ODD_NAMES]
     try:
         with site.connect(name) as connection:
@@ -171,7 +166,7 @@ def test_odd_names_everywhere(site: Site, database: Callable[..., str], absent: 
                 ):
                     connection.execute(sql.SQL(statement).format(**identifiers))
         source = "odd/{now} name"
-        site.write({source: name}, targets={source: there}, more="proofs: content")
+        site.write({source: name}, targets={source: target}, more="proofs: content")
         site.run("backup")
         site.run("verify", "--deep")
         with site.connect("postgres") as server:
@@ -180,20 +175,19 @@ def test_odd_names_everywhere(site: Site, database: Callable[..., str], absent: 
                 server.execute(sql.SQL("drop role {}").format(sql.Identifier(role)))
         report = site.run("restore", "--to", "spare", "--json").json()
         assert sorted(report["roles_made"]) == sorted(roles)
-        with site.connect(there) as connection:
+        with site.connect(target) as connection:
             for odd in ODD_NAMES:
                 table = sql.Identifier(f"s {odd}", odd)
                 assert connection.execute(sql.SQL("select count(*) from {}").format(table)).fetchone() == (20,)
     finally:
         with site.connect("postgres") as server:
-            for each in (name, there):
-                server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(each)))
+            for leftover in (name, target):
+                server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(leftover)))
             for role in roles:
                 server.execute(sql.SQL("drop role if exists {}").format(sql.Identifier(role)))
 
 
 def test_user_without_rights_gets_roles_without_passwords(site: Site, database: Callable[..., str]) -> None:
-    """Who may not read password hashes still gets the roles; the point says that the passwords are not in it."""
     name = database(
         "create table t (id int); create role plain login password 'plain-secret'; alter table t owner to plain"
     )
@@ -201,7 +195,7 @@ def test_user_without_rights_gets_roles_without_passwords(site: Site, database: 
         site.write({"shop": name})
         (site.path / "from-0.dsn").write_text(site.postgres.address(name, user="plain", password="plain-secret"))
         site.run("backup")
-        details = {each["name"]: each["details"] for each in site.run("points", "show", "--json").json()["sources"]}
+        details = {source["name"]: source["details"] for source in site.run("points", "show", "--json").json()["sources"]}
         assert details["globals/shop"]["passwords"] is False
         site.run("verify", "--deep")
     finally:
@@ -215,23 +209,21 @@ def test_user_without_rights_gets_roles_without_passwords(site: Site, database: 
     ["create table t (id int)", "create function f() returns int language sql as 'select 1'", "select lo_create(0)"],
 )
 def test_target_that_is_not_empty(site: Site, small: str, database: Callable[..., str], script: str) -> None:
-    """Anything at all in the target, and nothing is touched: exit 14."""
-    there = database(script)
-    site.write({"shop": small}, targets={"shop": there})
+    target = database(script)
+    site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
-    ran = site.run("restore", "--to", "spare", expect=14)
-    assert "nothing was touched" in ran.err
-    with site.connect(there) as connection:
+    result = site.run("restore", "--to", "spare", expect=14)
+    assert "nothing was changed" in result.err
+    with site.connect(target) as connection:
         assert connection.execute("select to_regclass('public.customer')").fetchone() == (None,)
 
 
 def test_one_full_target_keeps_all_from_being_touched(
     site: Site, small: str, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    """Preflight looks at every database before anything is made."""
-    other, there, full = database("create table o (id int)"), absent(), database("create table t (id int)")
-    site.write({"a": small, "b": other}, targets={"a": there, "b": full})
+    other, target, full = database("create table o (id int)"), absent(), database("create table t (id int)")
+    site.write({"a": small, "b": other}, targets={"a": target, "b": full})
     site.run("backup")
     site.run("restore", "--to", "spare", expect=14)
     with site.connect("postgres") as server:
-        assert server.execute("select from pg_database where datname = %s", [there]).fetchone() is None
+        assert server.execute("select from pg_database where datname = %s", [target]).fetchone() is None

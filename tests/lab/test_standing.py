@@ -1,4 +1,4 @@
-"""Where a cluster stands, by the real command over a real vault: screen, page, metrics and messages of one story."""
+"""Status output, status page, metrics and notifications, end to end with a real vault."""
 
 from __future__ import annotations
 
@@ -28,34 +28,33 @@ ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}'
 NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
 
 
-NO_ESCROW = "whoever loses this machine cannot open the vaults"
+NO_ESCROW = "if this machine is lost, the vaults cannot be decrypted"
 
 
 @pytest.fixture
 def people() -> Iterator[Sink]:
-    """Who takes messages."""
+    """Run a receiver for notifications."""
     with sink() as server:
         yield server
 
 
 def _messages(people: Sink) -> list[tuple[str, str]]:
-    said = [json.loads(each.body) for each in people.sent]
+    messages = [json.loads(request.body) for request in people.sent]
     people.sent.clear()
-    return [(each["type"], f"{each['title']}\n{each['message']}") for each in said]
+    return [(message["type"], f"{message['title']}\n{message['message']}") for message in messages]
 
 
 def _value(text: str, name: str, **labels: str) -> float:
-    [found] = [
+    [value] = [
         sample.value
         for family in text_string_to_metric_families(text)
         for sample in family.samples
         if sample.name == name and labels.items() <= sample.labels.items()
     ]
-    return found
+    return value
 
 
 def test_from_nothing_to_safe_and_back(site: Site, small: str, people: Sink) -> None:
-    """Lost before the first backup, at risk until a restore and an escrow are there, then safe."""
     site.environment["NOTIFY_URL"] = f"json://{people.place}/"
     site.write({"shop": small}, more=NOTIFY)
     page = site.path / "status.html"
@@ -67,19 +66,19 @@ def test_from_nothing_to_safe_and_back(site: Site, small: str, people: Sink) -> 
 
     site.run("backup")
     first = site.run("status").out.splitlines()[0]
-    assert first.endswith("AT RISK: no backup was ever proven by a restore (and 1 more)")
+    assert first.endswith("AT RISK: no backup has been verified by a restore (and 1 more)")
     site.run("notify")
-    [(kind, said)] = _messages(people)
+    [(kind, message)] = _messages(people)
     assert kind == "failure"
-    assert "next: drkit verify --deep" in said
-    assert "over after" in said
+    assert "next: drkit verify --deep" in message
+    assert "resolved after" in message
 
     site.run("verify", "--deep")
     assert site.run("status").out.splitlines()[0].endswith("AT RISK: there is no escrow bundle: " + NO_ESCROW)
     site.run("keys", "export", "--to", "b.age")
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
-    standing = site.run("status", "--json").json()
-    assert (standing["verdict"], standing["why"]) == ("safe", [])
+    status = site.run("status", "--json").json()
+    assert (status["verdict"], status["why"]) == ("safe", [])
     assert "Safe:" in "".join(pages.self_contained(page.read_text()).shown)
     site.run("notify")
     site.run("notify")
@@ -96,13 +95,12 @@ def test_from_nothing_to_safe_and_back(site: Site, small: str, people: Sink) -> 
     site.vault.rename(site.path / "elsewhere")
     assert _value(site.run("metrics").out, "drkit_standing", verdict="would be lost") == 1
     site.run("notify")
-    [(kind, said)] = _messages(people)
+    [(kind, message)] = _messages(people)
     assert kind == "failure"
-    assert PASSPHRASE not in said + text + page.read_text()
+    assert PASSPHRASE not in message + text + page.read_text()
 
 
 def test_keys_that_are_newer_than_the_escrow_are_a_risk(site: Site, small: str, people: Sink) -> None:
-    """A new signing key is in no bundle yet, and neither is a service's address; other settings are no risk."""
     site.write({"shop": small}, more=ESCROW)
     site.run("backup")
     site.run("verify", "--deep")
@@ -112,8 +110,8 @@ def test_keys_that_are_newer_than_the_escrow_are_a_risk(site: Site, small: str, 
     assert site.run("status", "--json").json()["verdict"] == "safe"
     site.write({"shop": small}, more=NOTIFY)
     site.run("keys", "rotate", "signing-key")
-    [why] = site.run("status", "--json").json()["why"]
-    assert why == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
+    [reason] = site.run("status", "--json").json()["why"]
+    assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
     site.run("keys", "export", "--to", "b.age")
     assert site.run("status", "--json").json()["verdict"] == "safe"
     with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "b.age").read_bytes(), [IDENTITY]))) as bundle:
@@ -123,7 +121,6 @@ def test_keys_that_are_newer_than_the_escrow_are_a_risk(site: Site, small: str, 
 
 
 def test_a_service_that_takes_nothing_ends_with_an_error(site: Site, small: str, people: Sink) -> None:
-    """Whoever tests it sees that it does not work, without the address in the error."""
     site.environment["NOTIFY_URL"] = f"json://{people.place}/token-0123456789abcdef"
     site.write({"shop": small}, more=NOTIFY)
     people.status = 403
@@ -132,11 +129,10 @@ def test_a_service_that_takes_nothing_ends_with_an_error(site: Site, small: str,
     assert "0123456789abcdef" not in refused.out + refused.err
     people.status = 200
     site.run("notify", "--test")
-    assert "a test" in _messages(people)[-1][1]
+    assert "a test notification" in _messages(people)[-1][1]
 
 
 def test_prometheus_is_served_until_a_signal_comes(site: Site, small: str) -> None:
-    """The endpoint answers while it runs, is gone after SIGTERM, and asks the vault anew as often as it was told."""
     site.write({"shop": small})
     site.run("backup")
     with site.start("metrics", "--serve", "0", "--every", "1") as served:
@@ -146,7 +142,7 @@ def test_prometheus_is_served_until_a_signal_comes(site: Site, small: str) -> No
         address = f"http://127.0.0.1:{listening[1]}/metrics"
         assert _value(_asked(address), "drkit_points") == 1
         site.run("backup")
-        while _value(_asked(address), "drkit_points") != 2:  # until it has asked; the test's own time limit ends it
+        while _value(_asked(address), "drkit_points") != 2:  # bounded by the test's timeout
             pass
         served.send_signal(signal.SIGTERM)
         assert served.wait(30) == 130

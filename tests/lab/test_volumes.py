@@ -1,4 +1,4 @@
-"""Files in a volume, backed up into two vaults: all nodes and one vault are lost, and the files come back."""
+"""Restore of a volume's files after losing all nodes and one of two vaults."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ cd "$1" && cat two* && stat -c ' %u:%g %a %h' 'hard link' && stat -c '%s' holes 
 
 
 def on(container: str, script: str, *arguments: str) -> str:
-    """What a shell script on a machine prints."""
+    """Run a shell script in a container and return its output."""
     argv = ["docker", "exec", container, "sh", "-c", script, "sh", *arguments]
     return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
 def path_of(volume: dict[str, Any]) -> str:
-    """Where local-path has put it: it makes volumes of either kind."""
+    """Return the volume's directory. local-path creates both ``local`` and ``hostPath`` volumes."""
     spec = volume["spec"]
     path: str = (spec.get("local") or spec["hostPath"])["path"]
     return path
 
 
 def workload() -> list[dict[str, Any]]:
-    """A claim, and what mounts it."""
+    """Return a claim and a Deployment that mounts it."""
     labels = {"app": "media"}
     pod = {
         "containers": [
@@ -90,32 +90,32 @@ def workload() -> list[dict[str, Any]]:
 
 
 def two_vaults(text: str) -> str:
-    """A configuration whose cluster goes to a second vault too, with the volume."""
+    """Add a second vault and the volume source to a configuration."""
     vault = "{url: offsite, passphrase: {file: passphrase}, lock_wait: 2}"
     text = text.replace("  name: lab\n", "  name: lab\n  vaults: [cluster, offsite]\n")
     text = text.replace("vaults:\n  databases", f"vaults:\n  offsite: {vault}\n  databases")
-    chosen = f"{{namespace: {NAMESPACE}, labels: {{backup: files}}, vaults: [cluster, offsite]}}"
-    return f"{text}volumes: [{chosen}]\n"
+    selector = f"{{namespace: {NAMESPACE}, labels: {{backup: files}}, vaults: [cluster, offsite]}}"
+    return f"{text}volumes: [{selector}]\n"
 
 
 @pytest.fixture(scope="module")
 def lost(
     lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Lost]:
-    """One server and one agent with files in a volume, backed up into two vaults; nodes and first vault destroyed."""
+    """Back up a cluster with a volume to two vaults, then destroy its nodes and the first vault."""
     name = f"{lab_user.prefix}-volumes"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
     site = Site(tmp_path_factory.mktemp("volumes"), postgres)
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(two_vaults(configuration(lab, [])))
     fill(lab)
-    made = ended(site.start("backup", "--json"))
-    assert made.status == 0, f"{made.out}\n{made.err}"
-    sealed = made.json()["point"]
+    backup = ended(site.start("backup", "--json"))
+    assert backup.status == 0, f"{backup.out}\n{backup.err}"
+    sealed = backup.json()["point"]
     assert sealed["volumes"] == []
-    kept = [each for each in sealed["sources"] if each["kind"] == "volumes"]
-    assert [each["vault"] for each in kept] == ["cluster", "offsite"]
-    assert len({each["details"]["digest"] for each in kept}) == 1
+    copies = [source for source in sealed["sources"] if source["kind"] == "volumes"]
+    assert [copy["vault"] for copy in copies] == ["cluster", "offsite"]
+    assert len({copy["details"]["digest"] for copy in copies}) == 1
     topology = machines.lab_of(docker_engine, lab["name"])
     for node in topology.nodes:
         container = containers.get(docker_engine, node.name)
@@ -127,45 +127,43 @@ def lost(
 
 
 def fill(lab: dict[str, Any]) -> None:
-    """Let something mount the volume, and put files into it."""
-    for each in workload():
-        done = kubectl(lab, "apply", "-f", "-", stdin=json.dumps(each))
-        assert done.status == 0, done.err
+    for obj in workload():
+        result = kubectl(lab, "apply", "-f", "-", stdin=json.dumps(obj))
+        assert result.status == 0, result.err
     ready = kubectl(lab, "-n", NAMESPACE, "rollout", "status", "deployment", "media", "--timeout=110s")
     assert ready.status == 0, ready.err
     (volume,) = kubectl(lab, "get", "pv", "-o", "json").json()["items"]
     (pod,) = kubectl(lab, "get", "pods", "-n", NAMESPACE, "-o", "json").json()["items"]
-    container = next(each["container"] for each in lab["nodes"] if each["name"] == pod["spec"]["nodeName"])
+    container = next(node["container"] for node in lab["nodes"] if node["name"] == pod["spec"]["nodeName"])
     on(container, _WRITE, path_of(volume))
 
 
 @pytest.mark.parametrize("mode", ["etcd", "manifests"])
 def test_the_files_come_back_before_who_mounts_them_wakes(lost: Lost, mode: str) -> None:
-    """Drawn from the vault that is left, into the claim's new volume, proven; then the application runs on it."""
     known_hosts = lost.site.path / "spare_hosts"
     with spares(lost.engine, lost.topology, lost.lab, known_hosts, workload=False) as addresses:
         lost.site.config.write_text(two_vaults(configuration(lost.lab, addresses)))
         report = lost.restored("--mode", mode, "--old-is-dead")
-        assert {each["status"] for each in report["steps"]} == {"done"}
-        order = [each["id"] for each in report["steps"]]
-        assert order.index(f"fill {NAMESPACE}/{NAME}") < order.index(f"see-filled {NAMESPACE}/{NAME}")
-        assert order.index(f"see-filled {NAMESPACE}/{NAME}") < order.index("release")
-        assert not [each for each in report["warnings"] if "comes back empty" in str(each)]
+        assert {step["status"] for step in report["steps"]} == {"done"}
+        order = [step["id"] for step in report["steps"]]
+        assert order.index(f"load-volume {NAMESPACE}/{NAME}") < order.index(f"verify-volume {NAMESPACE}/{NAME}")
+        assert order.index(f"verify-volume {NAMESPACE}/{NAME}") < order.index("resume-workloads")
+        assert not [warning for warning in report["warnings"] if "will be empty" in str(warning)]
         (volume,) = lost.items("persistentvolumes")
         (host,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"]
         assert host in SPARES
-        found = machines.find(lost.engine, lost.topology, host)
-        assert found is not None
-        said = on(str(found.name), _READ, path_of(volume)).split()
-        assert said[:7] == ["of", "a", "user", "1234:5678", "640", "2", str((1 << 30) + 3)]
-        assert said[7] == "/nowhere"
-        assert int(said[8]) < 1000
+        container = machines.find(lost.engine, lost.topology, host)
+        assert container is not None
+        output = on(str(container.name), _READ, path_of(volume)).split()
+        assert output[:7] == ["of", "a", "user", "1234:5678", "640", "2", str((1 << 30) + 3)]
+        assert output[7] == "/nowhere"
+        assert int(output[8]) < 1000
         until(
             lambda: (
                 [
-                    each["status"].get("readyReplicas")
-                    for each in lost.items("deployments")
-                    if each["metadata"]["name"] == "media"
+                    obj["status"].get("readyReplicas")
+                    for obj in lost.items("deployments")
+                    if obj["metadata"]["name"] == "media"
                 ]
                 == [1]
             ),

@@ -1,4 +1,4 @@
-"""What leads to a lab's machines, as its users see it."""
+"""The lab's DNS server and load balancer, as clients see them."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 
 def resolved(small: dict[str, Any], name: str) -> str:
-    """What the lab's DNS server answers for a name over the network."""
+    """Query the lab's DNS server over the network."""
     return resolve.address_of(name, small["dns"]["address"])
 
 
 def page(small: dict[str, Any], path: str = "/") -> str:
-    """What answers at the load balancer's port 80."""
+    """Return the response from port 80 of the load balancer, or the error text."""
     connection = http.client.HTTPConnection(small["load_balancer"]["address"], 80, timeout=5)
     try:
         connection.request("GET", path)
@@ -32,13 +32,13 @@ def page(small: dict[str, Any], path: str = "/") -> str:
 
 
 def everything(engine: DockerClient, topology: Topology) -> dict[str, Any]:
-    """What there is of the lab, and where its load balancer sends traffic."""
+    """Return the lab's containers, volumes, load balancer targets and DNS records."""
     haproxy = engine.containers.get(topology.the(Role.BALANCER).name)
     dns = engine.containers.get(topology.the(Role.DNS).name)
     volumes = engine.volumes.list(filters={"label": f"dev.drkit.lab={topology.spec.name}"})
     return {
         "containers": containers.states(engine, topology.spec.name),
-        "volumes": sorted(each.name for each in volumes),
+        "volumes": sorted(volume.name for volume in volumes),
         "targets": sorted(traffic.setting(haproxy).targets.values()),
         "records": dict(traffic.answers(dns).records),
     }

@@ -12,12 +12,11 @@ _SECONDS = 60.0
 
 
 def until(condition: Callable[[], object], seconds: float = _SECONDS, every: float = 0.01) -> float:
-    """Return the seconds that it took until ``condition`` held; fail where it does not within ``seconds``.
+    """Wait until ``condition`` is true and return the elapsed seconds.
 
     Args:
-        condition: what is waited for.
-        seconds: how long, at most.
-        every: how many seconds to leave between two looks: longer where a look costs something.
+        seconds: the timeout, after which the test fails.
+        every: the polling interval in seconds. Raise it for expensive conditions.
     """
     started = time.monotonic()
     while not condition():

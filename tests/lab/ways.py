@@ -1,4 +1,4 @@
-"""Small clusters of every kind, which are backed up with drkit and lost, and what has to be the same afterwards."""
+"""Small clusters to back up and destroy, and assertions on their restored copies."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ spec:
           volumeMounts: [{name: doors, mountPath: /etc/doors}]
       volumes: [{name: doors, configMap: {name: doors}}]
 """
-"""Somebody who listens where a load balancer knocks, on each node: the one program whose image every node has."""
+"""A listener on the load balancer's ports. It uses CoreDNS, whose image is already on every node."""
 
 
 @dataclass(frozen=True)
@@ -68,9 +68,7 @@ class Small:
     """A cluster with a few objects, and its user's site.
 
     Attributes:
-        lab: it.
-        names: what its nodes are called.
-        programs: directories of PostgreSQL's programs, where the cluster's datastore needs them.
+        bin_dirs: directories of PostgreSQL client programs, if the datastore needs them.
     """
 
     lab: dict[str, Any]
@@ -81,43 +79,42 @@ class Small:
     programs: list[str] = field(default_factory=list)
 
     def configure(self, target: Mapping[str, Any], *more: str, hosts: str = "") -> None:
-        """Write ``drkit.yaml``, with the cluster as it is and the target that it shall come back on.
+        """Write a ``drkit.yaml`` with the cluster and its restore target.
 
         Args:
-            target: in the form of ``clusters``.
-            more: keys of ``cluster``, in YAML.
-            hosts: the known_hosts of the target; a provider that makes machines needs none.
+            target: an entry of ``clusters``.
+            more: extra keys of ``cluster``, in YAML.
+            hosts: the target's known_hosts file; not needed if the provider creates the machines.
         """
         key = self.lab["ssh"]["key"]
-        way = {"user": "root", "key": key} | ({"known_hosts": hosts} if hosts else {})
-        old = {"user": "root", "key": key, "known_hosts": self.lab["ssh"]["known_hosts"]}
+        new_ssh = {"user": "root", "key": key} | ({"known_hosts": hosts} if hosts else {})
+        old_ssh = {"user": "root", "key": key, "known_hosts": self.lab["ssh"]["known_hosts"]}
         lines = [
-            f"cluster: {{name: {self.lab['name']}, kubeconfig: {self.lab['kubeconfig']}, ssh: {json.dumps(old)}",
-            *(f"  , {each}" for each in more),
+            f"cluster: {{name: {self.lab['name']}, kubeconfig: {self.lab['kubeconfig']}, ssh: {json.dumps(old_ssh)}",
+            *(f"  , {entry}" for entry in more),
             "  }",
             "vaults: {cluster: {url: vault, passphrase: {file: passphrase}}}",
-            f"clusters: {{{TARGET}: {json.dumps({**target, 'ssh': way})}}}",
+            f"clusters: {{{TARGET}: {json.dumps({**target, 'ssh': new_ssh})}}}",
             f"postgresql: {{bin_dirs: {json.dumps(self.programs)}}}",
         ]
         self.site.config.write_text("\n".join([*lines, ""]))
 
     def fill(self, *, doors: bool = False) -> None:
-        """Put the objects there; with ``doors`` also who listens on the ports of a load balancer."""
+        """Create the sample objects, and optionally listeners on the load balancer's ports."""
         setting = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "setting", "namespace": "shop"}}
         text = f"{_SHOP}---\n{json.dumps({**setting, 'data': SETTING})}\n"
         if doors:
             image = "-o=jsonpath={.spec.template.spec.containers[0].image}"
-            found = kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", image).out
-            text += f"---{_DOORS.replace('IMAGE', found)}"
-        done = kubectl(self.lab, "apply", "-f", "-", stdin=text)
-        assert done.status == 0, done.err
+            image_name = kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", image).out
+            text += f"---{_DOORS.replace('IMAGE', image_name)}"
+        result = kubectl(self.lab, "apply", "-f", "-", stdin=text)
+        assert result.status == 0, result.err
         if doors:
             until(lambda: self._opened() == len(self.names), 120, 0.5)
 
     def backup(self) -> None:
-        """All of it."""
-        done = ended(self.site.start("backup", "--json"))
-        assert done.status == 0, f"{done.out}\n{done.err}"
+        result = ended(self.site.start("backup", "--json"))
+        assert result.status == 0, f"{result.out}\n{result.err}"
 
     def lose(self) -> None:
         """Destroy every node with its disks."""
@@ -127,56 +124,50 @@ class Small:
             container.remove(force=True, v=True)
 
     def restored(self, *arguments: str) -> dict[str, Any]:
-        """The report of a restore that comes to its end, with proofs that are equal and every step done."""
-        done = ended(self.site.start("restore", "--to", TARGET, "--json", *arguments))
-        assert done.status == 0, f"{done.status}\n{done.out}\n{done.err}"
-        report: dict[str, Any] = done.json()
+        """Run a restore, assert equal fingerprints and completed steps, and return its report."""
+        result = ended(self.site.start("restore", "--to", TARGET, "--json", *arguments))
+        assert result.status == 0, f"{result.status}\n{result.out}\n{result.err}"
+        report: dict[str, Any] = result.json()
         assert report["proofs_equal"] is True
-        assert {each["status"] for each in report["steps"]} == {"done"}
+        assert {step["status"] for step in report["steps"]} == {"done"}
         return report
 
     def _opened(self) -> int:
-        asked = kubectl(self.lab, "get", "daemonset", "doors", "-n", "shop", "-o=jsonpath={.status.numberReady}")
-        return int(asked.out or 0)
+        result = kubectl(self.lab, "get", "daemonset", "doors", "-n", "shop", "-o=jsonpath={.status.numberReady}")
+        return int(result.out or 0)
 
 
 @dataclass(frozen=True)
 class Back:
-    """The cluster that came back, by one of its new servers.
-
-    Attributes:
-        address: of the server; ``hosts`` is the known_hosts to believe it by.
-    """
+    """A restored cluster, reached through the server at ``address``."""
 
     was: Small
     address: str
     hosts: str
 
     def shell(self, *words: str) -> Ran:
-        """A command on the server."""
+        """Run a command on the server."""
         return login(self.was.lab["ssh"]["key"], self.hosts, f"root@{self.address}", *words)
 
     def items(self, kind: str, *words: str) -> list[dict[str, Any]]:
-        """Objects of a kind."""
-        asked = self.shell("k3s", "kubectl", "get", kind, "-o", "json", "--request-timeout=5s", *words)
-        return list(asked.json()["items"]) if asked.status == 0 else []
+        result = self.shell("k3s", "kubectl", "get", kind, "-o", "json", "--request-timeout=5s", *words)
+        return list(result.json()["items"]) if result.status == 0 else []
 
     def ready(self) -> set[str]:
-        """The nodes that are."""
         return {
-            each["metadata"]["name"]
-            for each in self.items("nodes")
-            for condition in each["status"]["conditions"]
+            node["metadata"]["name"]
+            for node in self.items("nodes")
+            for condition in node["status"]["conditions"]
             if (condition["type"], condition["status"]) == ("Ready", "True")
         }
 
     def is_whole(self, names: set[str] | frozenset[str]) -> None:
-        """These nodes and no others, all ready; the objects as they were; and pods that run, and answer each other."""
-        assert {each["metadata"]["name"] for each in self.items("nodes")} == names
+        """Assert that exactly these nodes are ready, the objects are unchanged and CoreDNS runs."""
+        assert {node["metadata"]["name"] for node in self.items("nodes")} == names
         until(lambda: self.ready() == names, 120, 0.5)
-        (setting,) = [each for each in self.items("configmaps", "-n", "shop") if each["metadata"]["name"] == "setting"]
+        (setting,) = [obj for obj in self.items("configmaps", "-n", "shop") if obj["metadata"]["name"] == "setting"]
         assert setting["data"] == SETTING
-        (key,) = [each for each in self.items("secrets", "-n", "shop") if each["metadata"]["name"] == "key"]
+        (key,) = [obj for obj in self.items("secrets", "-n", "shop") if obj["metadata"]["name"] == "key"]
         assert key["data"] == {"word": "b3Blbg=="}
         until(lambda: "k8s-app" in json.dumps(self._running("kube-dns")), 240, 0.5)
 
@@ -185,30 +176,23 @@ class Back:
         return [
             pod
             for pod in pods
-            if any((each["type"], each["status"]) == ("Ready", "True") for each in pod["status"].get("conditions", ()))
+            if any((condition["type"], condition["status"]) == ("Ready", "True") for condition in pod["status"].get("conditions", ()))
         ]
 
 
 @contextmanager
 def small(user: LabUser, engine: DockerClient, site: Site, *options: str) -> Iterator[Small]:
-    """A lab of its own for the time of the body.
-
-    Args:
-        user: whose it is.
-        engine: where it is.
-        site: of who has the cluster.
-        options: of ``drkit lab up``.
-    """
+    """Start a temporary lab with the given ``drkit lab up`` options."""
     name = f"{user.prefix}-way"
     user.run("down", name=name)
     try:
-        found = user.run("up", *options, "--json", name=name).json()
+        lab = user.run("up", *options, "--json", name=name).json()
         (site.path / "passphrase").write_text(PASSPHRASE + "\n")
-        made = Small(found, site, engine, machines.lab_of(engine, name), frozenset(e["name"] for e in found["nodes"]))
-        if found["database"]:
+        cluster = Small(lab, site, engine, machines.lab_of(engine, name), frozenset(node["name"] for node in lab["nodes"]))
+        if lab["database"]:
             clients = site.path / "clients"
             clients.mkdir()
-            made.programs.append(str(postgres_clients.unpack(found["nodes"][0]["container"], clients)))
-        yield made
+            cluster.programs.append(str(postgres_clients.unpack(lab["nodes"][0]["container"], clients)))
+        yield cluster
     finally:
         user.run("down", name=name)

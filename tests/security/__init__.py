@@ -1,1 +1,1 @@
-"""Attacks on drkit, one attacker a file, as ``docs/security.md`` lists them."""
+"""Attacks on drkit, with one file for each attacker in ``docs/security.md``."""

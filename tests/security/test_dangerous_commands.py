@@ -59,16 +59,16 @@ class User:
 
     def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> Server:
         """Create the server of a restore, and a journal with these records."""
-        wanted = old_cluster.asked(self.topology, restore_id=restore, agents=[])
+        desired = old_cluster.asked(self.topology, restore_id=restore, agents=[])
         if expires:
-            wanted = rehearsed(wanted, expires)
+            desired = rehearsed(desired, expires)
         step = {"action": "server", "details": {"expires": expires} if expires else {}}
-        begun = journal.begin("new", restore, {"steps": [step]})
+        restore_journal = journal.begin("new", restore, {"steps": [step]})
         for record in records:
-            begun.write(**record)
+            restore_journal.write(**record)
         provider = quick(self.api)
-        provider.foundation(wanted)
-        return provider.server(wanted, wanted.servers[0].name)
+        provider.foundation(desired)
+        return provider.server(desired, desired.servers[0].name)
 
     def run(self, *options: str, expect: int = 0) -> str:
         """Run ``drkit restore --to new``, and return its stderr."""
@@ -88,7 +88,7 @@ class User:
         return server.name in old_cluster.state(self.api)["servers"]
 
     def _state(self) -> object:
-        return old_cluster.state(self.api), [begun.path.read_text() for begun in journal.every("new")]
+        return old_cluster.state(self.api), [entry.path.read_text() for entry in journal.every("new")]
 
 
 @pytest.fixture

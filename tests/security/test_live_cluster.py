@@ -50,13 +50,13 @@ def api(tmp_path: Path) -> Iterator[StandIn]:
 def begun(api: StandIn, tmp_path: Path) -> Restore:
     """Begin the restore of a cluster behind a jump host, without permission to power the old servers off."""
     started = restore(api, tmp_path, 22)
-    ground = reconfigured(started.shared, cluster=PRIVATE)
-    return replace(started, shared=replace(ground, means=replace(ground.means, switch_off=False)))
+    infrastructure = reconfigured(started.shared, cluster=PRIVATE)
+    return replace(started, shared=replace(infrastructure, means=replace(infrastructure.means, switch_off=False)))
 
 
 def test_servers_missing_from_another_project_are_not_dead(api: StandIn, begun: Restore) -> None:
     """Only the project that the old servers were in can confirm that they are deleted."""
-    with serving(MemoryMachines(), TOKEN) as other, pytest.raises(PreflightFailed, match="cannot be told"):
+    with serving(MemoryMachines(), TOKEN) as other, pytest.raises(PreflightFailed, match="cannot determine"):
         replace(begun.shared, provider=quick(other)).see_dead({})
     old_cluster.lose(api, "servers")
     begun.shared.see_dead({})
@@ -67,13 +67,13 @@ def test_a_timeout_without_a_route_is_not_death(begun: Restore, target_address: 
     """A worker that this machine has no route to may be alive, even if the control plane is known to be gone."""
     cluster = Cluster(servers=[Server(name="k3s-mgr", address="203.0.113.6")])
     worker = {"name": "k3s-w1", "addresses": [{"type": "InternalIP", "address": UNROUTED}]}
-    ground = replace(
+    infrastructure = replace(
         reconfigured(begun.shared, cluster=cluster),
         provider=SshProvider({"k3s-mgr": target_address}),
         topology={"nodes": [worker]},
     )
-    with pytest.raises(PreflightFailed, match=f"cannot be told.*k3s-w1 at {UNROUTED}") as refused:
-        ground.see_dead({})
+    with pytest.raises(PreflightFailed, match=f"cannot determine.*k3s-w1 at {UNROUTED}") as refused:
+        infrastructure.see_dead({})
     assert "--old-is-dead" in refused.value.hint
 
 
@@ -83,9 +83,9 @@ def test_an_answering_health_url_stops_the_cutover(api: StandIn, begun: Restore,
     old_cluster.lose(api, "servers")
     before = old_cluster.state(api)
     with website() as url:
-        leading = Leading(reconfigured(begun.shared, health=[Health(url=url)]), patience=0.2)
+        cutover = Leading(reconfigured(begun.shared, health=[Health(url=url)]), patience=0.2)
         with pytest.raises(PreflightFailed, match=f"not dead.*{url}"):
-            getattr(leading, step)(begun.call(step))
+            getattr(cutover, step)(begun.call(step))
     assert old_cluster.state(api) == before
 
 
@@ -100,12 +100,12 @@ def test_only_gateway_errors_count_as_no_answer(api: StandIn, begun: Restore) ->
 
 def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: StandIn, begun: Restore) -> None:
     """Minutes pass between fencing and the DNS change, so the old cluster is checked again."""
-    leading = Leading(replace(begun.shared, means=replace(begun.shared.means, switch_off=True)))
-    begun.results["fence"] = leading.fence(begun.call("fence"))
+    cutover = Leading(replace(begun.shared, means=replace(begun.shared.means, switch_off=True)))
+    begun.results["fence"] = cutover.fence(begun.call("fence"))
     old_cluster.there(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.state(api)
     with pytest.raises(PreflightFailed, match="k3s-w1: on"):
-        leading.dns(begun.call("dns"))
+        cutover.dns(begun.call("dns"))
     assert old_cluster.state(api) == before
 
 
@@ -115,11 +115,11 @@ def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: StandIn, begun: Re
     with website(address=begun.results["server k3s-w1"]["address"]) as url:
         reconfigured(begun.shared, health=[Health(url=url)]).see_dead(begun.results)
     with website() as cdn:
-        ground = reconfigured(begun.shared, health=[Health(url=cdn)])
-        ground.see_dead({**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "adopted"}})
+        infrastructure = reconfigured(begun.shared, health=[Health(url=cdn)])
+        infrastructure.see_dead({**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "adopted"}})
         with pytest.raises(PreflightFailed, match="not dead"):
-            ground.see_dead({**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "made"}})
-        replace(ground, begun=frozenset({"dns"})).see_dead(begun.results)
+            infrastructure.see_dead({**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "made"}})
+        replace(infrastructure, begun=frozenset({"dns"})).see_dead(begun.results)
 
 
 @pytest.mark.parametrize("jump", [True, False], ids=["jump host", "forwarded port"])
@@ -136,9 +136,9 @@ def test_the_new_api_is_reached_through_ssh(begun: Restore, tmp_path: Path, *, j
         machines.ssh = Ssh(jump="bastion", known_hosts=host.known_hosts) if jump else Ssh(port=2222)
         begun.results["server k3s-mgr"]["address"] = "127.0.0.2"
         setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
-        setups = cast("Any", SimpleNamespace(of=lambda *_: setup))
-        way = cluster_work._way(begun.shared.means, machines, setups, stack)(begun.call("labels"))._replace(node=node)
-        server = urlsplit(new_cluster.reached(way, stack)[0].server)
+        setups = cast("Any", SimpleNamespace(for_node=lambda *_: setup))
+        route = cluster_work._way(begun.shared.means, machines, setups, stack)(begun.call("labels"))._replace(node=node)
+        server = urlsplit(new_cluster.reached(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))
         assert select.select([new, live], [], [], 60)[0] == [new]
 
@@ -158,11 +158,11 @@ def test_the_plan_warns_if_new_servers_get_no_firewall(api: StandIn) -> None:
 
 def test_an_additional_server_gets_the_firewall_of_its_peers(api: StandIn) -> None:
     """A server that replaces no old one is not left open."""
-    wanted = old_cluster.asked(
+    desired = old_cluster.asked(
         old_cluster.build(api),
         agents=["k3s-w1", "k3s-w2", "k3s-w3"],
         server_type="cax11",
         image="debian-13",
         location="nbg1",
     )
-    assert [server.firewalls for server in wanted.servers] == [("k3s-fw",)] * 4
+    assert [server.firewalls for server in desired.servers] == [("k3s-fw",)] * 4

@@ -157,14 +157,14 @@ def check_rights(*extra: Right, databases: str = "postgres") -> dict[str, Result
         api.add(namespaces, *({"metadata": {"name": name}} for name in ("postgres", "web", "kube-system")))
         scoped = [replace(right, namespace=databases) for right in rights.read(rights.DATABASES)]
         api.granted = (*rights.read(rights.READING), *scoped, *extra)
-        return {look.what: tried(look) for look in rights.looks(cronjobs_tree.config(), connect(api.access))}
+        return {check.what: tried(check) for check in rights.looks(cronjobs_tree.config(), connect(api.access))}
 
 
 def test_documented_rights_are_sufficient_and_not_excessive() -> None:
     """A Role in each database namespace passes, and a missing one is reported with the command that adds it."""
     results = check_rights()
-    assert results["rights to read its databases"].status == results["excess rights"].status == "ok"
-    assert "kubectl apply -n postgres" in check_rights(databases="web")["rights to read its databases"].hint
+    assert results["permissions to read databases"].status == results["excess permissions"].status == "ok"
+    assert "kubectl apply -n postgres" in check_rights(databases="web")["permissions to read databases"].hint
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_documented_rights_are_sufficient_and_not_excessive() -> None:
 )
 def test_excess_rights_are_reported(extra: Right) -> None:
     """The check names each dangerous right that the configuration does not need."""
-    result = check_rights(extra)["excess rights"]
+    result = check_rights(extra)["excess permissions"]
     assert result.status == "warning"
     assert ("cluster administrator" if extra.verb == "*" else str(extra)) in result.said
 

@@ -42,8 +42,8 @@ def check_token(section: str) -> Result:
     """Run the token check for a vault in a sub-account of u1."""
     vault = {"url": "ssh://u1-sub1@127.0.0.1:23/./k3s", "passphrase": {"env": "UNUSED"}}
     document: dict[str, Any] = {"vaults": {"cluster": vault}, section: SECTIONS[section]}
-    (look,) = tokens.looks(Config.model_validate(document))
-    return tried(look)
+    (check,) = tokens.looks(Config.model_validate(document))
+    return tried(check)
 
 
 def delete_storage_boxes(api: StandIn, token: str) -> None:

@@ -1,1 +1,1 @@
-"""The pure core and the small shells around it, each alone."""
+"""Unit tests, one directory for each drkit package."""

@@ -1,4 +1,4 @@
-"""Small bbolt databases, written by the format's description: pages in any order, free ones with what they held."""
+"""Builder of small bbolt databases with shuffled pages and free pages that contain stale data."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ PAGE = 512
 
 @dataclass
 class Shape:
-    """How a database is laid out."""
+    """The page layout of a database."""
 
     leaf_elements: int = 3
     inline: int = 2
-    """Buckets with at most so many elements stand in their parent's page."""
+    """Buckets with at most this many elements are stored inline in the parent's page."""
     stale: int = 2
-    """Free pages behind each one in use."""
+    """The number of free pages after each used page."""
 
 
 def revision(main: int, sub: int = 0, *, deleted: bool = False) -> bytes:
-    """A key of the bucket with the keys."""
+    """Encode a revision as a key of etcd's ``key`` bucket."""
     return struct.pack(">QsQ", main, b"_", sub) + (b"t" if deleted else b"")
 
 
 def pair(key: bytes, value: bytes = b"") -> bytes:
-    """A serialised mvccpb.KeyValue."""
+    """Serialize an ``mvccpb.KeyValue``."""
     return b"\x0a" + _varint(len(key)) + key + b"\x2a" + _varint(len(value)) + value
 
 
@@ -42,12 +42,12 @@ def _varint(number: int) -> bytes:
 
 
 def database(buckets: Mapping[bytes, Pairs], shape: Shape, random: Random) -> bytes:
-    """A database with these buckets, each with its elements in key order."""
+    """Build a database from buckets whose elements are in key order."""
     return _Writing(shape, random).database(buckets)
 
 
 def snapshot(content: bytes) -> bytes:
-    """A database as etcd hands it out."""
+    """Append the checksum that etcd adds to a snapshot."""
     return content + hashlib.sha256(content).digest()
 
 
@@ -61,8 +61,8 @@ def _leaf(number: int, elements: Sequence[tuple[int, bytes, bytes]]) -> bytes:
 
 
 def _page(number: int, flags: int, count: int, content: bytes) -> bytes:
-    more = -(-(16 + len(content)) // PAGE) - 1
-    return (struct.pack("<QHHI", number, flags, count, max(0, more)) + content).ljust((1 + more) * PAGE, b"\0")
+    overflow = -(-(16 + len(content)) // PAGE) - 1
+    return (struct.pack("<QHHI", number, flags, count, max(0, overflow)) + content).ljust((1 + overflow) * PAGE, b"\0")
 
 
 class _Writing:
@@ -80,11 +80,11 @@ class _Writing:
         return b"".join(metas) + body
 
     def _meta(self, number: int, root: int, total: int) -> bytes:
-        described = struct.pack("<IIIIQQQQQ", 0xED0CDAED, 2, PAGE, 0, root, 0, 2**64 - 1, total, 7 + number)
+        header = struct.pack("<IIIIQQQQQ", 0xED0CDAED, 2, PAGE, 0, root, 0, 2**64 - 1, total, 7 + number)
         value = 0xCBF29CE484222325
-        for byte in described:
+        for byte in header:
             value = (value ^ byte) * 0x100000001B3 % 2**64
-        return _page(number, 4, 0, described + struct.pack("<Q", value))
+        return _page(number, 4, 0, header + struct.pack("<Q", value))
 
     def _bucket(self, pairs: Pairs) -> bytes:
         elements = [(0, key, value) for key, value in pairs]
@@ -116,7 +116,7 @@ class _Writing:
         return number
 
     def _stale(self, like: bytes) -> None:
-        """A free page that looks like one in use, and claims what is behind it."""
+        """Add a free page that looks used and may claim the following pages as overflow."""
         number = self._next
         head = bytearray(like[:PAGE])
         struct.pack_into("<Q", head, 0, number)

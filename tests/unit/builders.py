@@ -1,4 +1,4 @@
-"""Plain values for the tests of the pure core."""
+"""Builders of keys, sources, descriptors and recovery points for unit tests."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 def signer(seed: int = 1) -> Signer:
-    """A key that is the same in every run."""
+    """Return a signer with a deterministic key."""
     return Signer(Ed25519PrivateKey.from_private_bytes(bytes([seed]) * 32))
 
 
 def verifier(*signers: Signer) -> Verifier:
-    """Pins the keys of these signers."""
-    return Verifier(frozenset(each.public for each in signers))
+    """Return a verifier that trusts the given signers."""
+    return Verifier(frozenset(trusted.public for trusted in signers))
 
 
 def point_id(created: datetime, tail: str = "abc123") -> str:
-    """An id as a run at ``created`` makes it."""
+    """Return the ID of a backup run that started at ``created``."""
     return f"{created:%Y%m%dT%H%M%SZ}-{tail}"
 
 
 def source(name: str = "database/billing", **changed: Any) -> SourceEntry:
-    """A source that was stored whole, unless ``changed`` says otherwise."""
+    """Return a successfully stored source with the given fields overridden."""
     fields: dict[str, Any] = {
         "name": name,
         "kind": name.partition("/")[0],
@@ -50,14 +50,14 @@ def source(name: str = "database/billing", **changed: Any) -> SourceEntry:
 
 
 def failed(name: str) -> SourceEntry:
-    """A source that was not stored."""
+    """Return a source whose backup failed."""
     return SourceEntry(name, name.partition("/")[0], "databases", FAILED, error="the server went away")
 
 
 def descriptor(
     created: datetime = NOON, sources: Iterable[SourceEntry] = (), *, tail: str = "abc123", cluster: str = "docfast"
 ) -> Descriptor:
-    """What a run at ``created`` sealed."""
+    """Return the descriptor of a backup run that started at ``created``."""
     return Descriptor(
         id=point_id(created, tail),
         cluster=cluster,
@@ -77,10 +77,10 @@ def point(
     taken: tuple[int, ...] | None = None,
     tail: str = "abc123",
 ) -> Point:
-    """A point as the catalogue gives it; ``taken`` are the places of those sources that alone were verified."""
+    """Return a recovery point; ``taken`` limits the verification to the sources at those indexes."""
     sealed = descriptor(created, sources, tail=tail)
     summary = Summary(sealed.id, sealed.cluster, sealed.created, sealed.complete, sealed.sources, "00" * 32)
     verifications = () if verified is None else (Verification(to_text(created), verified, taken),)
-    gone = frozenset((each.name, each.vault) for each in sealed.sources if each.name in set(missing))
-    vaults = {each.vault: "bb" * 32 for each in sealed.sources}
-    return Point(summary, vaults, gone, verifications=verifications)
+    missing_archives = frozenset((entry.name, entry.vault) for entry in sealed.sources if entry.name in set(missing))
+    vaults = {entry.vault: "bb" * 32 for entry in sealed.sources}
+    return Point(summary, vaults, missing_archives, verifications=verifications)

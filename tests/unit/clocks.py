@@ -1,4 +1,4 @@
-"""A clock that a test owns."""
+"""A clock controlled by the test."""
 
 from __future__ import annotations
 
@@ -6,25 +6,23 @@ from datetime import UTC, datetime, timedelta
 
 
 class SetClock:
-    """Stands still until it is set; ``monotonic`` goes on only with ``passes``."""
+    """A clock that moves only on request. Only ``advance`` changes the monotonic time."""
 
     def __init__(self, moment: datetime) -> None:
         self.moment = moment
         self.seconds = 0.0
 
     def now(self) -> datetime:
-        """What it was set to."""
         return self.moment.astimezone(UTC)
 
     def monotonic(self) -> float:
-        """Seconds that passed."""
         return self.seconds
 
     def passes(self, **time: float) -> None:
-        """So much time goes by, as ``timedelta`` has it."""
+        """Advance both clocks; the arguments are those of ``timedelta``."""
         self.moment += timedelta(**time)
         self.seconds += timedelta(**time).total_seconds()
 
     def set(self, moment: datetime) -> None:
-        """Somebody sets it; no time passes."""
+        """Set the wall clock without changing the monotonic time."""
         self.moment = moment

@@ -1,4 +1,4 @@
-"""What all unit tests share: no test sees the state of the machine that it runs on."""
+"""Fixtures that isolate unit tests from the state of the host."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ settings.load_profile("drkit")
 
 @pytest.fixture(autouse=True)
 def _own_state(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """State, cache and the register of secrets are the test's own."""
+    """Give each test its own state directory, cache and secret registry."""
     base: Path = tmp_path_factory.mktemp("xdg")
     monkeypatch.setenv("XDG_STATE_HOME", str(base / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(base / "cache"))

@@ -1,4 +1,4 @@
-"""The committed tree of CronJobs, its objects as kustomize would patch them, and configurations to render others."""
+"""Helpers for CronJob tests: sample configurations and a minimal kustomize implementation."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
     from drkit.checks.rights import Right
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 COMMITTED = ROOT / "cronjobs"
 OVERLAYS = ("lab", "reference")
 EVERYTHING_KNOWN = {
     "databases": [{"cnpg": "postgres/main-db"}, {"name": "billing", "dsn": {"env": "BILLING_DSN"}}],
     "schedule": {"drills": {"cron": "0 1 * * 6"}},
 }
-"""For jobs of every kind."""
+"""Settings that enable every kind of job."""
 
 
 def written(**more: Any) -> dict[str, Any]:
-    """A small ``drkit.yaml`` with both vaults."""
+    """Return a small ``drkit.yaml`` document with both vaults."""
     vault = {"passphrase": {"file": "/root/keys/passphrase"}, "ssh": {"key": "/root/.ssh/box"}}
     other = {"passphrase": {"file": "/root/keys/other"}, "ssh": {"key": "/root/.ssh/other"}}
     vaults = {
@@ -39,60 +39,58 @@ def written(**more: Any) -> dict[str, Any]:
 
 
 def config(**more: Any) -> Config:
-    """The same, as it is read where there are pods."""
-    made = Config.model_validate(written(**more))
-    return made.with_shares(repositories(made))
+    """Return the parsed configuration, including the repositories of the pods."""
+    parsed = Config.model_validate(written(**more))
+    return parsed.with_shares(repositories(parsed))
 
 
 def documents(text: str) -> list[dict[str, Any]]:
-    """The documents of a file."""
-    return [each for each in yaml.safe_load_all(text) if each]
+    return [document for document in yaml.safe_load_all(text) if document]
 
 
 def objects(tree: Tree | Mapping[str, str]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Every object of a tree's overlay with the place that it is in, base and patches put together."""
+    """Yield the directory and the patched object for every object of the overlays."""
     files = tree.files if isinstance(tree, Tree) else tree
     for path, text in sorted(files.items()):
         if not path.startswith("overlays/") or not path.endswith("kustomization.yaml"):
             continue
-        place = path.removesuffix("kustomization.yaml")
+        directory = path.removesuffix("kustomization.yaml")
         [kustomization] = documents(text)
-        patches = [each for name in kustomization.get("patches", ()) for each in documents(files[place + name["path"]])]
+        patches = [obj for name in kustomization.get("patches", ()) for obj in documents(files[directory + name["path"]])]
         for resource in kustomization["resources"]:
             if resource.endswith(".yaml"):
-                found = documents(files[place + resource])
+                found = documents(files[directory + resource])
             elif resource.startswith("../"):
                 base = f"base/{resource.rpartition('/')[2]}/"
-                named = documents(files[f"{base}kustomization.yaml"])[0]["resources"]
-                found = [each for name in named for each in documents(files[base + name])]
+                file_names = documents(files[f"{base}kustomization.yaml"])[0]["resources"]
+                found = [obj for name in file_names for obj in documents(files[base + name])]
             else:
                 continue
-            for each in found:
-                own = [patch for patch in patches if _is_for(patch, each)]
-                if any(patch.get("$patch") == "delete" for patch in own):
+            for obj in found:
+                matching = [patch for patch in patches if _is_for(patch, obj)]
+                if any(patch.get("$patch") == "delete" for patch in matching):
                     continue
-                for patch in own:
-                    _merge(each, patch)
-                each["metadata"].setdefault("namespace", kustomization.get("namespace", ""))
-                yield place, each
+                for patch in matching:
+                    _merge(obj, patch)
+                obj["metadata"].setdefault("namespace", kustomization.get("namespace", ""))
+                yield directory, obj
 
 
 def of_kind(tree: Tree | Mapping[str, str], kind: str) -> dict[str, dict[str, Any]]:
-    """The objects of a kind by their names."""
-    return {each["metadata"]["name"]: each for _, each in objects(tree) if each["kind"] == kind}
+    """Return the objects of one kind by name."""
+    return {obj["metadata"]["name"]: obj for _, obj in objects(tree) if obj["kind"] == kind}
 
 
 def granted(tree: Tree, name: str) -> tuple[Right, ...]:
-    """What the roles of a job's name give."""
-    found = [each for _, each in objects(tree) if each["metadata"]["name"] == name]
-    for each in found:
-        if each["kind"] == "ClusterRole":
-            del each["metadata"]["namespace"]  # kustomize gives it none
+    """Return the permissions that the roles of a job grant."""
+    found = [obj for _, obj in objects(tree) if obj["metadata"]["name"] == name]
+    for obj in found:
+        if obj["kind"] == "ClusterRole":
+            del obj["metadata"]["namespace"]  # kustomize gives it none
     return rights.rights(found)
 
 
 def pod_of(cron_job: dict[str, Any]) -> dict[str, Any]:
-    """The pod's spec in a CronJob."""
     found: dict[str, Any] = cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     return found
 
@@ -102,19 +100,19 @@ def _is_for(patch: Mapping[str, Any], each: Mapping[str, Any]) -> bool:
 
 
 def _merge(into: dict[str, Any], patch: Mapping[str, Any]) -> None:
-    """A strategic merge, as far as the rendered patches need it: what is named is merged by its name."""
+    """Apply the subset of strategic merge that the rendered patches need: lists merge by name."""
     for key, value in patch.items():
-        there = into.get(key)
+        current = into.get(key)
         if value is None:
             into.pop(key, None)
-        elif isinstance(value, dict) and isinstance(there, dict):
-            _merge(there, value)
-        elif key in {"containers", "env", "volumes"} and isinstance(there, list):
-            for each in value:
-                known = next((one for one in there if one["name"] == each["name"]), None)
-                if known is None:
-                    there.insert(0, dict(each))
+        elif isinstance(value, dict) and isinstance(current, dict):
+            _merge(current, value)
+        elif key in {"containers", "env", "volumes"} and isinstance(current, list):
+            for item in value:
+                existing = next((candidate for candidate in current if candidate["name"] == item["name"]), None)
+                if existing is None:
+                    current.insert(0, dict(item))
                 else:
-                    _merge(known, each)
+                    _merge(existing, item)
         else:
             into[key] = value

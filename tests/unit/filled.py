@@ -1,4 +1,4 @@
-"""Vaults that runs have filled, as plain values."""
+"""In-memory vault listings, as backup runs would leave them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ VERIFIER = builders.verifier(SIGNER)
 
 
 class Vaults:
-    """Vaults being filled by runs."""
+    """The archives and archive comments of the two default vaults."""
 
     def __init__(self) -> None:
         self.archives: dict[str, dict[str, str]] = {"cluster": {}, "databases": {}}
@@ -30,7 +30,7 @@ class Vaults:
         self._numbers = itertools.count()
 
     def put(self, vault: str, name: str, comment: str = "") -> str:
-        """Make one archive; returns its id."""
+        """Add an archive and return its id."""
         archive_id = f"{next(self._numbers):x}{vault}"
         self.archives[vault][name] = archive_id
         if comment:
@@ -38,7 +38,7 @@ class Vaults:
         return archive_id
 
     def seal(self, created: datetime, vaults: tuple[str, ...] = ("databases",), key: Signer = SIGNER) -> str:
-        """A whole run with one source in each vault; returns the point's id."""
+        """Add a complete recovery point with one source in each vault and return its id."""
         point = builders.point_id(created)
         sources = []
         for vault in vaults:
@@ -52,7 +52,7 @@ class Vaults:
         return point
 
     def seal_twice(self, *statuses: str) -> Descriptor:
-        """A run with one source in both vaults, stored there in these ways."""
+        """Add a recovery point whose single source has the given status in each of the two vaults."""
         point = builders.point_id(builders.NOON)
         sources = []
         for vault, status in zip(self.archives, statuses, strict=True):
@@ -67,18 +67,18 @@ class Vaults:
         return sealed
 
     def remove(self, vault: str, point: str, part: str = "") -> None:
-        """Remove one archive of a point, or all of them, with whatever stands in their comments."""
+        """Remove a point's archives whose source name starts with ``part``, and their comments."""
         for name in [name for name in self.archives[vault] if name.startswith(f"docfast.{point}.{part}")]:
             del self.archives[vault][name]
             self.comments[vault].pop(name, None)
 
     def listings(self, *vaults: str) -> list[VaultListing]:
-        """What these vaults answer; all vaults when left out."""
+        """Return the listings of the given vaults, or of all vaults by default."""
         return [
             VaultListing(vault, [Archive(*pair) for pair in self.archives[vault].items()], dict(self.comments[vault]))
             for vault in vaults or self.archives
         ]
 
     def catalogue(self, *vaults: str) -> Catalogue:
-        """What these vaults' answers come to; all vaults when left out."""
+        """Return the catalog of the given vaults, or of all vaults by default."""
         return assemble("docfast", self.listings(*vaults), VERIFIER)

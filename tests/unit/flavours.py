@@ -1,4 +1,4 @@
-"""From a sealed cluster to the machines that take its place, by the pure functions that a restore is made of."""
+"""Simulation of a cluster restore using only its pure functions, for different cluster layouts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.config.model import Config
-from drkit.providers.port import Server as Made
+from drkit.providers.port import Server
 from drkit.restore import rebuild_plan
 from drkit.restore.engine.plan import Plan
 from drkit.restore.etcd.configuration import Configuration
@@ -40,14 +40,14 @@ _KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIFxtzZxkVWnMvRRRFvzkJ7YBTHOqzuIZs1GS
 
 @dataclass(frozen=True)
 class Node:
-    """A node of the lost cluster: what the cluster called it and knew of it, its server at Hetzner, and its files.
+    """A node of the lost cluster, with its Hetzner server and its files.
 
     Attributes:
-        internal: the address that the cluster knew it by; likewise ``external``.
-        public: its server's public address.
-        private: its server's address in the network ``k3s-net``; empty where there is none.
-        server: what its server is called, and its labels.
-        config: its ``config.yaml``.
+        internal: the node's InternalIP; ``external`` is its ExternalIP.
+        public: the server's public address.
+        private: the server's address in the network ``k3s-net``, or empty.
+        server: the server's name and labels.
+        config: the contents of ``config.yaml``.
     """
 
     name: str
@@ -64,19 +64,19 @@ class Node:
 
     @property
     def texts(self) -> dict[str, File]:
-        """Its files, as they were sealed."""
+        """The node's files as stored in the backup."""
         own = {CONFIG: self.config} if self.agent else {CONFIG: self.config, _TOKEN_FILE: f"{TOKEN}\n"}
         return {path: File(text.encode()) for path, text in {**own, **self.files}.items()}
 
 
 def topology(nodes: Sequence[Node], **hetzner: Any) -> dict[str, Any]:
-    """What the source ``topology`` stored."""
+    """Return the document that the ``topology`` source would store."""
     return {
         "format": 1,
         "missing": {},
-        "nodes": [_node(each) for each in nodes],
-        "hosts": {each.name: _host(each.public, each.private) for each in nodes},
-        "hetzner": {"servers": [_server(number, each) for number, each in enumerate(nodes, 1)], **hetzner},
+        "nodes": [_node(node) for node in nodes],
+        "hosts": {node.name: _host(node.public, node.private) for node in nodes},
+        "hetzner": {"servers": [_server(number, node) for number, node in enumerate(nodes, 1)], **hetzner},
     }
 
 
@@ -114,9 +114,9 @@ def _server(number: int, node: Node) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Restored:
-    """What a restore plans, wants of the provider, and puts onto each machine; by the old nodes' names.
+    """The plan, provider resources and node files of a simulated restore, by old node name.
 
-    The new servers have the addresses 198.51.100.11 and up, and 10.0.0.11 and up where there is a network.
+    The new servers have the addresses 198.51.100.11 and up, and 10.0.0.11 and up if there is a private network.
     """
 
     plan: Plan
@@ -126,42 +126,42 @@ class Restored:
 
     @property
     def steps(self) -> list[str]:
-        """The plan, without what is the same for every flavour."""
+        """The step ids, excluding steps that are the same for every cluster layout."""
         same = {rebuild_plan.MARK, rebuild_plan.K3S, rebuild_plan.FENCE, rebuild_plan.RELEASE, rebuild_plan.OBJECTS}
         return [step.id for step in self.plan.steps if step.action not in same]
 
     def told(self, node: str) -> Configuration:
-        """What k3s makes of a machine's files."""
+        """Return the effective k3s configuration of a new machine."""
         return Configuration(self.rewritten[node].files, "k3s" if self.roles[node] == SERVER else "k3s-agent")
 
     def text(self, node: str, path: str) -> str:
-        """One of a machine's files."""
+        """Return the contents of a file on a new machine."""
         return self.rewritten[node].files[path].content.decode()
 
     def server(self, node: str) -> WantedServer:
-        """What is asked of the provider for a machine."""
-        return next(each for each in self.wanted.servers if each.was == node)
+        """Return the server that is requested from the provider to replace a node."""
+        return next(server for server in self.wanted.servers if server.was == node)
 
 
 def restored(
     nodes: Sequence[Node], document: Mapping[str, Any], datastore: str = "embedded-etcd", mode: str = ETCD
 ) -> Restored:
-    """What a restore makes of a cluster, for a target that names nothing but the provider."""
+    """Simulate a restore to a target that configures only the provider."""
     plan, target = _planned(nodes, document, datastore, mode)
-    wanted = wanted_by(plan, target, document, "restore-1", [_KEY])
+    desired = wanted_by(plan, target, document, "restore-1", [_KEY])
     steps = made_by(plan)
     results = {
-        f"{rebuild_plan.MAKE} {each.was}": _made(each, number, network=wanted.network is not None)
-        for number, each in enumerate(wanted.servers, 11)
+        f"{rebuild_plan.MAKE} {server.was}": _made(server, number, network=desired.network is not None)
+        for number, server in enumerate(desired.servers, 11)
     }
-    made = {name: machine_of(steps, name, results) for name in steps}
-    archives = {f"server-files/{each.name}": each.texts for each in nodes}
-    olds = {name: taken_over(step, document, archives) for name, step in set_up_by(plan).items()}
+    machines = {name: machine_of(steps, name, results) for name in steps}
+    archives = {f"server-files/{node.name}": node.texts for node in nodes}
+    old_nodes = {name: taken_over(step, document, archives) for name, step in set_up_by(plan).items()}
     fresh = mode == MANIFESTS
     etcd = datastore == "embedded-etcd"
-    rebuild = Rebuild(paired(set_up_by(plan), olds, made), etcd, _FRESH if fresh else TOKEN, fresh=fresh)
-    rewritten = {name: rewrite(olds[name], made[name], rebuild) for name in steps}
-    return Restored(plan, wanted, rewritten, {name: each.role for name, each in made.items()})
+    rebuild = Rebuild(paired(set_up_by(plan), old_nodes, machines), etcd, _FRESH if fresh else TOKEN, fresh=fresh)
+    rewritten = {name: rewrite(old_nodes[name], machines[name], rebuild) for name in steps}
+    return Restored(plan, desired, rewritten, {name: machine.role for name, machine in machines.items()})
 
 
 def _planned(nodes: Sequence[Node], document: Mapping[str, Any], datastore: str, mode: str) -> tuple[Plan, Any]:
@@ -171,14 +171,14 @@ def _planned(nodes: Sequence[Node], document: Mapping[str, Any], datastore: str,
             "clusters": {"new-cluster": {"provider": "hetzner"}},
         }
     )
-    first = next(each.name for each in nodes if not each.agent)
+    first = next(node.name for node in nodes if not node.agent)
     sources = [
         source("datastore", details={"datastore": datastore, "server": first, "k3s": "v1.34.4+k3s1"}),
         source("manifests", details={"versions": {"kubernetes": "v1.34.4+k3s1"}}),
         source("topology"),
-        *(source(f"server-files/{each.name}", details={"node": each.name}) for each in nodes),
+        *(source(f"server-files/{node.name}", details={"node": node.name}) for node in nodes),
     ]
-    sealed = Sealed({each.name: each for each in sources}, {each.name: _POINT for each in sources}, document)
+    sealed = Sealed({entry.name: entry for entry in sources}, {entry.name: _POINT for entry in sources}, document)
     derived = derive("new-cluster", config, sealed, Choices(mode, frozenset(sealed.sources)))
     assert not derived.warnings
     plan = Plan("new-cluster", rebuild_plan.steps(derived.wanted), (), mode=derived.wanted.mode)
@@ -186,10 +186,10 @@ def _planned(nodes: Sequence[Node], document: Mapping[str, Any], datastore: str,
 
 
 def _made(asked: WantedServer, number: int, *, network: bool) -> dict[str, Any]:
-    """What the step ``server NAME`` leaves, once the provider has made what was asked for."""
+    """Return the result of the step ``server NAME`` after the provider has created the server."""
     public = f"198.51.100.{number}" if asked.public_ipv4 else ""
     private = f"10.0.0.{number}" if network else ""
-    server = Made(asked.name, asked.was, public or private, (public,) * bool(public), (private,) * bool(private))
+    server = Server(asked.name, asked.was, public or private, (public,) * bool(public), (private,) * bool(private))
     machine = placed(server, asked.role, _host(public, private))
     assert machine is not None
     return to_result(server, machine)

@@ -1,4 +1,4 @@
-"""How each rule of the audit is broken, and whom it then names."""
+"""Violations of every audit rule, with the objects that the findings must name."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ CASES = [
     Case(
         "etcd-even-members",
         ("etcd",),
-        nodes(*(node(each, "10.0.0.2", server=True, etcd=True) for each in ("k3s-mgr", "k3s-s1"))),
+        nodes(*(node(name, "10.0.0.2", server=True, etcd=True) for name in ("k3s-mgr", "k3s-s1"))),
     ),
     Case("etcd-without-margin", ("etcd",), away("k3s-s1")),
     Case("node-not-ready", (AGENT,), away("k3s-w1")),
@@ -245,7 +245,7 @@ CASES = [
         known=seen(
             certificates=(
                 Certificate("ingress", "Secret docfast/certificate", NOW + timedelta(days=13)),
-                # Of six days by design: one that will be renewed in time, and one that was not.
+                # Six-day certificates: one that can still be renewed in time, and one that is overdue.
                 Certificate("ingress", "Secret docfast/short", NOW + timedelta(days=2), NOW - timedelta(days=4)),
                 Certificate("ingress", "Secret docfast/late", NOW + timedelta(hours=20), NOW - timedelta(hours=140)),
             )
@@ -279,7 +279,7 @@ CASES = [
     Case(
         "patches-refused",
         ("PodDisruptionBudget docfast/docfast",),
-        known=seen(patches=(Found(0, "PodDisruptionBudget docfast/docfast", REFUSED, why="it is not there"),)),
+        known=seen(patches=(Found(0, "PodDisruptionBudget docfast/docfast", REFUSED, why="object not found"),)),
     ),
     Case("no-backup", ("backups",), known=kept(sources=(Kept("datastore", None, 172800.0, None),))),
     Case("backup-old", ("source datastore",), known=kept(sources=(Kept("datastore", 180000.0, 172800.0, None),))),

@@ -1,4 +1,7 @@
-"""Ways in which a cluster is spoilt for a test, and how a rule is broken by them."""
+"""Changes that make a test cluster violate audit rules.
+
+Most helpers return a function that modifies the cluster's objects, its Hetzner project or its snapshot.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +21,21 @@ if TYPE_CHECKING:
 
 
 def nothing(_: Any) -> None:
-    """Leave it."""
+    ...
 
 
 @dataclass(frozen=True)
 class Case:
-    """How a rule is broken, and whom it then names."""
+    """Changes that violate a rule, and the objects that its findings must name."""
 
     rule: str
     named: tuple[str, ...]
     objects: Callable[[Objects], object] = nothing
     project: Callable[[Project], object] = nothing
-    known: Callable[[Snapshot], Snapshot] = lambda found: found
+    known: Callable[[Snapshot], Snapshot] = lambda snapshot: snapshot
 
 
 def put(kind: str, *objects: dict[str, Any]) -> Callable[[Objects], None]:
-    """Add objects."""
 
     def change(listed: Objects) -> None:
         listed.setdefault(kind, []).extend(objects)
@@ -42,22 +44,21 @@ def put(kind: str, *objects: dict[str, Any]) -> Callable[[Objects], None]:
 
 
 def both(*changes: Callable[[Objects], None]) -> Callable[[Objects], None]:
-    """One change after the other."""
+    """Apply several changes in order."""
 
     def change(listed: Objects) -> None:
-        for each in changes:
-            each(listed)
+        for apply in changes:
+            apply(listed)
 
     return change
 
 
 def deployment(name: str) -> Callable[[Objects], dict[str, Any]]:
-    """The Deployment of that name."""
-    return lambda listed: next(each for each in listed["deployments.apps"] if each["metadata"]["name"] == name)
+    return lambda listed: next(item for item in listed["deployments.apps"] if item["metadata"]["name"] == name)
 
 
 def pod_spec(name: str, **fields: Any) -> Callable[[Objects], None]:
-    """Change the pods of a Deployment; a field that is None is taken away."""
+    """Set fields in a Deployment's pod spec; None removes a field."""
 
     def change(listed: Objects) -> None:
         spec = deployment(name)(listed)["spec"]["template"]["spec"]
@@ -71,7 +72,7 @@ def pod_spec(name: str, **fields: Any) -> Callable[[Objects], None]:
 
 
 def container(name: str, **fields: Any) -> Callable[[Objects], None]:
-    """Change a Deployment's container, likewise."""
+    """Set fields in a Deployment's first container; None removes a field."""
 
     def change(listed: Objects) -> None:
         first = deployment(name)(listed)["spec"]["template"]["spec"]["containers"][0]
@@ -85,7 +86,6 @@ def container(name: str, **fields: Any) -> Callable[[Objects], None]:
 
 
 def scaled(name: str, count: int) -> Callable[[Objects], None]:
-    """A Deployment with so many replicas."""
 
     def change(listed: Objects) -> None:
         deployment(name)(listed)["spec"]["replicas"] = count
@@ -94,18 +94,18 @@ def scaled(name: str, count: int) -> Callable[[Objects], None]:
 
 
 def moved(app: str, where: str) -> Callable[[Objects], None]:
-    """All pods with this label are on one node."""
+    """Move all pods that have the label value ``app`` to one node."""
 
     def change(listed: Objects) -> None:
-        for each in listed["pods"]:
-            if app in each["metadata"]["labels"].values():
-                each["spec"]["nodeName"] = where
+        for pod in listed["pods"]:
+            if app in pod["metadata"]["labels"].values():
+                pod["spec"]["nodeName"] = where
 
     return change
 
 
 def cluster(**spec: Any) -> Callable[[Objects], None]:
-    """Change the cluster of PostgreSQL."""
+    """Update the spec of the CloudNativePG Cluster."""
 
     def change(listed: Objects) -> None:
         listed["clusters.postgresql.cnpg.io"][0]["spec"] |= spec
@@ -114,7 +114,6 @@ def cluster(**spec: Any) -> Callable[[Objects], None]:
 
 
 def pooler(**spec: Any) -> Callable[[Objects], None]:
-    """Change its pooler."""
 
     def change(listed: Objects) -> None:
         listed["poolers.postgresql.cnpg.io"][0]["spec"] |= spec
@@ -123,17 +122,15 @@ def pooler(**spec: Any) -> Callable[[Objects], None]:
 
 
 def instance_missing(listed: Objects) -> None:
-    """One of its instances is not ready."""
     listed["clusters.postgresql.cnpg.io"][0]["status"]["readyInstances"] = 1
 
 
 def dumped_from(host: str, port: int) -> Callable[[Snapshot], Snapshot]:
-    """A database that is dumped by a connection string."""
+    """Back up the database through a connection string with this host and port."""
     return kept(connections=(("docfast", host, port),))
 
 
 def nodes(*wanted: dict[str, Any]) -> Callable[[Objects], None]:
-    """Other nodes."""
 
     def change(listed: Objects) -> None:
         listed["nodes"] = list(wanted)
@@ -142,59 +139,56 @@ def nodes(*wanted: dict[str, Any]) -> Callable[[Objects], None]:
 
 
 def kubelet(name: str, version: str) -> Callable[[Objects], None]:
-    """A node with this version."""
 
     def change(listed: Objects) -> None:
-        each = next(each for each in listed["nodes"] if each["metadata"]["name"] == name)
-        each["status"]["nodeInfo"]["kubeletVersion"] = version
+        node = next(node for node in listed["nodes"] if node["metadata"]["name"] == name)
+        node["status"]["nodeInfo"]["kubeletVersion"] = version
 
     return change
 
 
 def away(*names: str) -> Callable[[Objects], None]:
-    """Nodes that are not ready."""
 
     def change(listed: Objects) -> None:
-        for each in listed["nodes"]:
-            if each["metadata"]["name"] in names:
-                each["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
+        for node in listed["nodes"]:
+            if node["metadata"]["name"] in names:
+                node["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
 
     return change
 
 
 def told(words: list[str]) -> Callable[[Objects], None]:
-    """What k3s was told on every server."""
+    """Set the k3s arguments of every server."""
 
     def change(listed: Objects) -> None:
-        for each in listed["nodes"]:
-            if "node-role.kubernetes.io/etcd" in each["metadata"]["labels"]:
-                each["metadata"]["annotations"]["k3s.io/node-args"] = json.dumps(["server", *words])
+        for node in listed["nodes"]:
+            if "node-role.kubernetes.io/etcd" in node["metadata"]["labels"]:
+                node["metadata"]["annotations"]["k3s.io/node-args"] = json.dumps(["server", *words])
 
     return change
 
 
 def health(**checked: int) -> Callable[[Project], None]:
-    """How the load balancer checks."""
 
     def change(project: Project) -> None:
-        for each in project["load_balancers"][0]["services"]:
-            each["health_check"] |= checked
+        for service in project["load_balancers"][0]["services"]:
+            service["health_check"] |= checked
 
     return change
 
 
 def servers(**fields: Any) -> Callable[[Project], None]:
-    """All of the provider's servers alike."""
+    """Set the same fields on every Hetzner server."""
 
     def change(project: Project) -> None:
-        for each in project["servers"]:
-            each.update(fields)
+        for server in project["servers"]:
+            server.update(fields)
 
     return change
 
 
 def let_in(port: str, protocol: str = "tcp") -> Callable[[Project], None]:
-    """A firewall that lets the world in."""
+    """Open a port of the first server to the internet."""
 
     def change(project: Project) -> None:
         rule = {"direction": "in", "protocol": protocol, "port": port, "source_ips": ["0.0.0.0/0"]}
@@ -212,16 +206,15 @@ def let_in(port: str, protocol: str = "tcp") -> Callable[[Project], None]:
 
 
 def target(*ids: int) -> Callable[[Project], None]:
-    """The load balancer's targets."""
 
     def change(project: Project) -> None:
-        project["load_balancers"][0]["targets"] = [{"type": "server", "server": {"id": each}} for each in ids]
+        project["load_balancers"][0]["targets"] = [{"type": "server", "server": {"id": server_id}} for server_id in ids]
 
     return change
 
 
 def record(**fields: Any) -> Callable[[Project], None]:
-    """The record that leads to the load balancer."""
+    """Update the DNS record that points to the load balancer."""
 
     def change(project: Project) -> None:
         project["zones"][0]["rrsets"][0] |= fields
@@ -230,13 +223,11 @@ def record(**fields: Any) -> Callable[[Project], None]:
 
 
 def proxied(project: Project) -> None:
-    """A load balancer that speaks PROXY protocol."""
-    for each in project["load_balancers"][0]["services"]:
-        each["proxyprotocol"] = True
+    for service in project["load_balancers"][0]["services"]:
+        service["proxyprotocol"] = True
 
 
 def kept(**fields: Any) -> Callable[[Snapshot], Snapshot]:
-    """What is known of the backups, changed."""
 
     def change(known: Snapshot) -> Snapshot:
         assert known.backups is not None
@@ -246,28 +237,26 @@ def kept(**fields: Any) -> Callable[[Snapshot], Snapshot]:
 
 
 def seen(**fields: Any) -> Callable[[Snapshot], Snapshot]:
-    """Other facts."""
-    return lambda known: replace(known, **fields)
+    return lambda snapshot: replace(snapshot, **fields)
 
 
 def alone(name: str, app: str) -> Callable[[Objects], None]:
-    """One replica, on one node."""
+    """Scale a Deployment to one replica and remove its other pods."""
 
     def change(listed: Objects) -> None:
         scaled(name, 1)(listed)
-        first = next(each for each in listed["pods"] if app in each["metadata"]["labels"].values())
-        listed["pods"] = [each for each in listed["pods"] if app not in each["metadata"]["labels"].values()] + [first]
+        first = next(pod for pod in listed["pods"] if app in pod["metadata"]["labels"].values())
+        listed["pods"] = [pod for pod in listed["pods"] if app not in pod["metadata"]["labels"].values()] + [first]
 
     return change
 
 
 def config_map(name: str, **data: str) -> dict[str, Any]:
-    """A ConfigMap."""
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "docfast"}, "data": data}
 
 
 def nginx() -> dict[str, Any]:
-    """An ingress of one replica, on the nodes' own ports."""
-    made = workload("Deployment", "ingress-nginx", "controller", 1)
-    made["spec"]["template"]["spec"]["containers"][0]["ports"] = [{"containerPort": 443, "hostPort": 443}]
-    return made
+    """Return a single-replica ingress controller that uses a host port."""
+    controller = workload("Deployment", "ingress-nginx", "controller", 1)
+    controller["spec"]["template"]["spec"]["containers"][0]["ports"] = [{"containerPort": 443, "hostPort": 443}]
+    return controller

@@ -1,4 +1,4 @@
-"""A cluster as the API lists it: full objects in its shape, of which a test changes what it is about."""
+"""Realistic Kubernetes and Hetzner objects of the reference cluster, for audit tests to modify."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ TEN = [
 
 
 def node(name: str, address: str, *, server: bool = False, etcd: bool = False, args: str = "") -> dict[str, Any]:
-    """A Node."""
     labels = {"kubernetes.io/hostname": name, "kubernetes.io/arch": "arm64"}
     if server:
         labels |= {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
@@ -58,7 +57,7 @@ def node(name: str, address: str, *, server: bool = False, etcd: bool = False, a
 
 
 def workload(kind: str, namespace: str, name: str, replicas: int = 2, **pod: Any) -> dict[str, Any]:
-    """A Deployment, StatefulSet or DaemonSet with one container; ``pod`` is put into its pods' spec."""
+    """Return a single-container Deployment, StatefulSet or DaemonSet; ``pod`` overrides the pod spec."""
     labels = {"app": name}
     container = {
         "name": "app",
@@ -99,7 +98,7 @@ def workload(kind: str, namespace: str, name: str, replicas: int = 2, **pod: Any
             }
         },
     } | pod
-    counted = {"desiredNumberScheduled": replicas} if kind == "DaemonSet" else {"replicas": replicas}
+    counts = {"desiredNumberScheduled": replicas} if kind == "DaemonSet" else {"replicas": replicas}
     return {
         "apiVersion": "apps/v1",
         "kind": kind,
@@ -109,12 +108,11 @@ def workload(kind: str, namespace: str, name: str, replicas: int = 2, **pod: Any
             "selector": {"matchLabels": dict(labels)},
             "template": {"metadata": {"labels": dict(labels)}, "spec": spec},
         },
-        "status": {**counted, "readyReplicas": replicas, "observedGeneration": 1},
+        "status": {**counts, "readyReplicas": replicas, "observedGeneration": 1},
     }
 
 
 def pod(namespace: str, name: str, where: str, labels: Mapping[str, str]) -> dict[str, Any]:
-    """A Pod that runs."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -125,13 +123,12 @@ def pod(namespace: str, name: str, where: str, labels: Mapping[str, str]) -> dic
 
 
 def pods(of: dict[str, Any], *where: str) -> list[dict[str, Any]]:
-    """The Pods of a workload, on these nodes."""
+    """Return one Pod of the workload for each given node."""
     labels, meta = of["spec"]["template"]["metadata"]["labels"], of["metadata"]
-    return [pod(meta["namespace"], f"{meta['name']}-{each}{n}", each, labels) for n, each in enumerate(where)]
+    return [pod(meta["namespace"], f"{meta['name']}-{node_name}{n}", node_name, labels) for n, node_name in enumerate(where)]
 
 
 def service(namespace: str, name: str, selector: Mapping[str, str], **more: Any) -> dict[str, Any]:
-    """A Service."""
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -147,8 +144,7 @@ def service(namespace: str, name: str, selector: Mapping[str, str], **more: Any)
 
 
 def ingress(namespace: str, name: str, host: str, backend: str) -> dict[str, Any]:
-    """An Ingress."""
-    behind = {"service": {"name": backend, "port": {"name": "http"}}}
+    destination = {"service": {"name": backend, "port": {"name": "http"}}}
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "Ingress",
@@ -156,13 +152,13 @@ def ingress(namespace: str, name: str, host: str, backend: str) -> dict[str, Any
         "spec": {
             "ingressClassName": "traefik",
             "tls": [{"hosts": [host], "secretName": "certificate"}],
-            "rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": behind}]}}],
+            "rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": destination}]}}],
         },
     }
 
 
 def budget(namespace: str, name: str, app: str, **spec: Any) -> dict[str, Any]:
-    """A PodDisruptionBudget."""
+    """Return a PodDisruptionBudget, by default with ``maxUnavailable: 1``."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
@@ -173,7 +169,7 @@ def budget(namespace: str, name: str, app: str, **spec: Any) -> dict[str, Any]:
 
 
 def postgres(namespace: str = "postgres", name: str = "main-db", instances: int = 2) -> dict[str, Any]:
-    """A Cluster of CloudNativePG."""
+    """Return a CloudNativePG Cluster."""
     return {
         "apiVersion": "postgresql.cnpg.io/v1",
         "kind": "Cluster",
@@ -197,14 +193,14 @@ def postgres(namespace: str = "postgres", name: str = "main-db", instances: int 
 
 
 def instance(name: str, number: int, where: str, namespace: str = "postgres") -> dict[str, Any]:
-    """A Pod of that Cluster."""
+    """Return a Pod of a CloudNativePG Cluster; instance 1 is the primary."""
     role = "primary" if number == 1 else "replica"
     labels = {"cnpg.io/cluster": name, "cnpg.io/podRole": "instance", "cnpg.io/instanceRole": role}
     return pod(namespace, f"{name}-{number}", where, labels)
 
 
 def pooler(namespace: str = "postgres", name: str = "main-db-pooler", **parameters: str) -> dict[str, Any]:
-    """A Pooler of that Cluster."""
+    """Return a Pooler for the Cluster ``main-db``."""
     return {
         "apiVersion": "postgresql.cnpg.io/v1",
         "kind": "Pooler",
@@ -220,7 +216,7 @@ def pooler(namespace: str = "postgres", name: str = "main-db-pooler", **paramete
 
 
 def reference() -> Objects:
-    """The reference cluster: three nodes, tuned as its owner says."""
+    """Return the objects of the three-node reference cluster."""
     app = workload("Deployment", "docfast", "docfast")
     dns = workload("Deployment", "kube-system", "coredns", 3)
     dns["spec"]["template"]["metadata"]["labels"] |= {"k8s-app": "kube-dns"}
@@ -230,8 +226,8 @@ def reference() -> Objects:
         "image": "ghcr.io/cloudnative-pg/cloudnative-pg:1.25.1",
         "args": ["controller", "--leader-elect", "--webhook-port=9443"],
     }
-    entry = workload("DaemonSet", "kube-system", "traefik")
-    entry["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] = "traefik"
+    traefik = workload("DaemonSet", "kube-system", "traefik")
+    traefik["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] = "traefik"
     pooled = {"cnpg.io/poolerName": "main-db-pooler", "cnpg.io/cluster": "main-db", "cnpg.io/podRole": "pooler"}
     return {
         "nodes": [
@@ -240,13 +236,13 @@ def reference() -> Objects:
             node("k3s-w2", "10.0.0.4"),
         ],
         "deployments.apps": [app, dns, operator],
-        "daemonsets.apps": [entry],
+        "daemonsets.apps": [traefik],
         "statefulsets.apps": [],
         "pods": [
             *pods(app, "k3s-w1", "k3s-w2"),
             *pods(dns, "k3s-mgr", "k3s-w1", "k3s-w2"),
             *pods(operator, "k3s-w1", "k3s-w2"),
-            *pods(entry, "k3s-w1", "k3s-w2"),
+            *pods(traefik, "k3s-w1", "k3s-w2"),
             instance("main-db", 1, "k3s-w2"),
             instance("main-db", 2, "k3s-w1"),
             pod("postgres", "main-db-pooler-a", "k3s-w1", pooled),
@@ -263,7 +259,7 @@ def reference() -> Objects:
 
 
 def hetzner() -> dict[str, list[dict[str, Any]]]:
-    """What Hetzner's API says of it, in its shape."""
+    """Return the reference cluster's resources in the format of the Hetzner API."""
     servers = [
         {
             "id": number,
@@ -308,16 +304,16 @@ def snapshot(
     around: Callable[[dict[str, list[dict[str, Any]]]], object] = lambda _: None,
     **more: Any,
 ) -> Snapshot:
-    """The reference cluster, with its objects and what is around it changed."""
+    """Return the reference cluster with changes applied to its objects and its Hetzner project."""
     listed, project = reference(), hetzner()
     change(listed)
     around(project)
-    kept = {kind: tuple(each) for kind, each in listed.items()}
-    return Snapshot(**{"taken": NOW, "listed": kept, "topology": {"format": 1, "hetzner": project}, **more})
+    objects = {kind: tuple(items) for kind, items in listed.items()}
+    return Snapshot(**{"taken": NOW, "listed": objects, "topology": {"format": 1, "hetzner": project}, **more})
 
 
 def claim(namespace: str, name: str, volume: str, **labels: str) -> dict[str, Any]:
-    """A PersistentVolumeClaim that is bound."""
+    """Return a bound PersistentVolumeClaim."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -328,7 +324,7 @@ def claim(namespace: str, name: str, volume: str, **labels: str) -> dict[str, An
 
 
 def volume(name: str, namespace: str, claimed: str) -> dict[str, Any]:
-    """A PersistentVolume of local-path: a directory of one node."""
+    """Return a local-path PersistentVolume."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolume",
@@ -344,7 +340,7 @@ def volume(name: str, namespace: str, claimed: str) -> dict[str, Any]:
 
 
 def _hardened(listed: Objects) -> None:
-    """Three servers, quick to notice a loss, and everything kept apart."""
+    """Use three servers, fast node failure detection, spread pods and disruption budgets."""
     quick = '["server","--kube-controller-manager-arg=node-monitor-grace-period=20s"]'
     for name, address in (("k3s-s1", "10.0.0.5"), ("k3s-s2", "10.0.0.6")):
         listed["nodes"].append(node(name, address, server=True, etcd=True, args=quick))
@@ -352,9 +348,9 @@ def _hardened(listed: Objects) -> None:
     app, dns, operator = listed["deployments.apps"]
     labels = dns["spec"]["template"]["metadata"]["labels"]
     dns["spec"]["selector"]["matchLabels"] = {"k8s-app": "kube-dns"}
-    listed["pods"] = [each for each in listed["pods"] if each["metadata"]["labels"].get("app") != "coredns"]
+    listed["pods"] = [item for item in listed["pods"] if item["metadata"]["labels"].get("app") != "coredns"]
     listed["pods"] += [
-        pod("kube-system", f"coredns-{where}", where, labels) for where in ("k3s-mgr", "k3s-w1", "k3s-w2")
+        pod("kube-system", f"coredns-{node_name}", node_name, labels) for node_name in ("k3s-mgr", "k3s-w1", "k3s-w2")
     ]
     operator["spec"]["template"]["spec"]["containers"][0]["image"] = "ghcr.io/cloudnative-pg/cloudnative-pg:1.27.1"
     listed["poddisruptionbudgets.policy"] += [
@@ -377,10 +373,10 @@ def _hardened(listed: Objects) -> None:
 
 
 def _well_kept(project: dict[str, list[dict[str, Any]]]) -> None:
-    """Checks that are quick, a firewall, servers on hosts of their own in several locations."""
+    """Use fast health checks, a firewall, a placement group and several locations."""
     for balancer in project["load_balancers"]:
-        for each in balancer["services"]:
-            each["health_check"] |= {"interval": 3, "timeout": 1, "retries": 3}
+        for listener in balancer["services"]:
+            listener["health_check"] |= {"interval": 3, "timeout": 1, "retries": 3}
     template = project["servers"][0]
     for number, name in ((5, "k3s-s1"), (6, "k3s-s2")):
         private = [{"network": 7, "ip": f"10.0.0.{number}"}]
@@ -389,8 +385,8 @@ def _well_kept(project: dict[str, list[dict[str, Any]]]) -> None:
         project["servers"].append(
             {**template, "id": number, "name": name, "private_net": private, "public_net": public, "location": location}
         )
-    for each in project["servers"]:
-        each["placement_group"] = {"id": 1, "name": "servers", "type": "spread"}
+    for server in project["servers"]:
+        server["placement_group"] = {"id": 1, "name": "servers", "type": "spread"}
     project["firewalls"] = [
         {
             "id": 1,
@@ -400,7 +396,7 @@ def _well_kept(project: dict[str, list[dict[str, Any]]]) -> None:
                 {"direction": "in", "protocol": "tcp", "port": "6443", "source_ips": ["10.0.0.0/16"]},
                 {"direction": "in", "protocol": "tcp", "port": "80-443", "source_ips": ["0.0.0.0/0", "::/0"]},
             ],
-            "applied_to": [{"type": "server", "server": {"id": each["id"]}} for each in project["servers"]],
+            "applied_to": [{"type": "server", "server": {"id": server["id"]}} for server in project["servers"]],
         }
     ]
     project["networks"] = [{"id": 7, "name": "k3s", "servers": [2, 3, 4, 5, 6], "load_balancers": [31]}]
@@ -411,7 +407,7 @@ def hardened(
     around: Callable[[dict[str, list[dict[str, Any]]]], object] = lambda _: None,
     **more: Any,
 ) -> Snapshot:
-    """A cluster that breaks no rule, with its objects and what is around it changed."""
+    """Return a cluster that passes every rule, with the given changes applied afterwards."""
 
     def objects(listed: Objects) -> None:
         _hardened(listed)
@@ -422,7 +418,7 @@ def hardened(
         around(found)
 
     verified = NOW - timedelta(days=1)
-    known: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "datastore": "embedded-etcd",
         "etcd": (Etcd("k3s-mgr", 64 * 1024 * 1024, 48 * 1024 * 1024, 2 * 1024**3),),
         "certificates": (
@@ -444,4 +440,4 @@ def hardened(
         ),
         "drills": (Drilled("20260228T030000Z-worker-down", "page", 20.0, 5.0, 22.0, 0.2),),
     }
-    return snapshot(objects, project, **{**known, **more})
+    return snapshot(objects, project, **{**defaults, **more})

@@ -1,4 +1,4 @@
-"""What a fix does to a snapshot, done to it: objects as server-side apply merges them, and what the commands change."""
+"""Simulation of audit fixes on a snapshot: server-side apply, configuration changes and commands."""
 
 from __future__ import annotations
 
@@ -28,37 +28,37 @@ _AGENTS: Final = ("k3s-w1", "k3s-w2")
 
 
 def mended(broken: Snapshot, fixes: list[Fix]) -> Snapshot:
-    """The cluster, after all of these were done; commands that change nothing in a snapshot are passed over."""
-    found = copy.deepcopy(broken)
+    """Return a copy of the cluster with the fixes applied. Commands that do not affect a snapshot are ignored."""
+    snapshot = copy.deepcopy(broken)
     for fix in fixes:
         match fix.by:
             case "apply":
-                found = _apply(found, fix.patch)
+                snapshot = _apply(snapshot, fix.patch)
             case "k3s":
-                found = _told(found, fix.patch)
+                snapshot = _told(snapshot, fix.patch)
             case "drkit":
-                found = _declared(found, fix.patch)
+                snapshot = _declared(snapshot, fix.patch)
         for line in fix.commands:
-            for each in line.split(" && "):
-                found = _run(found, each)
-    return found
+            for command in line.split(" && "):
+                snapshot = _run(snapshot, command)
+    return snapshot
 
 
 def merged(old: Any, new: Any) -> Any:
-    """As server-side apply does it: containers by their names, other lists as a whole; null takes away."""
+    """Merge like server-side apply: named list items by name, other lists atomically; None removes a key."""
     if isinstance(old, dict) and isinstance(new, dict):
-        both = old | {key: merged(old.get(key), value) for key, value in new.items()}
-        return {key: value for key, value in both.items() if value is not None}
-    if isinstance(new, list) and new and all(isinstance(each, dict) and "name" in each for each in new):
-        known = {each["name"]: each for each in old or []}
-        known |= {each["name"]: merged(known.get(each["name"]), each) for each in new}
-        return list(known.values())
+        combined = old | {key: merged(old.get(key), value) for key, value in new.items()}
+        return {key: value for key, value in combined.items() if value is not None}
+    if isinstance(new, list) and new and all(isinstance(item, dict) and "name" in item for item in new):
+        by_name = {item["name"]: item for item in old or []}
+        by_name |= {item["name"]: merged(by_name.get(item["name"]), item) for item in new}
+        return list(by_name.values())
     return new
 
 
 def _named(objects: Any, namespace: str, name: str) -> dict[str, Any] | None:
-    about = (namespace, name)
-    return next((o for o in objects if (o["metadata"].get("namespace", ""), o["metadata"]["name"]) == about), None)
+    key = (namespace, name)
+    return next((o for o in objects if (o["metadata"].get("namespace", ""), o["metadata"]["name"]) == key), None)
 
 
 def _apply(found: Snapshot, patch: Mapping[str, Any]) -> Snapshot:
@@ -74,49 +74,49 @@ def _apply(found: Snapshot, patch: Mapping[str, Any]) -> Snapshot:
 
 
 def rescheduled(found: Snapshot, owner: dict[str, Any]) -> None:
-    """The pods of what was changed are made again, and nothing but what was wished keeps them apart."""
-    by = {"Cluster": "cnpg.io/cluster", "Pooler": "cnpg.io/poolerName"}.get(owner["kind"])
-    labels = {by: owner["metadata"]["name"]} if by else owner["spec"].get("selector", {}).get("matchLabels", {})
-    apart = "opologyKey" in json.dumps(owner) or owner["spec"].get("affinity", {}).get("enablePodAntiAffinity")
+    """Spread the pods of a changed object over the agents, if its spec requests spreading."""
+    label = {"Cluster": "cnpg.io/cluster", "Pooler": "cnpg.io/poolerName"}.get(owner["kind"])
+    labels = {label: owner["metadata"]["name"]} if label else owner["spec"].get("selector", {}).get("matchLabels", {})
+    spread = "opologyKey" in json.dumps(owner) or owner["spec"].get("affinity", {}).get("enablePodAntiAffinity")
     pods = [
-        each
-        for each in found.of("pods")
-        if labels.items() <= each["metadata"]["labels"].items()
-        and each["metadata"]["namespace"] == owner["metadata"]["namespace"]
+        pod
+        for pod in found.of("pods")
+        if labels.items() <= pod["metadata"]["labels"].items()
+        and pod["metadata"]["namespace"] == owner["metadata"]["namespace"]
         and (
-            by is None or each["metadata"]["labels"].get("cnpg.io/podRole", "pooler") != "pooler" or by.endswith("Name")
+            label is None or pod["metadata"]["labels"].get("cnpg.io/podRole", "pooler") != "pooler" or label.endswith("Name")
         )
     ]
-    for number, each in enumerate(pods if apart and labels else []):
-        each["spec"]["nodeName"] = _AGENTS[number % len(_AGENTS)]
+    for number, pod in enumerate(pods if spread and labels else []):
+        pod["spec"]["nodeName"] = _AGENTS[number % len(_AGENTS)]
 
 
 def _told(found: Snapshot, keys: Mapping[str, Any]) -> Snapshot:
-    """Every server is started again with these keys, in place of what it was told by them."""
+    """Replace the k3s arguments of every server with these configuration keys."""
     for node in found.of("nodes"):
         annotations = node["metadata"].get("annotations", {})
-        words = json.loads(annotations.get("k3s.io/node-args", "[]"))
-        if words[:1] == ["server"]:
+        args = json.loads(annotations.get("k3s.io/node-args", "[]"))
+        if args[:1] == ["server"]:
             values = [
-                (key, each) for key, value in keys.items() for each in (value if isinstance(value, list) else [value])
+                (key, item) for key, value in keys.items() for item in (value if isinstance(value, list) else [value])
             ]
             annotations["k3s.io/node-args"] = json.dumps(["server", *(f"--{key}={value}" for key, value in values)])
-    quota = next((int(each.partition("=")[2]) for each in keys.get("etcd-arg", ())), 0)
+    quota = next((int(arg.partition("=")[2]) for arg in keys.get("etcd-arg", ())), 0)
     return replace(
         found,
         datastore="embedded-etcd" if keys.get("cluster-init") else found.datastore,
-        etcd=tuple(replace(each, quota=quota or each.quota) for each in found.etcd),
+        etcd=tuple(replace(member, quota=quota or member.quota) for member in found.etcd),
     )
 
 
 def _declared(found: Snapshot, keys: Mapping[str, Any]) -> Snapshot:
-    """The next backup was made with these keys."""
+    """Simulate a backup with these ``drkit.yaml`` keys."""
     assert found.backups is not None
-    claims = {each["claim"] for each in keys.get("volumes", ())}
-    hosts = (each["url"].rpartition("@")[2].partition("/")[0] for each in keys.get("vaults", {}).values())
+    claims = {volume["claim"] for volume in keys.get("volumes", ())}
+    hosts = (vault["url"].rpartition("@")[2].partition("/")[0] for vault in keys.get("vaults", {}).values())
     backups = replace(
         found.backups,
-        volumes=tuple(each for each in found.backups.volumes if each not in claims),
+        volumes=tuple(claim for claim in found.backups.volumes if claim not in claims),
         escrow=len(keys.get("escrow", {}).get("recipients", ())) or found.backups.escrow,
         places=(*found.backups.places, *hosts),
     )
@@ -124,23 +124,23 @@ def _declared(found: Snapshot, keys: Mapping[str, Any]) -> Snapshot:
 
 
 def _run(found: Snapshot, line: str) -> Snapshot:
-    """A line of a shell: what goes into a pipe is its only other part."""
+    """Simulate a shell command, optionally fed by ``printf`` through a pipe."""
     words = shlex.split(line)
-    given = words[2] if words[:2] == ["printf", "%s"] else ""
+    stdin = words[2] if words[:2] == ["printf", "%s"] else ""
     words = words[words.index("|") + 1 :] if "|" in words else words
     flags: dict[str, str] = {}
-    bare: list[str] = []
+    positional: list[str] = []
     rest = iter(words)
     for word in rest:
         if not word.startswith("--"):
-            bare.append(word)
+            positional.append(word)
         elif "=" in word:
             flags[word.partition("=")[0]] = word.partition("=")[2]
         else:
             flags[word] = "" if word in _SWITCHES else next(rest)
-    for verb, does in _VERBS.items():
-        if bare[: len(verb)] == list(verb):
-            return does(found, bare[len(verb) :], defaultdict(str, flags, given=given)) or found
+    for verb, handler in _VERBS.items():
+        if positional[: len(verb)] == list(verb):
+            return handler(found, positional[len(verb) :], defaultdict(str, flags, given=stdin)) or found
     return found
 
 
@@ -148,12 +148,12 @@ _SWITCHES: Final = {"--use-private-ip", "--wait", "--deep", "--plan"}
 
 
 def _one(found: Snapshot, collection: str, name: str) -> dict[str, Any]:
-    return next(each for each in found.hetzner(collection) if name in {each.get("name"), str(each["id"])})
+    return next(resource for resource in found.hetzner(collection) if name in {resource.get("name"), str(resource["id"])})
 
 
 def _update_service(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
     services = _one(found, "load_balancers", names[0])["services"]
-    service = next(each for each in services if each["listen_port"] == int(flags["--listen-port"]))
+    service = next(service for service in services if service["listen_port"] == int(flags["--listen-port"]))
     for flag, value in flags.items():
         if key := re.fullmatch(r"--health-check-(interval|timeout|retries)", flag):
             service["health_check"][key[1]] = int(value.removesuffix("s"))
@@ -162,14 +162,14 @@ def _update_service(found: Snapshot, names: list[str], flags: Mapping[str, str])
 
 
 def _add_target(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    number = _one(found, "servers", flags["--server"])["id"]
-    _one(found, "load_balancers", names[0])["targets"].append({"type": "server", "server": {"id": number}})
+    server_id = _one(found, "servers", flags["--server"])["id"]
+    _one(found, "load_balancers", names[0])["targets"].append({"type": "server", "server": {"id": server_id}})
 
 
 def _remove_target(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    number = _one(found, "servers", flags["--server"])["id"]
+    server_id = _one(found, "servers", flags["--server"])["id"]
     balancer = _one(found, "load_balancers", names[0])
-    balancer["targets"] = [each for each in balancer["targets"] if each["server"]["id"] != number]
+    balancer["targets"] = [target for target in balancer["targets"] if target["server"]["id"] != server_id]
 
 
 def _replace_rules(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
@@ -177,19 +177,19 @@ def _replace_rules(found: Snapshot, names: list[str], flags: Mapping[str, str]) 
 
 
 def _create_firewall(found: Snapshot, _: list[str], flags: Mapping[str, str]) -> None:
-    made = {"id": 99, "name": flags["--name"], "rules": json.loads(flags["given"]), "applied_to": []}
-    if not any(each.get("name") == flags["--name"] for each in found.hetzner("firewalls")):  # a name is taken once
-        found.topology["hetzner"]["firewalls"].append(made)
+    firewall = {"id": 99, "name": flags["--name"], "rules": json.loads(flags["given"]), "applied_to": []}
+    if not any(other.get("name") == flags["--name"] for other in found.hetzner("firewalls")):  # names are unique
+        found.topology["hetzner"]["firewalls"].append(firewall)
 
 
 def _guard(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    number = _one(found, "servers", flags["--server"])["id"]
-    _one(found, "firewalls", names[0])["applied_to"].append({"type": "server", "server": {"id": number}})
+    server_id = _one(found, "servers", flags["--server"])["id"]
+    _one(found, "firewalls", names[0])["applied_to"].append({"type": "server", "server": {"id": server_id}})
 
 
 def _rrset(found: Snapshot, names: list[str]) -> dict[str, Any]:
     sets = _one(found, "zones", names[0])["rrsets"]
-    return next(each for each in sets if [each["name"], each["type"]] == names[1:])
+    return next(rrset for rrset in sets if [rrset["name"], rrset["type"]] == names[1:])
 
 
 def _set_records(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
@@ -197,8 +197,8 @@ def _set_records(found: Snapshot, names: list[str], flags: Mapping[str, str]) ->
 
 
 def _delete_rrset(found: Snapshot, names: list[str], _: Mapping[str, str]) -> None:
-    gone = _rrset(found, names)
-    _one(found, "zones", names[0])["rrsets"].remove(gone)
+    rrset = _rrset(found, names)
+    _one(found, "zones", names[0])["rrsets"].remove(rrset)
 
 
 def _change_ttl(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
@@ -211,23 +211,23 @@ def _create_group(found: Snapshot, _: list[str], flags: Mapping[str, str]) -> No
 
 
 def _group(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    known = [each["placement_group"] for each in found.hetzner("servers") if each.get("placement_group")]
-    known += found.hetzner("placement_groups")
-    group = next(each for each in known if each["name"] == flags["--placement-group"])
+    groups = [server["placement_group"] for server in found.hetzner("servers") if server.get("placement_group")]
+    groups += found.hetzner("placement_groups")
+    group = next(group for group in groups if group["name"] == flags["--placement-group"])
     _one(found, "servers", names[0])["placement_group"] = group
 
 
 def _delete_budget(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> Snapshot:
     kind = KINDS["PodDisruptionBudget"]
-    gone = _named(found.of(kind), flags["--namespace"], names[0])
-    assert gone is not None
-    return replace(found, listed={**found.listed, kind: tuple(each for each in found.of(kind) if each is not gone)})
+    budget = _named(found.of(kind), flags["--namespace"], names[0])
+    assert budget is not None
+    return replace(found, listed={**found.listed, kind: tuple(other for other in found.of(kind) if other is not budget)})
 
 
 def _patch_map(found: Snapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    known = _named(found.of("configmaps"), flags["--namespace"], names[0])
-    assert known is not None
-    known.update(merged(known, json.loads(flags["--patch"])))
+    config_map = _named(found.of("configmaps"), flags["--namespace"], names[0])
+    assert config_map is not None
+    config_map.update(merged(config_map, json.loads(flags["--patch"])))
 
 
 def _taint(found: Snapshot, names: list[str], _: Mapping[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""A scheduler of small real programs, by a clock that the test owns."""
+"""A scheduler that runs small real programs on a clock controlled by the test."""
 
 from __future__ import annotations
 
@@ -67,19 +67,18 @@ PROGRAM = (sys.executable, "-I", "-S", "-c", _PROGRAM)
 
 
 class KeptLog:
-    """Keeps what is said."""
+    """A log that records its messages."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str, dict[str, Any]]] = []
 
     def say(self, level: Level, message: str, **fields: Any) -> None:
-        """One more line."""
         self.lines.append((level.value, message, fields))
 
 
 @dataclass
 class Scene:
-    """What a scheduler needs; each ``daemon`` is a new one that finds what the last one left."""
+    """The environment of a scheduler. Each ``daemon()`` starts from the state that the previous one left."""
 
     path: Path
     clock: SetClock = field(default_factory=lambda: SetClock(BEGIN))
@@ -87,7 +86,6 @@ class Scene:
     events: list[Event] = field(default_factory=list)
 
     def shared(self) -> Shared:
-        """For jobs that share it."""
         return Shared(
             "shop",
             Store("shop", self.log),
@@ -100,20 +98,19 @@ class Scene:
         )
 
     def daemon(self, *jobs: Job) -> Daemon:
-        """A scheduler of these jobs."""
         return Daemon(jobs, self.shared())
 
     def runs(self, name: str = "runs") -> int:
-        """How often a job ran that notes it in the file of that name."""
+        """Return how often the counting job with this name has run."""
         file = self.path / name
         return len(file.read_text().splitlines()) if file.exists() else 0
 
     def noting(self, cron: str = "0 3 * * *", zone: str = "UTC", name: str = "runs") -> Job:
-        """A job that notes its runs."""
+        """Return a job that counts its runs in a file."""
         return job("note", str(self.path / name), name=name, cron=cron, zone=zone)
 
     def changes(self) -> list[str]:
-        """What the news were."""
+        """Return the change reported by each event so far."""
         return [event.change.value for event in self.events]
 
 
@@ -125,5 +122,5 @@ def job(
     limit: float = 60.0,
     vaults: frozenset[str] = frozenset(),
 ) -> Job:
-    """A job that is a small program."""
+    """Return a job that runs the test program with these arguments."""
     return Job(name, BACKUP, Times(cron, zone), limit, arguments, vaults)

@@ -1,4 +1,4 @@
-"""What Borg's endings mean."""
+"""Tests for mapping Borg's exit status and log to errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ from drkit.vault.borg_outcome import interpret, read_log, succeeded
     ],
 )
 def test_each_status_has_its_error(status: int, error: type[errors.DrkitError]) -> None:
-    """A status of Borg's becomes the error whose exit code scripts rely on, with vault and address in the message."""
     found = interpret("databases", "ssh://box/./db", status, "last words")
     assert type(found) is error
     assert "vault databases (ssh://box/./db)" in found.message
@@ -58,24 +57,21 @@ def test_each_status_has_its_error(status: int, error: type[errors.DrkitError]) 
     ],
 )
 def test_the_words_of_ssh_count(words: str, error: type[errors.DrkitError]) -> None:
-    """Where Borg's status only says that the connection closed, what ssh said decides."""
     record = json.dumps({"type": "log_message", "message": words, "name": "borg.logger"})
     assert type(interpret("databases", "url", 81, record)) is error
     assert type(interpret("databases", "url", 81, words)) is error
 
 
 def test_a_full_disk_comes_before_all_else() -> None:
-    """A full disk on the far side looks like a damaged vault or a broken call, and is named as what it is."""
+    """A full remote disk would otherwise look like a corrupt vault."""
     assert type(interpret("databases", "url", 99, "No space left on device")) is errors.VaultFull
 
 
 def test_success_and_warnings_are_no_failure() -> None:
-    """Warnings are for things that happened beside what was asked."""
     assert [status for status in range(-20, 256) if succeeded(status)] == [0, *range(100, 128)]
 
 
 def test_a_log_is_read_line_by_line() -> None:
-    """Messages come out of JSON, other records are dropped, and lines that are not JSON are kept as they are."""
     lines = [
         "usage: borg [-V]",
         json.dumps({"type": "progress_percent", "message": "50 %"}),
@@ -96,15 +92,14 @@ def test_a_log_is_read_line_by_line() -> None:
 
 
 def test_last_words_hold_no_secret() -> None:
-    """A secret in Borg's words does not come into the error."""
     register("correct horse")
     assert "correct horse" not in interpret("databases", "url", 2, "bad: correct horse").message
 
 
 def test_a_full_disk_of_this_machine_is_not_a_full_vault() -> None:
-    """Pruning the vault would make no room where Borg has its cache."""
-    words = "OSError: [Errno 28] No space left on device: '/var/lib/drkit/drkit/borg/.cache/borg/ab/txn.tmp'"
-    found = interpret("databases", "ssh://box/./db", 2, words)
+    """Pruning the vault would free no space for Borg's cache."""
+    stderr = "OSError: [Errno 28] No space left on device: '/var/lib/drkit/drkit/borg/.cache/borg/ab/txn.tmp'"
+    found = interpret("databases", "ssh://box/./db", 2, stderr)
     assert (type(found), found.message.partition("\n")[0][:27]) == (
         errors.PreflightFailed,
         "this machine's disk is full",
@@ -115,9 +110,9 @@ def test_a_full_disk_of_this_machine_is_not_a_full_vault() -> None:
 
 def test_a_full_local_disk_is_recognised_without_a_file_name() -> None:
     """A failed write() names no file, and the advice to prune would cost good backups."""
-    words = "Local Exception\nOSError: [Errno 28] No space left on device"
-    assert type(interpret("databases", "ssh://box/./db", 2, words)) is errors.PreflightFailed
-    assert type(interpret("databases", "/mnt/db", 2, words, own_disk_full=True)) is errors.PreflightFailed
-    assert type(interpret("databases", "/mnt/db", 2, words)) is errors.VaultFull
+    stderr = "Local Exception\nOSError: [Errno 28] No space left on device"
+    assert type(interpret("databases", "ssh://box/./db", 2, stderr)) is errors.PreflightFailed
+    assert type(interpret("databases", "/mnt/db", 2, stderr, own_disk_full=True)) is errors.PreflightFailed
+    assert type(interpret("databases", "/mnt/db", 2, stderr)) is errors.VaultFull
     remote = "Remote: OSError: [Errno 28] No space left on device"
     assert type(interpret("databases", "ssh://box/./db", 2, remote, own_disk_full=True)) is errors.VaultFull

@@ -1,4 +1,4 @@
-"""The command line's outside: help and usage."""
+"""Tests for command-line help and usage errors."""
 
 from __future__ import annotations
 
@@ -48,13 +48,12 @@ COMMANDS = [
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_help_ends_with_the_exit_codes(command: tuple[str, ...]) -> None:
-    """Whoever writes a script finds the exit codes at the end of each command's help."""
-    shown = CliRunner().invoke(app, [*command, "--help"])
-    assert shown.exit_code == 0
-    last = shown.output.rpartition("Exit codes:")[2]
+    result = CliRunner().invoke(app, [*command, "--help"])
+    assert result.exit_code == 0
+    last = result.output.rpartition("Exit codes:")[2]
     assert last
     assert re.match(r"\s*0 done · 1 unexpected error · 2 usage", last)
-    assert "130 interrupted, undone" in " ".join(last.split())
+    assert "130 interrupted, reverted" in " ".join(last.split())
 
 
 @pytest.mark.parametrize(
@@ -81,7 +80,6 @@ def test_help_ends_with_the_exit_codes(command: tuple[str, ...]) -> None:
     ids=" ".join,
 )
 def test_a_wrong_command_line_ends_with_2(words: tuple[str, ...]) -> None:
-    """What makes no sense is refused as usage, before a configuration is looked for."""
     assert CliRunner().invoke(app, list(words)).exit_code == 2
 
 
@@ -100,10 +98,9 @@ def test_a_wrong_command_line_ends_with_2(words: tuple[str, ...]) -> None:
     ],
 )
 def test_a_missing_configuration_ends_with_4(command: tuple[str, ...]) -> None:
-    """A configuration that is not there is the same error in every command."""
     assert CliRunner().invoke(app, [*command, "--config", "/nonexistent/drkit.yaml"]).exit_code == 4
 
 
 def test_what_others_said_is_set_in_whole() -> None:
-    """PostgreSQL sets its second lines in with a tab, which is no character to hide; others are."""
+    """PostgreSQL indents continuation lines with a tab."""
     assert indented("failed\n\tIs it up?\x1b[31m", 2) == "  failed\n      Is it up?\N{REPLACEMENT CHARACTER}[31m"

@@ -1,4 +1,4 @@
-"""`drkit cronjobs render`: what it writes, refuses and says."""
+"""Tests for ``drkit cronjobs render``."""
 
 from __future__ import annotations
 
@@ -29,60 +29,57 @@ BOX = {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}, "schedule": "0 3 *
     ("change", "said"),
     [
         ({"vaults": {"databases": {"url": "/srv/vault", "passphrase": {"env": "P"}, "schedule": "0 3 * * *"}}}, "url"),
-        ({"vaults": {"databases": {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}}}}, "no job has a time"),
+        ({"vaults": {"databases": {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}}}}, "no backup is scheduled"),
         ({"vaults": {"databases": {**BOX, "ssh": {"jump": "bastion"}}}}, "jump"),
     ],
 )
 def test_what_no_pod_could_do_is_refused(change: dict[str, Any], said: str) -> None:
-    """A vault in a directory, one behind another host, and no time at all, are errors that say what to change."""
     with pytest.raises(ConfigurationError, match=said):
         render(config(**change), "x", {}, {})
 
 
 def test_what_no_pod_does_is_said(tmp_path: Path) -> None:
-    """Who moves from a host to pods hears which jobs stay there, and that databases are not found but named."""
     patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "coredns", "namespace": "kube-system"}}
     more = {"patches": [patch], "clusters": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
     (tmp_path / "drkit.yaml").write_text(json.dumps(written(**more, databases=[])))
     argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml")]
-    said = json.loads(CliRunner().invoke(app, [*argv, "--json"]).stdout)
-    assert list(said["left_out"]) == ["backup/databases", "harden", "reap", "rehearsal"]
-    assert "cnpg: NAMESPACE/NAME" in said["left_out"]["backup/databases"]
-    done = CliRunner().invoke(app, [*argv, "--to", str(tmp_path / "out")])
-    assert "NOT RENDERED: harden: a host has to" in done.stdout
+    report = json.loads(CliRunner().invoke(app, [*argv, "--json"]).stdout)
+    assert list(report["left_out"]) == ["backup/databases", "harden", "reap", "rehearsal"]
+    assert "cnpg: NAMESPACE/NAME" in report["left_out"]["backup/databases"]
+    result = CliRunner().invoke(app, [*argv, "--to", str(tmp_path / "out")])
+    assert "NOT RENDERED: harden: run it on a host" in result.stdout
 
 
 def test_a_job_that_is_rendered_no_more_is_to_be_taken_away(tmp_path: Path) -> None:
-    """Applying the new tree deletes nothing: a drill that nobody wants any more would go on to hurt the cluster."""
+    """Applying the new tree deletes nothing, so a removed drill would keep running."""
     (tmp_path / "drkit.yaml").write_text(json.dumps(written(schedule={"drills": "0 4 * * *"})))
     arguments = ["cronjobs", "render", "--to", str(tmp_path / "tree"), "--overlay", "x", "--json", "--config"]
     first = CliRunner().invoke(app, [*arguments, str(tmp_path / "drkit.yaml")])
     assert json.loads(first.stdout)["warnings"] == []
     (tmp_path / "drkit.yaml").write_text(json.dumps(written()))
     second = CliRunner().invoke(app, [*arguments, str(tmp_path / "drkit.yaml")])
-    [said] = json.loads(second.stdout)["warnings"]
-    assert f"kubectl delete -k {tmp_path}/tree/overlays/x/drills-drkit" in said
+    [warning] = json.loads(second.stdout)["warnings"]
+    assert f"kubectl delete -k {tmp_path}/tree/overlays/x/drills-drkit" in warning
 
 
 def test_the_command_writes_a_tree_that_keeps_its_shares(tmp_path: Path) -> None:
-    """A database that comes later moves no other one to another repository; sizes come from the listed points."""
     names = [f"shop{number}" for number in range(6)]
     points = tmp_path / "points.json"
-    listed = [{"name": f"database/postgres/main-db/{each}", "size": 10} for each in names]
+    listed = [{"name": f"database/postgres/main-db/{name}", "size": 10} for name in names]
     points.write_text(json.dumps({"points": [{"sources": listed}]}))
 
     def rendered(databases: list[str]) -> dict[str, int]:
         cnpg = [{"cnpg": "postgres/main-db", "databases": databases}]
         (tmp_path / "drkit.yaml").write_text(json.dumps(written(databases=cnpg, cronjobs={"shares": 3})))
         argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml"), "--to", str(tmp_path / "out")]
-        done = CliRunner().invoke(app, [*argv, "--overlay", "mine", "--points", str(points), "--json"])
-        assert done.exit_code == 0, done.output
-        assert json.loads(done.stdout)["secrets"][0]["name"] == "drkit-databases"
-        place = tmp_path / "out/overlays/mine/databases-postgres"
+        result = CliRunner().invoke(app, [*argv, "--overlay", "mine", "--points", str(points), "--json"])
+        assert result.exit_code == 0, result.output
+        assert json.loads(result.stdout)["secrets"][0]["name"] == "drkit-databases"
+        directory = tmp_path / "out/overlays/mine/databases-postgres"
         return {
             name: index
             for index in range(3)
-            for name in yaml.safe_load((place / f"drkit-{index}.yaml").read_text())["databases"][0]["databases"]
+            for name in yaml.safe_load((directory / f"drkit-{index}.yaml").read_text())["databases"][0]["databases"]
         }
 
     first = rendered(names)
@@ -93,9 +90,8 @@ def test_the_command_writes_a_tree_that_keeps_its_shares(tmp_path: Path) -> None
 
 
 def test_the_command_shows_the_tree_where_no_place_is_named(tmp_path: Path) -> None:
-    """Without --to nothing is written, and the files are shown."""
     argv = ["cronjobs", "render", "--config", str(ROOT / "cronjobs/reference.drkit.yaml"), "--overlay", "reference"]
-    done = CliRunner().invoke(app, argv)
-    assert done.exit_code == 0
-    assert "# --- overlays/reference/kustomization.yaml" in done.stdout
+    result = CliRunner().invoke(app, argv)
+    assert result.exit_code == 0
+    assert "# --- overlays/reference/kustomization.yaml" in result.stdout
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,4 @@
-"""Databases of CloudNativePG as they are found by who has rights in some namespaces alone."""
+"""Tests for discovering CloudNativePG databases with namespace-scoped permissions."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ from drkit.sources import cnpg
 
 
 class Refusing:
-    """An API that lets nobody list the clusters of all namespaces, and has none in any."""
+    """An API that forbids cluster-wide lists and has no clusters."""
 
     def pages(self, path: str, **_: Any) -> Any:
-        """Refuse."""
         raise KubeRefused(403, f"{path}: forbidden")
 
     def get(self, path: str) -> Any:
-        """Say that a single one is not there."""
         raise KubeRefused(404, f"{path}: not found")
 
 
@@ -27,20 +25,18 @@ def _names(databases: list[dict[str, str]]) -> list[tuple[str, str]]:
     config = Config.model_validate(
         {"vaults": {"databases": {"url": "vault", "passphrase": {"env": "P"}}}, "databases": databases}
     )
-    found = [each for each in cnpg.sources(config, cast("Any", Refusing())) if isinstance(each, cnpg.FailedSource)]
-    return [(each.name, each.error.message) for each in found]
+    found = [source for source in cnpg.sources(config, cast("Any", Refusing())) if isinstance(source, cnpg.FailedSource)]
+    return [(source.name, source.error.message) for source in found]
 
 
 def test_what_the_configuration_names_is_asked_for_by_its_name() -> None:
-    """Who may not list the clusters of all namespaces asks for the named ones, each in its namespace."""
-    [(name, said)] = _names([{"cnpg": "postgres/main-db"}])
+    [(name, message)] = _names([{"cnpg": "postgres/main-db"}])
     assert name == "database/postgres/main-db"
-    assert "there is no CloudNativePG cluster postgres/main-db" in said
+    assert "CloudNativePG cluster postgres/main-db not found" in message
 
 
 @pytest.mark.parametrize("databases", [[], [{"name": "billing", "dsn": {"env": "DSN"}}]])
 def test_without_a_name_the_refusal_is_said(databases: list[dict[str, Any]]) -> None:
-    """Where no cluster is named, not being allowed to look is a failure, not an empty list."""
-    [(name, said)] = _names(databases)
+    [(name, message)] = _names(databases)
     assert name == "database"
-    assert "forbidden" in said
+    assert "forbidden" in message

@@ -1,4 +1,4 @@
-"""Databases of CloudNativePG clusters as sources, while their servers and the API come and go."""
+"""Tests for CloudNativePG database sources while servers or the API are unavailable."""
 
 from __future__ import annotations
 
@@ -22,30 +22,28 @@ REFUSED = 'connection to server on socket "/controller/run/.s.PGSQL.5432" failed
 
 
 class Cluster:
-    """An API that knows a cluster whose servers answer each question with the same rows."""
+    """An API with one cluster whose servers answer every query with the same rows."""
 
     def __init__(self, *rows: str) -> None:
         self.rows = rows
         self.silent, self.crashed = 0, 0
-        """How often the API gives no answer, and a server lets nobody in."""
+        """The number of API requests and of database connections that will fail."""
         self.refusal = REFUSED
         self.state = "running"
         self.ready = True
 
     def get(self, path: str) -> dict[str, Any]:
-        """The cluster, or its pods."""
         if self.silent:
             self.silent -= 1
             raise KubeUnreachable("nobody answers")
         pods = [pod("main-db-1", ready=self.ready), pod("main-db-2")]
-        for each in pods:
-            for container in each["status"]["containerStatuses"]:
+        for member in pods:
+            for container in member["status"]["containerStatuses"]:
                 container["state"] = {self.state: {}}
         return {"items": pods} if "/pods" in path else cluster()
 
     @contextmanager
     def execute(self, *_: object, **__: object) -> Iterator[Answering]:
-        """Start psql there."""
         if self.crashed:
             self.crashed -= 1
             yield Answering(lambda _: "", ends=True, ending=SourceFailed(f"psql in a/b: {self.refusal}"))
@@ -60,14 +58,12 @@ def _in_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_server_that_starts_is_asked_again() -> None:
-    """After a crash it lets nobody in for some seconds: its databases are found all the same."""
     api = Cluster('{"datname":"shop","datallowconn":true}')
     api.crashed = 3
     assert cnpg.databases(cast("Kube", api), MAIN) == {"shop": True}
 
 
 def test_a_server_that_stays_away_is_a_failure() -> None:
-    """One that refuses for another reason is not asked again; none is asked for ever."""
     api = Cluster()
     api.crashed = 1000
     with pytest.raises(SourceFailed, match="has been replaced or restarted"):
@@ -80,7 +76,7 @@ def test_a_server_that_stays_away_is_a_failure() -> None:
 
 
 def test_an_api_that_starts_again_is_waited_for() -> None:
-    """Where the only server of k3s starts again nobody answers for half a minute."""
+    """Restarting the only k3s server takes the API down for half a minute."""
     api = Cluster()
     api.silent = 10
     found = instance(cast("Kube", api), MAIN, "primary", pause=lambda _: None)
@@ -88,31 +84,28 @@ def test_an_api_that_starts_again_is_waited_for() -> None:
 
 
 class Dump:
-    """A running dump, which a replica cancels."""
+    """A dump that is canceled if it runs on a replica."""
 
     def __init__(self, pod: str) -> None:
         self.pod = pod
 
     def fileno(self) -> int:
-        """Nothing reads it."""
         return -1
 
     def cut(self) -> None:
-        """It has ended."""
+        ...
 
     def finish(self) -> None:
-        """End as servers do."""
         if self.pod != "main-db-1":
             raise SourceFailed("pg_dump: error: canceling statement due to conflict with recovery")
 
     def details(self) -> dict[str, Any]:
-        """Nothing of its own."""
         return {}
 
 
 @pytest.fixture
 def dumps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Dumps are of pods that are not there."""
+    """Replace pg_dump with a fake."""
 
     @contextmanager
     def dumping(server: InPod, *, content: bool) -> Iterator[Dump]:
@@ -122,14 +115,14 @@ def dumps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def source(api: Cluster) -> cnpg.CnpgDatabaseSource:
-    """A database that is to be read from a replica."""
+    """Return a source that prefers a replica."""
     name = "database/postgres/main-db/shop"
     return cnpg.CnpgDatabaseSource(name, cast("Kube", api), MAIN, "shop", "replica", content_proofs=False)
 
 
 @pytest.mark.usefixtures("dumps")
 def test_a_replica_that_cancels_dumps_is_not_read_again() -> None:
-    """What the primary cleans up ends a long dump on a replica, each time: the next attempt reads the primary."""
+    """A recovery conflict would cancel a long dump on the replica every time."""
     shop = source(Cluster('{"position":"0/1","unlogged":false}'))
     with shop.open() as stream, pytest.raises(StartAgain, match="main-db-2, a replica, cancelled"):
         stream.finish()
@@ -140,14 +133,13 @@ def test_a_replica_that_cancels_dumps_is_not_read_again() -> None:
 
 @pytest.mark.usefixtures("dumps")
 def test_unlogged_tables_are_read_where_they_are() -> None:
-    """No replica has their rows, and none can count them."""
+    """Replicas do not have their rows."""
     with source(Cluster('{"position":"0/1","unlogged":true}')).open() as stream:
         assert stream.details()["instance"]["role"] == "primary"
 
 
 @pytest.mark.usefixtures("dumps")
 def test_a_busy_server_is_no_lost_one() -> None:
-    """One that misses its probe when the dump ends has given all of it; one whose container ended may not have."""
     api = Cluster('{"position":"0/1","unlogged":true}')
     with source(api).open() as stream:
         api.ready = False

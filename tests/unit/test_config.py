@@ -1,4 +1,4 @@
-"""``drkit.yaml``: what is wrong is named by file, line and column."""
+"""Tests for loading ``drkit.yaml`` and reporting errors by file, line and column."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ def _complaint(directory: Path, text: str) -> str:
 
 
 def test_the_documented_shape_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the design page shows is understood, with ``~`` as the user's home."""
     monkeypatch.setenv("HOME", "/home/me")
     config = loading.load(_write(tmp_path, DOCUMENTED))
     assert config.cluster.name == "docfast"
@@ -75,7 +74,6 @@ def test_the_documented_shape_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_what_drills_may_do_is_read(tmp_path: Path) -> None:
-    """Names, hours and lengths of time of the drills are values, with defaults that forbid nothing in a lab."""
     drills = loading.load(_write(tmp_path, MINIMAL)).drills
     assert (drills.allow, drills.hours, drills.backup_limit, drills.cooldown) == ([], None, None, 60)
     text = """\
@@ -97,7 +95,6 @@ drills:
 
 
 def test_relative_paths_are_beside_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A configuration works from whatever directory drkit is called in."""
     monkeypatch.setenv("HOME", "/home/me")
     text = MINIMAL + "signing_key: {file: keys/k}\nstaging: ~/staging\n"
     config = loading.load(_write(tmp_path, text))
@@ -151,44 +148,38 @@ def test_relative_paths_are_beside_the_file(tmp_path: Path, monkeypatch: pytest.
     ],
 )
 def test_what_is_wrong_is_named_with_its_place(tmp_path: Path, text: str, place: str, says: str) -> None:
-    """A malformed, unknown, missing or duplicated key ends with file:line:column and what was expected."""
-    complaint = _complaint(tmp_path, text)
-    assert complaint.startswith(f"drkit.yaml:{place}")
-    assert says in complaint
+    message = _complaint(tmp_path, text)
+    assert message.startswith(f"drkit.yaml:{place}")
+    assert says in message
 
 
 def test_a_secret_in_the_wrong_place_is_not_repeated(tmp_path: Path) -> None:
-    """Somebody who wrote the passphrase itself into the file does not find it in the error."""
     assert "geheim" not in _complaint(tmp_path, "vaults:\n  cluster: {url: v, passphrase: geheim}\n")
 
 
 def test_everything_wrong_is_told_at_once(tmp_path: Path) -> None:
-    """Two mistakes are two lines, not two attempts."""
     assert len(_complaint(tmp_path, MINIMAL + "a: 1\nb: 2\n").splitlines()) == 2
 
 
 def test_the_same_database_name_twice_is_refused(tmp_path: Path) -> None:
-    """Two databases under one name would overwrite each other in every point."""
+    """The databases would overwrite each other in every recovery point."""
     entry = "  - {name: a, dsn: {env: X}}\n"
-    assert "a stands there twice" in _complaint(tmp_path, MINIMAL + "databases:\n" + entry + entry)
+    assert "a appears twice" in _complaint(tmp_path, MINIMAL + "databases:\n" + entry + entry)
 
 
 def test_aliases_cannot_fill_the_memory(tmp_path: Path) -> None:
-    """A page of aliases that stands for billions of values is refused."""
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{level}: &a{level} [{', '.join([f'*a{level - 1}'] * 10)}]" for level in range(1, 12)]
     assert "alias" in _complaint(tmp_path, "\n".join(lines) + "\n")
 
 
 def test_aliases_as_such_are_welcome(tmp_path: Path) -> None:
-    """An anchor saves writing a passphrase's place twice."""
     text = "vaults:\n  cluster: {url: a, passphrase: &p {env: X}}\n  databases: {url: b, passphrase: *p}\n"
     vaults = loading.load(_write(tmp_path, text)).vaults
     assert vaults["databases"].passphrase == vaults["cluster"].passphrase
 
 
 def test_a_file_that_is_too_large_is_refused(tmp_path: Path) -> None:
-    """Something that is no configuration is not read to its end."""
     assert "larger than" in _complaint(tmp_path, "#" * (1024 * 1024 + 1))
 
 
@@ -198,27 +189,25 @@ _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for 
 @pytest.mark.parametrize(
     ("text", "place", "says"),
     [
-        ("a: " + "[" * 500_000, "1:36", "32 collections in one another"),
-        ("a: " + "[{b: " * 200_000, "1:", "32 collections in one another"),
-        ("".join(" " * level + "a:\n" for level in range(1000)), "33:", "32 collections in one another"),
-        ("a:\n  " + "- " * 1000, "2:", "32 collections in one another"),
+        ("a: " + "[" * 500_000, "1:36", "32 levels of nesting"),
+        ("a: " + "[{b: " * 200_000, "1:", "32 levels of nesting"),
+        ("".join(" " * level + "a:\n" for level in range(1000)), "33:", "32 levels of nesting"),
+        ("a:\n  " + "- " * 1000, "2:", "32 levels of nesting"),
         ("a: [" + "x," * 500_000, "1:", "50000 values"),
         ("- x\n" * 250_000, "50000:3", "50000 values"),
-        (_CHAIN, "1:1", "since aliases stand for more"),
+        (_CHAIN, "1:1", "levels of nesting after expanding aliases"),
     ],
     ids=["lists", "mappings", "lines", "dashes", "one-list", "one-value-a-line", "aliases-in-a-row"],
 )
 def test_a_hostile_file_is_refused_quickly(tmp_path: Path, text: str, place: str, says: str) -> None:
-    """What is made to keep the parser busy, or to fill the stack, ends in an error within seconds of computing."""
     began = time.process_time()
-    complaint = _complaint(tmp_path, text)
+    message = _complaint(tmp_path, text)
     assert time.process_time() - began < 10
-    assert complaint.startswith(f"drkit.yaml:{place}")
-    assert says in complaint
+    assert message.startswith(f"drkit.yaml:{place}")
+    assert says in message
 
 
 def test_brackets_that_are_closed_or_quoted_are_welcome(tmp_path: Path) -> None:
-    """Only what is open at a time counts, as the parser sees it: neither texts, comments nor a long list of pairs."""
     names = [f"b{number}" for number in range(300)]
     entries = ", ".join(f"{{name: {name}, dsn: {{env: X}}}}" for name in names)
     text = f"# {'[' * 1000}\n{MINIMAL}databases: [{entries}]\nhealth: [{{url: 'https://x/{'[' * 100}'}}]\n"
@@ -226,7 +215,6 @@ def test_brackets_that_are_closed_or_quoted_are_welcome(tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
-    """A mistyped --config says which file it looked for."""
     with pytest.raises(ConfigurationError, match="no such file"):
         loading.load(tmp_path / "none.yaml")
     with pytest.raises(ConfigurationError, match="cannot be read"):
@@ -234,7 +222,6 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
-    """A binary file is told from a configuration."""
     file = tmp_path / "drkit.yaml"
     file.write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ConfigurationError, match="UTF-8"):
@@ -242,17 +229,16 @@ def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
 
 
 def test_the_file_is_looked_for_where_the_help_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The working directory comes before the user's own configuration, and what was asked for before both."""
     work, home = tmp_path / "work", tmp_path / "home"
     (home / "drkit").mkdir(parents=True)
     work.mkdir()
     monkeypatch.chdir(work)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
-    mine = _write(home / "drkit", MINIMAL)
-    assert loading.find(None) == mine
+    user_config = _write(home / "drkit", MINIMAL)
+    assert loading.find(None) == user_config
     _write(work, MINIMAL)
     assert loading.find(None) == Path("drkit.yaml")
-    assert loading.find(mine) == mine
+    assert loading.find(user_config) == user_config
 
 
 _PIECES = [
@@ -286,7 +272,6 @@ _PIECES = [
 
 @given(st.lists(st.sampled_from(_PIECES), max_size=25).map("".join))
 def test_no_text_is_a_surprise(text: str) -> None:
-    """Whatever nonsense stands in the file ends in a configuration error with a place."""
     with (
         tempfile.TemporaryDirectory() as directory,
         pytest.raises(ConfigurationError, match=r"drkit\.yaml:\d+:\d+: "),

@@ -1,4 +1,4 @@
-"""Times as people write them into the configuration."""
+"""Tests for parsing durations and daily time ranges."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ MOMENTS = st.datetimes(datetime(2020, 1, 1), datetime(2030, 1, 1), timezones=st.
     ],
 )
 def test_hours_are_understood(text: str, expected: Hours) -> None:
-    """A part of a day is read with its time zone, and is written as it can be read again."""
     assert hours(text) == expected
     assert hours(str(expected)) == expected
 
@@ -33,27 +32,23 @@ def test_hours_are_understood(text: str, expected: Hours) -> None:
     "text", ["", "1-5", "01:00", "01:00-25:00", "01:00-24:01", "03:00-03:00", "01:00-02:00 UTC x", 5]
 )
 def test_what_are_no_hours_is_refused(text: object) -> None:
-    """Everything else is said to be none, with an example."""
     with pytest.raises(ValueError, match="hours of a day"):
         hours(text)
 
 
 @given(begin=MINUTES, end=MINUTES, moment=MOMENTS)
 def test_a_moment_is_in_hours_or_in_the_others(begin: int, end: int, moment: datetime) -> None:
-    """The hours from one time to another, and those back, share no moment and leave none out."""
     if begin != end:
         assert Hours(begin, end).contain(moment) != Hours(end, begin).contain(moment)
 
 
 @given(begin=MINUTES, length=st.integers(1, 24 * 60 - 1), moment=MOMENTS)
 def test_hours_last_as_long_as_they_say(begin: int, length: int, moment: datetime) -> None:
-    """Of the minutes of a day as many are in them as lie between their begin and their end."""
     day = Hours(begin, (begin + length) % (24 * 60))
-    assert sum(day.contain(moment + timedelta(minutes=each)) for each in range(24 * 60)) == length
+    assert sum(day.contain(moment + timedelta(minutes=minute)) for minute in range(24 * 60)) == length
 
 
 def test_midnight_is_that_of_the_time_zone() -> None:
-    """One in the morning in Berlin is midnight UTC in winter, and eleven in the evening in summer."""
     berlin = hours("01:00-02:00 Europe/Berlin")
     assert berlin.contain(datetime(2026, 1, 1, 0, 30, tzinfo=UTC))
     assert not berlin.contain(datetime(2026, 7, 1, 0, 30, tzinfo=UTC))
@@ -65,7 +60,6 @@ def test_midnight_is_that_of_the_time_zone() -> None:
     [(15, 15), (0.5, 0.5), ("15", 15), ("200ms", 0.2), ("90 m", 5400), ("1m30s", 90), ("26h", 93600), ("7d", 604800)],
 )
 def test_lengths_are_understood(value: object, expected: float) -> None:
-    """Numbers are seconds; texts may have units, as Go writes them too."""
     assert seconds(value) == pytest.approx(expected)
 
 
@@ -73,6 +67,5 @@ def test_lengths_are_understood(value: object, expected: float) -> None:
     "value", ["", "h", "26x", "1h and 5m", "-1h", -1, True, None, "1e3s", "999999999d", float("nan")]
 )
 def test_what_is_no_length_is_refused(value: object) -> None:
-    """Everything else is said to be none, with an example."""
     with pytest.raises(ValueError, match="26h"):
         seconds(value)

@@ -40,10 +40,10 @@ def test_the_prompt_shows_the_consequence_and_accepts_the_name(capsys: pytest.Ca
     with terminal(b"docfast\n") as screen:
         require_cluster_name("docfast", given="", consequence=CONSEQUENCE)
         os.write(sys.stderr.fileno(), b"END")
-        shown = b""
-        while b"END" not in shown:
-            shown += os.read(screen, 4096)
-    assert CONSEQUENCE in shown.decode()
+        output = b""
+        while b"END" not in output:
+            output += os.read(screen, 4096)
+    assert CONSEQUENCE in output.decode()
     assert not capsys.readouterr().out
 
 

@@ -1,4 +1,4 @@
-"""Which repository a pod writes to, and that somebody reads it."""
+"""Tests for the repositories that CronJob pods write and read."""
 
 from __future__ import annotations
 
@@ -26,27 +26,26 @@ if TYPE_CHECKING:
 
 
 def _filled(document: dict[str, Any]) -> dict[str, str]:
-    """The vaults that a pod's databases go to, and where they are."""
-    named = [name for each in document["databases"] for name in each.get("vaults", ["databases"])]
-    return {name: document["vaults"][name]["url"] for name in named}
+    """Return the URLs of the vaults that receive a pod's databases, by name."""
+    names = [name for database in document["databases"] for name in database.get("vaults", ["databases"])]
+    return {name: document["vaults"][name]["url"] for name in names}
 
 
 def test_jobs_of_several_namespaces_have_repositories_of_their_own() -> None:
-    """Retention takes each recovery point for the whole, so points with different databases are kept apart."""
+    """Retention assumes that all points in a repository cover the same databases."""
     rendered = render(config(databases=[{"cnpg": "a/x"}, {"cnpg": "b/y"}, {"cnpg": "b/z"}]), "x", {}, {})
-    filled = {
+    targets = {
         path.split("/")[2]: _filled(yaml.safe_load(text))
         for path, text in rendered.files.items()
         if path.endswith("/drkit.yaml") and "/databases-" in path
     }
-    assert filled == {
+    assert targets == {
         "databases-a": {"databases-a": "ssh://u1@box.example:23/./d-a"},
         "databases-b": {"databases-b": "ssh://u1@box.example:23/./d-b"},
     }
 
 
 def test_many_databases_are_shared_out_to_the_pods_of_one_job() -> None:
-    """An Indexed Job has a pod for each share, with a configuration, a repository and records of its own."""
     names = [f"shop{number:03}" for number in range(100)]
     databases = [{"cnpg": "postgres/main-db", "databases": names}]
     rendered = render(config(databases=databases, cronjobs={"shares": 8}), "x", {}, {})
@@ -55,22 +54,21 @@ def test_many_databases_are_shared_out_to_the_pods_of_one_job() -> None:
     assert "backoffLimit" not in job
     [container] = job["template"]["spec"]["containers"]
     assert container["args"][-1] == "/etc/drkit/config/drkit-$(JOB_COMPLETION_INDEX).yaml"
-    order = [each["name"] for each in container["env"]]
+    order = [variable["name"] for variable in container["env"]]
     assert order.index("JOB_COMPLETION_INDEX") < order.index("XDG_STATE_HOME")
     found = [yaml.safe_load(rendered.files[f"overlays/x/databases-postgres/drkit-{index}.yaml"]) for index in range(8)]
-    dealt = [name for each in found for name in each["databases"][0]["databases"]]
-    assert sorted(dealt) == names
-    assert {len(each["databases"][0]["databases"]) for each in found} == {12, 13}
-    filled = {name: url for each in found for name, url in _filled(each).items()}
-    assert len(filled) == 8
-    assert {each["sealing"] for each in found} == {"later"}
+    assigned = [name for document in found for name in document["databases"][0]["databases"]]
+    assert sorted(assigned) == names
+    assert {len(document["databases"][0]["databases"]) for document in found} == {12, 13}
+    targets = {name: url for document in found for name, url in _filled(document).items()}
+    assert len(targets) == 8
+    assert {document["sealing"] for document in found} == {"later"}
     last = yaml.safe_load(rendered.files["overlays/x/databases-postgres/drkit-8.yaml"])
     assert last["sealing"] == "together"
-    assert {name: vault["url"] for name, vault in last["vaults"].items() if name != "databases"} == filled
+    assert {name: vault["url"] for name, vault in last["vaults"].items() if name != "databases"} == targets
 
 
 def test_who_reads_the_configuration_knows_the_shares(tmp_path: Path) -> None:
-    """Each repository of the pods is a vault, opened like the one it is a share of."""
     databases = [{"cnpg": "postgres/main-db", "databases": ["a", "b", "c"]}]
     text = json.dumps(written(databases=databases, cronjobs={"shares": 8}))
     (tmp_path / "drkit.yaml").write_text(text)
@@ -78,8 +76,8 @@ def test_who_reads_the_configuration_knows_the_shares(tmp_path: Path) -> None:
     assert set(found.vaults) == {"cluster", "databases", "databases-0", "databases-1", "databases-2"}
     assert found.shares == dict.fromkeys(("databases-0", "databases-1", "databases-2"), "databases")
     assert found.vaults["databases-2"].url == "ssh://u1@box.example:23/./d-2"
-    assert {each.name for each in jobs(found, tmp_path)} >= {"backup/cluster", "backup/databases", "prune"}
-    assert not [each for each in places(found) if "databases-" in each.name]
+    assert {job.name for job in jobs(found, tmp_path)} >= {"backup/cluster", "backup/databases", "prune"}
+    assert not [key for key in places(found) if "databases-" in key.name]
 
 
 SEVERAL = [
@@ -98,50 +96,48 @@ SEVERAL = [
     ],
 )
 def test_what_is_written_to_is_read(shares: int, behind: tuple[str, ...], tmp_path: Path) -> None:
-    """Every repository that a pod fills is verified, thinned out and read from, by the name that descriptors have."""
     file = tmp_path / "drkit.yaml"
     file.write_text(json.dumps(written(databases=SEVERAL, cronjobs={"shares": shares})))
     found = load(file)
     rendered = render(found, "x", {}, {})
-    filled: set[tuple[str, str]] = set()
+    targets: set[tuple[str, str]] = set()
     read = {}
-    for path, each in rendered.files.items():
+    for path, text in rendered.files.items():
         place, _, name = path.removeprefix("overlays/x/").partition("/")
         if not name.startswith("drkit") or not path.startswith("overlays/"):
             continue
-        document = yaml.safe_load(each)
+        document = yaml.safe_load(text)
         if place.startswith(("databases", "external")) and document.get("sealing") != "together":
-            filled |= _filled(document).items()
+            targets |= _filled(document).items()
         elif place.startswith(("prune", "verify")):
             read[place] = {(name, vault["url"]) for name, vault in document["vaults"].items()}
-    assert filled == {(f"databases{each}", f"ssh://u1@box.example:23/./d{each}") for each in behind}
+    assert targets == {(f"databases{suffix}", f"ssh://u1@box.example:23/./d{suffix}") for suffix in behind}
     assert len(read) == 3
-    assert all(filled < each for each in read.values())
-    assert filled < {(name, vault.url) for name, vault in found.vaults.items()}
+    assert all(targets < vaults for vaults in read.values())
+    assert targets < {(name, vault.url) for name, vault in found.vaults.items()}
     assert {place.name for place in places(found) if place.where[0] == "vaults"} == {
         f"vaults.{name}.{key}" for name in ("cluster", "databases") for key in ("passphrase", "ssh.key")
     }
 
 
 def test_databases_by_connection_string_are_shared_out_too() -> None:
-    """Their pods and the one that seals may ask for their own Job and nothing else, and end in one point."""
     rendered = render(config(databases=SEVERAL[2:], cronjobs={"shares": 2}), "x", {}, {})
     place = "overlays/x/external-databases-drkit"
     found = [yaml.safe_load(rendered.files[f"{place}/drkit-{index}.yaml"]) for index in range(3)]
-    assert [[each["name"] for each in document["databases"]] for document in found] == [
+    assert [[database["name"] for database in document["databases"]] for document in found] == [
         ["billing"],
         ["shop"],
         ["billing", "shop"],
     ]
-    assert [each["sealing"] for each in found] == ["later", "later", "together"]
+    assert [document["sealing"] for document in found] == ["later", "later", "together"]
     assert set(found[2]["vaults"]) == {"databases", "databases-0", "databases-1"}
-    rights_found = granted(rendered, "drkit-external-databases-shares")
-    assert {(each.verb, each.resource) for each in rights_found} == {("get", "jobs")}
+    permissions = granted(rendered, "drkit-external-databases-shares")
+    assert {(permission.verb, permission.resource) for permission in permissions} == {("get", "jobs")}
     assert of_kind(rendered, "ServiceAccount")["drkit-external-databases"]["automountServiceAccountToken"] is True
 
 
 def test_repositories_that_nobody_would_read_are_refused(tmp_path: Path) -> None:
-    """Without a word of pods in the file, whoever reads it later knows nothing of the repositories of theirs."""
+    """Without the section, other commands would not know these repositories."""
     file = tmp_path / "drkit.yaml"
     file.write_text(json.dumps(written(databases=SEVERAL)))
     assert set(load(file).vaults) == {"cluster", "databases"}
@@ -152,6 +148,6 @@ def test_repositories_that_nobody_would_read_are_refused(tmp_path: Path) -> None
 
 
 def test_no_pod_is_without_databases() -> None:
-    """There are never more shares than databases: a pod without one would fail."""
+    """A pod without a database would fail."""
     rendered = render(config(cronjobs={"shares": 8}), "x", {}, {})
     assert "completions" not in of_kind(rendered, "CronJob")["drkit-databases"]["spec"]["jobTemplate"]["spec"]

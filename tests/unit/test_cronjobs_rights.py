@@ -1,4 +1,4 @@
-"""What the pods of CronJobs may at the API, and what they reach."""
+"""Tests for the RBAC rules and network policies of CronJob pods."""
 
 from __future__ import annotations
 
@@ -28,32 +28,31 @@ READING = {"get", "list", "watch"}
 
 
 def test_each_job_may_what_it_needs_and_no_more() -> None:
-    """One namespace for databases, nothing for those by connection string, reading for all; only drills may hurt."""
     rendered = render(config(**EVERYTHING_KNOWN), "x", {}, {})
     rules: dict[str, list[tuple[str, str, dict[str, Any]]]] = {}
     bound = set()
-    for _, each in objects(rendered):
-        if each["kind"] in {"Role", "ClusterRole"}:
-            name, where = each["metadata"]["name"], each["metadata"]["namespace"]
-            rules.setdefault(name, []).extend((each["kind"], where, rule) for rule in each["rules"])
-        if each["kind"] in {"RoleBinding", "ClusterRoleBinding"}:
-            bound |= {(each["roleRef"]["name"], subject["name"]) for subject in each["subjects"]}
+    for _, obj in objects(rendered):
+        if obj["kind"] in {"Role", "ClusterRole"}:
+            name, namespace = obj["metadata"]["name"], obj["metadata"]["namespace"]
+            rules.setdefault(name, []).extend((obj["kind"], namespace, rule) for rule in obj["rules"])
+        if obj["kind"] in {"RoleBinding", "ClusterRoleBinding"}:
+            bound |= {(obj["roleRef"]["name"], subject["name"]) for subject in obj["subjects"]}
     assert all(role == account for role, account in bound)
-    assert {(kind, where) for kind, where, _ in rules["drkit-databases"]} == {("Role", "postgres")}
+    assert {(kind, namespace) for kind, namespace, _ in rules["drkit-databases"]} == {("Role", "postgres")}
     for name in ("drkit-external-databases", "drkit-prune", "drkit-verify", "drkit-verify-deep"):
         assert name not in rules
         assert not of_kind(rendered, "ServiceAccount")[name]["automountServiceAccountToken"]
     for name in ("drkit-databases", "drkit-everything"):
-        for _, where, rule in rules[name]:
-            more = set(rule["verbs"]) - READING
-            assert not more or (rule["resources"] == ["pods/exec"] and where == "postgres")
-    hurting = {
+        for _, namespace, rule in rules[name]:
+            write_verbs = set(rule["verbs"]) - READING
+            assert not write_verbs or (rule["resources"] == ["pods/exec"] and namespace == "postgres")
+    mutating = {
         (resource, verb)
         for _, _, rule in rules["drkit-drills"]
         for resource in rule.get("resources", ())
         for verb in set(rule["verbs"]) - READING
     }
-    assert hurting == {
+    assert mutating == {
         ("nodes", "patch"),
         ("pods", "delete"),
         ("pods/eviction", "create"),
@@ -66,7 +65,6 @@ def test_each_job_may_what_it_needs_and_no_more() -> None:
 @pytest.mark.parametrize("component", COMPONENTS)
 @pytest.mark.parametrize("wanted", PROXIES, ids=str)
 def test_no_job_acts_behind_the_api(component: str, wanted: Right) -> None:
-    """No job's account runs a program, opens a port or asks a kubelet, but in the pods of the named databases."""
     found = granted(render(config(**EVERYTHING_KNOWN), "x", {}, {}), f"drkit-{component}")
     assert not covers(found, wanted)
     in_databases = Right("create", "", "pods/exec", "postgres")
@@ -74,22 +72,20 @@ def test_no_job_acts_behind_the_api(component: str, wanted: Right) -> None:
 
 
 def test_the_drill_job_may_what_drills_need() -> None:
-    """Each right of rbac-drills.yaml is the drill job's, programs in pods where the named databases are."""
     found = granted(render(config(**EVERYTHING_KNOWN), "x", {}, {}), "drkit-drills")
-    for each in rights.read(rights.DRILLS):
-        assert covers(found, each), each
+    for permission in rights.read(rights.DRILLS):
+        assert covers(found, permission), permission
     for right in rights.read(rights.DATABASES):
         assert covers(found, replace(right, namespace="postgres")), right
 
 
 def test_nobody_reaches_a_pod_and_it_reaches_what_it_must() -> None:
-    """Nothing comes in; each job reaches DNS, the box, and of API, servers and databases what its sources need."""
     policies = of_kind(render(config(**EVERYTHING_KNOWN), "x", {}, {}), "NetworkPolicy")
     ports = {}
-    for name, each in policies.items():
-        assert each["spec"]["ingress"] == []
-        assert set(each["spec"]["policyTypes"]) == {"Ingress", "Egress"}
-        ports[name] = {port["port"] for rule in each["spec"]["egress"] for port in rule["ports"]}
+    for name, policy in policies.items():
+        assert policy["spec"]["ingress"] == []
+        assert set(policy["spec"]["policyTypes"]) == {"Ingress", "Egress"}
+        ports[name] = {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
     assert ports["drkit-databases"] == {53, 23, 443, 6443}
     assert ports["drkit-external-databases"] == {53, 23, 5432}
     assert ports["drkit-prune"] == ports["drkit-verify-deep"] == {53, 23}
@@ -97,13 +93,12 @@ def test_nobody_reaches_a_pod_and_it_reaches_what_it_must() -> None:
 
 
 def _reached(tree: Tree, name: str) -> set[int]:
-    """The ports that the pods of a job reach, anywhere or not."""
     policy = of_kind(tree, "NetworkPolicy")[name]
     return {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
 
 
 def test_databases_are_reached_where_they_listen() -> None:
-    """A pooler's or a provider's port stands in a connection string, which is a secret: it is said beside it."""
+    """The ports cannot be read from connection strings, which are secret."""
     rendered = render(config(**EVERYTHING_KNOWN, cronjobs={"database_ports": [6432, 25060]}), "x", {}, {})
     assert _reached(rendered, "drkit-external-databases") == {53, 23, 6432, 25060}
     assert _reached(rendered, "drkit-everything") >= {6432, 25060}
@@ -119,13 +114,11 @@ def test_databases_are_reached_where_they_listen() -> None:
     ],
 )
 def test_a_pod_reaches_the_first_host_on_the_way_to_the_servers(ssh: dict[str, Any], port: int) -> None:
-    """All that follows is reached from there."""
     rendered = render(config(cluster={"ssh": ssh}), "x", {}, {})
     assert _reached(rendered, "drkit-everything") == {53, 23, 443, 6443, port}
 
 
 def test_the_drill_job_reaches_the_pages_that_it_asks() -> None:
-    """At the ports of their addresses too."""
     health = [{"url": "https://docfast.example:8443/health"}, {"url": "http://docfast.example/health"}]
     rendered = render(config(**EVERYTHING_KNOWN, health=health), "x", {}, {})
     assert _reached(rendered, "drkit-drills") >= {80, 443, 8443}

@@ -1,4 +1,4 @@
-"""How a data script is dealt to sessions."""
+"""Tests for distributing a data script over parallel sessions."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ ONCE = [
 
 
 class _Session:
-    """Keeps what it is given, and never has less to do than before."""
+    """A session that records its input and whose queue only grows."""
 
     def __init__(self) -> None:
         self.error: Exception | None = None
@@ -107,7 +107,7 @@ class _Session:
         return self.given
 
     def finish(self) -> None:
-        """Nothing is under way."""
+        ...
 
 
 def _dealt(blocks: list[bytes], sessions: int = 2) -> list[_Session]:
@@ -120,30 +120,27 @@ def _dealt(blocks: list[bytes], sessions: int = 2) -> list[_Session]:
 
 
 def _see(workers: list[_Session]) -> None:
-    """Every row whole and once, wherever; settings everywhere; the rest in order in the first session."""
+    """Assert that rows arrive once, settings in all sessions, and other statements in the first."""
     for copy, rows in TABLES.items():
-        dealt = [worker.rows[copy].split(b"\n")[:-1] for worker in workers if worker.rows[copy]]
+        received = [worker.rows[copy].split(b"\n")[:-1] for worker in workers if worker.rows[copy]]
         assert all(worker.rows[copy].endswith(b"\n") for worker in workers if worker.rows[copy])
-        assert sorted(itertools.chain(*dealt)) == sorted(rows)
+        assert sorted(itertools.chain(*received)) == sorted(rows)
     assert {copy for worker in workers for copy, rows in worker.rows.items() if rows} == set(TABLES)
     assert workers[0].statements == EVERYWHERE + ONCE
     assert all(worker.statements == EVERYWHERE for worker in workers[1:])
 
 
 def test_rows_go_to_one_session_each_and_settings_to_all() -> None:
-    """In one block, rows that look like statements are rows, and names may hold quotes and newlines."""
     _see(_dealt([SCRIPT]))
 
 
 @given(st.lists(st.integers(0, len(SCRIPT)), max_size=30), st.integers(1, 3))
 def test_wherever_the_script_is_cut_the_rows_are_the_same(cuts: list[int], sessions: int) -> None:
-    """Blocks begin and end anywhere, also inside a row or the end mark, and no row is split between sessions."""
     edges = [0, *sorted(cuts), len(SCRIPT)]
     _see(_dealt([SCRIPT[begin:end] for begin, end in itertools.pairwise(edges)], sessions))
 
 
 def test_a_table_is_shared_out() -> None:
-    """What comes in several blocks is worked on by every session."""
     rows = [b"%d\n" % number for number in range(1000)]
     blocks = [b"COPY t (id) FROM stdin;\n", *(b"".join(rows[at : at + 100]) for at in range(0, 1000, 100)), b"\\.\n"]
     workers = _dealt(blocks)
@@ -154,13 +151,11 @@ def test_a_table_is_shared_out() -> None:
 
 @pytest.mark.parametrize("end", [SCRIPT.index(b"3\t"), SCRIPT.index(b"setval('public") + 5])
 def test_a_script_that_ends_in_the_middle_is_refused(end: int) -> None:
-    """Neither half a table nor half a statement counts as an end."""
-    with pytest.raises(RestoreFailed, match="in the middle"):
+    with pytest.raises(RestoreFailed, match="is truncated"):
         _dealt([SCRIPT[:end]])
 
 
 def test_a_sessions_error_ends_the_load() -> None:
-    """Once the server refused something nothing more is dealt."""
     workers = [_Session(), _Session()]
     dealer = Dealer(workers)
     workers[1].error = ValueError("no room")

@@ -1,4 +1,4 @@
-"""Descriptors and their summaries: what is read is what was sealed, or an error."""
+"""Tests for encoding, signing and decoding descriptors and their summaries."""
 
 from __future__ import annotations
 
@@ -56,7 +56,6 @@ def _comment(body: bytes, signature: str | None = None) -> str:
 def test_descriptors_survive_the_way_through_text(
     sources: list[descriptors.SourceEntry], cluster: str, versions: dict[str, Any]
 ) -> None:
-    """A descriptor with any names in it is read back as it was sealed, and its summary with it."""
     sealed = replace(SEALED, sources=tuple(sources), cluster=cluster, versions=versions)
     text = descriptors.encode(sealed, SIGNER)
     assert descriptors.decode(text, VERIFIER, _sha256(text)) == sealed
@@ -68,7 +67,6 @@ def test_descriptors_survive_the_way_through_text(
 
 @given(st.integers(0, len(TEXT) - 1), st.integers(1, 255))
 def test_one_changed_byte_is_refused(position: int, difference: int) -> None:
-    """No byte of a full text can be changed without being seen."""
     changed = bytearray(TEXT)
     changed[position] ^= difference
     with pytest.raises(VerificationFailed):
@@ -77,43 +75,38 @@ def test_one_changed_byte_is_refused(position: int, difference: int) -> None:
 
 @given(st.integers(0, len(TEXT) - 1), st.integers(1, 255))
 def test_the_signature_alone_holds_the_content(position: int, difference: int) -> None:
-    """Even where the checksum was changed along, a changed text is refused, or says the same."""
     changed = bytearray(TEXT)
     changed[position] ^= difference
     try:
-        read = descriptors.decode(bytes(changed), VERIFIER, _sha256(bytes(changed)))
+        decoded = descriptors.decode(bytes(changed), VERIFIER, _sha256(bytes(changed)))
     except (VerificationFailed, WrongKey):
         return
-    assert read == SEALED
+    assert decoded == SEALED
 
 
 @given(st.integers(0, len(COMMENT) - 1), st.characters(exclude_categories=["Cs"]))
 def test_a_changed_comment_is_refused_or_says_the_same(position: int, character: str) -> None:
-    """No character of a comment can be changed so that the listing shows something that was not sealed."""
     changed = COMMENT[:position] + character + COMMENT[position + 1 :]
     try:
-        read = descriptors.decode_summary(changed, VERIFIER)
+        decoded = descriptors.decode_summary(changed, VERIFIER)
     except (VerificationFailed, WrongKey):
         return
-    assert read == descriptors.decode_summary(COMMENT, VERIFIER)
+    assert decoded == descriptors.decode_summary(COMMENT, VERIFIER)
 
 
 @given(st.text() | st.text().map("drkit1.".__add__) | st.binary().map(lambda body: _comment(body, "AAAA")))
 def test_any_other_comment_is_an_error_that_is_understood(comment: str) -> None:
-    """A comment that drkit did not write ends in drkit's own error, never in a traceback."""
     with pytest.raises(DrkitError):
         descriptors.decode_summary(comment, VERIFIER)
 
 
 def test_a_cut_off_comment_is_refused() -> None:
-    """A comment that lost its end is no summary."""
     for length in range(len(COMMENT)):
         with pytest.raises(VerificationFailed):
             descriptors.decode_summary(COMMENT[:length].rstrip("="), VERIFIER)
 
 
 def test_a_comment_that_unpacks_to_too_much_is_refused() -> None:
-    """A comment of a few kilobytes cannot fill the memory."""
     bomb = _comment(b" " * (64 * 1024 * 1024))
     assert len(bomb) < 100_000
     with pytest.raises(VerificationFailed, match="malformed"):
@@ -121,7 +114,6 @@ def test_a_comment_that_unpacks_to_too_much_is_refused() -> None:
 
 
 def test_deeply_nested_json_is_refused() -> None:
-    """A body of brackets alone ends in an error, not in a full stack."""
     body = b"[" * 100_000
     with pytest.raises(VerificationFailed):
         descriptors.decode_summary(_comment(body), VERIFIER)
@@ -130,17 +122,15 @@ def test_deeply_nested_json_is_refused() -> None:
 
 
 def test_a_key_that_is_not_pinned_is_named() -> None:
-    """What another key signed is refused with that key in the message."""
     other = builders.signer(2)
     text = descriptors.encode(SEALED, other)
-    with pytest.raises(WrongKey, match="not pinned"):
+    with pytest.raises(WrongKey, match="not trusted"):
         descriptors.decode(text, VERIFIER, _sha256(text))
-    with pytest.raises(WrongKey, match="not pinned"):
+    with pytest.raises(WrongKey, match="not trusted"):
         descriptors.decode_summary(descriptors.encode_summary(SEALED, text, other), VERIFIER)
 
 
 def test_a_signature_of_another_key_does_not_count_for_a_pinned_one() -> None:
-    """Naming a pinned key does not help whoever cannot sign with it."""
     document = json.loads(TEXT)
     document["signature"] = builders.signer(2).sign(descriptors.canonical(document["descriptor"]))
     text = json.dumps(document).encode()
@@ -149,7 +139,6 @@ def test_a_signature_of_another_key_does_not_count_for_a_pinned_one() -> None:
 
 
 def test_an_unknown_format_is_refused() -> None:
-    """A descriptor of a later version is not half understood."""
     body = {**SEALED.as_json(), "format": 2}
     signature = SIGNER.sign(descriptors.canonical(body))
     text = json.dumps({"descriptor": body, "key": SIGNER.public, "signature": signature}).encode()
@@ -158,7 +147,6 @@ def test_an_unknown_format_is_refused() -> None:
 
 
 def test_a_comment_is_short_and_safe() -> None:
-    """A comment has no character that Borg expands, and grows by little with each source."""
     many = replace(SEALED, sources=tuple(builders.source(f"database/{number}") for number in range(100)))
     comment = descriptors.encode_summary(many, TEXT, SIGNER)
     assert comment.isascii()
@@ -168,42 +156,40 @@ def test_a_comment_is_short_and_safe() -> None:
 
 
 def test_a_thousand_sources_fit_into_an_argument() -> None:
-    """Linux ends one at 128 KiB: very many sources go without what the full text has, and too many are refused."""
+    """Linux limits an argument to 128 KiB."""
 
     def sealed(count: int) -> descriptors.Descriptor:
         def digest(number: int) -> str:
             return hashlib.sha256(str(number).encode()).hexdigest()
 
-        made = (
+        sources = (
             replace(builders.source(f"database/a/{number}"), archive_id=digest(number), sha256=digest(-number))
             for number in range(1, count + 1)
         )
-        return replace(SEALED, sources=tuple(made))
+        return replace(SEALED, sources=tuple(sources))
 
     comment = descriptors.encode_summary(sealed(1500), TEXT, SIGNER)
     assert len(comment) < 128 * 1024
     found = descriptors.decode_summary(comment, VERIFIER).sources
-    assert [(each.name, each.archive_id) for each in found[:1]] == [("database/a/1", hashlib.sha256(b"1").hexdigest())]
+    assert [(source.name, source.archive_id) for source in found[:1]] == [("database/a/1", hashlib.sha256(b"1").hexdigest())]
     with pytest.raises(BackupFailed, match="too many"):
         descriptors.encode_summary(sealed(6000), TEXT, SIGNER)
 
 
 def test_a_record_of_a_verification_says_what_it_took_in_few_bytes() -> None:
-    """Of hundreds of databases it fits into a comment, and it is signed as a whole."""
     record = descriptors.Verification("2026-03-02T00:00:00Z", "restored", tuple(range(0, 1000, 2)))
     comment = descriptors.encode_verification(SEALED.id, record, SIGNER)
     assert descriptors.decode_verification(SEALED.id, comment, VERIFIER) == record
     assert len(comment) < 4000
     marker, packed, signature = comment.split(".")
-    more = base64.urlsafe_b64decode(packed).replace(b"[0,2,", b"[0,1,")
+    tampered = base64.urlsafe_b64decode(packed).replace(b"[0,2,", b"[0,1,")
     with pytest.raises(VerificationFailed):
         descriptors.decode_verification(
-            SEALED.id, f"{marker}.{base64.urlsafe_b64encode(more).decode()}.{signature}", VERIFIER
+            SEALED.id, f"{marker}.{base64.urlsafe_b64encode(tampered).decode()}.{signature}", VERIFIER
         )
 
 
 def test_a_record_that_names_no_sources_means_all() -> None:
-    """So earlier versions wrote it, and so it is written where nothing was left out."""
     body = descriptors.canonical(
         {"at": "2026-03-02T00:00:00Z", "level": "restored", "point": SEALED.id, "key": SIGNER.public}
     )
@@ -214,8 +200,7 @@ def test_a_record_that_names_no_sources_means_all() -> None:
 
 
 def test_a_point_with_a_failed_source_says_so() -> None:
-    """A run that failed in part is marked in descriptor and summary, and what failed is not among what is whole."""
     summary = descriptors.decode_summary(COMMENT, VERIFIER)
     assert not SEALED.complete
     assert not summary.complete
-    assert [each.name for each in summary.whole_sources] == [ODD.name]
+    assert [source.name for source in summary.whole_sources] == [ODD.name]

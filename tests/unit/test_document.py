@@ -1,4 +1,4 @@
-"""Paths and values of JSON documents."""
+"""Tests for flattening JSON documents into paths and values."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from drkit.points import document
 
 
 def test_values_have_paths_that_people_read() -> None:
-    """Entries of lists are called by their names, and what has none by its position."""
     nodes = {"nodes": [{"name": "w1", "labels": {"zone": "a"}}, {"name": "w2", "labels": {}}], "dns": ["x", "y"]}
     assert dict(document.values(nodes)) == {
         "nodes[w1].name": "w1",
@@ -19,13 +18,11 @@ def test_values_have_paths_that_people_read() -> None:
 
 
 def test_a_name_that_two_share_names_neither() -> None:
-    """Where names are not unique the next field that is decides."""
     addresses = [{"type": "IP", "id": 1}, {"type": "IP", "id": 2}]
     assert dict(document.values(addresses)) == {"[1].type": "IP", "[1].id": 1, "[2].type": "IP", "[2].id": 2}
 
 
 def test_things_have_their_values() -> None:
-    """Values are grouped by the thing that was added, removed or changed as a whole."""
     nodes = {"format": 1, "nodes": [{"name": "w1", "taints": [{"key": "k", "effect": "NoSchedule"}]}]}
     assert document.things(nodes) == {
         "": {"format": 1},

@@ -1,4 +1,4 @@
-"""The README's tables are made of verdicts: what is a row, and when a run counts as predicted."""
+"""Tests for building the README's drill tables from verdicts."""
 
 from __future__ import annotations
 
@@ -11,15 +11,14 @@ from bench.drill_runs import SETTINGS, Pair, least_known, pairs
 from drkit.drill.verdict import Ledger, Outage, Series, Verdict
 
 HEAD = 2
-"""The lines of a table before its rows."""
 
 
 def series(probe: str, kind: str, longest: float, predicted: float | None = None, error: float = 0.0) -> Series:
-    """What became of a probe's questions, one every 0.2 s."""
+    """Return the results of a probe that sends a request every 0.2 s."""
     outage = Outage(1.0, 1.0, 1.0 + longest, longest, 0.2, 1, 1)
     expected = None if predicted is None else error
-    found = (outage,) if longest else ()
-    made = Series(
+    outages = (outage,) if longest else ()
+    result = Series(
         probe,
         kind,
         "",
@@ -29,30 +28,29 @@ def series(probe: str, kind: str, longest: float, predicted: float | None = None
         sent=100,
         failed=1,
         unknown=0,
-        outages=found,
+        outages=outages,
         longest=longest,
         beyond=0.0,
         lateness_p99=0.0,
         latency_p50=0.0,
         latency_p99=0.0,
     )
-    return replace(made, predicted=predicted, predicted_error=expected)
+    return replace(result, predicted=predicted, predicted_error=expected)
 
 
 def verdict(*found: Series, outcome: str = "kept", lost: tuple[int, ...] = ()) -> Verdict:
-    """A verdict about them."""
     ledger = Ledger("write", 9, 0, 0, lost=lost)
     started = "2026-03-01T04:00:00Z"
     return Verdict("r", "worker-down", "", "c", started, outcome, (), (), (), (), found, (ledger,), 9.0)
 
 
 def run(at: str, outcome: str = "kept", checks: str = "15/10/3", **worst: Worst) -> Measured:
-    """A run that was kept."""
+    """Return a recorded run."""
     return Measured("worker-down", at, outcome, checks, 0, worst)
 
 
 def test_a_run_is_kept_by_the_worst_probe_of_each_kind() -> None:
-    """Sessions and the control probe are left out; every probe is compared with its own prediction."""
+    """Sessions and the control probe are excluded."""
     page, other = series("page/a", "http", 44.0, 48.5, 8.5), series("page/b", "http", 20.0, 48.5, 8.5)
     session = replace(series("page/a", "http", 99.0), session=True)
     control = replace(series("control", "control", 99.0), window=None)
@@ -64,7 +62,6 @@ def test_a_run_is_kept_by_the_worst_probe_of_each_kind() -> None:
 
 
 def test_a_row_tells_the_prediction_and_how_many_runs_it_held_for() -> None:
-    """Median and worst of the last runs are beside what was predicted; what is just outside counts with both errors."""
     runs = [
         run("2026-03-01", http=Worst(15, 44.0, 48.5, 8.5, 0.2, ())),
         run("2026-03-02", http=Worst(15, 57.2, 48.5, 8.5, 0.2, ())),
@@ -72,11 +69,10 @@ def test_a_row_tells_the_prediction_and_how_many_runs_it_held_for() -> None:
     ]
     found = list(prediction_table.rows(runs))[HEAD:]
     predicted = "48.5 ± 8.5 s or 68.0 ± 17.0 s"
-    assert found == [f"| `worker-down` | 15/10/3 | page | {predicted} | 57.2 s | 62.0 s | 2 of 3 runs |"]
+    assert found == [f"| `worker-down` | 15/10/3 | HTTP | {predicted} | 57.2 s | 62.0 s | 2 of 3 runs |"]
 
 
 def test_a_row_tells_what_users_noticed_and_what_they_were_to_notice() -> None:
-    """Median and worst beside the window, bold where that was exceeded; settings have rows of their own."""
     short, long = Worst(15, 3.0, None, None), Worst(15, 47.8, None, None)
     runs = [
         run("2026-03-01", http=short),
@@ -85,7 +81,7 @@ def test_a_row_tells_what_users_noticed_and_what_they_were_to_notice() -> None:
         run("2026-03-04", "invalid", http=long),
     ]
     assert list(drill_table.rows(runs)) == [
-        "| scenario | checks | page | name | runs | writes lost |",
+        "| scenario | checks | HTTP | DNS | runs | writes lost |",
         "|---|---|---|---|---|---|",
         "| `worker-down` | 15/10/3 | 3.5 / 4.0 of 15 s |  | 2 | 0 |",
         "| `worker-down` | 3/1/3 | **47.8 / 47.8 of 15 s** | 3.0 / 3.0 of 15 s | 1 | 0 |",
@@ -93,7 +89,6 @@ def test_a_row_tells_what_users_noticed_and_what_they_were_to_notice() -> None:
 
 
 def test_what_was_kept_without_its_probes_is_judged_by_the_worst_one() -> None:
-    """Verdicts of before probes were compared one by one are judged by what was kept of them."""
     runs = [
         run("2026-03-01", http=Worst(30, 56.8, 48.5, 8.5)),
         run("2026-03-02", http=Worst(30, 57.2, 48.5, 8.5)),
@@ -102,7 +97,6 @@ def test_what_was_kept_without_its_probes_is_judged_by_the_worst_one() -> None:
 
 
 def test_rows_are_of_valid_runs_of_which_something_was_predicted() -> None:
-    """An invalid run proves nothing, and without a prediction there is nothing to compare; settings are apart."""
     page = Worst(15, 9.0, 8.5, 1.5, 0.2, ())
     runs = [
         run("2026-03-01", "invalid", http=replace(page, seconds=99.0)),
@@ -110,21 +104,20 @@ def test_rows_are_of_valid_runs_of_which_something_was_predicted() -> None:
         run("2026-03-03", "exceeded", "3/1/3", http=page),
     ]
     assert [row.split(" | ")[1:3] for row in list(prediction_table.rows(runs))[HEAD:]] == [
-        ["15/10/3", "page"],
-        ["3/1/3", "page"],
+        ["15/10/3", "HTTP"],
+        ["3/1/3", "HTTP"],
     ]
 
 
 def test_both_tables_have_a_cell_in_each_column() -> None:
-    """What is kept in this repository makes tables that are shown as such."""
     for rows in (drill_table.rows, prediction_table.rows):
-        made = list(rows(kept().values()))
-        assert len(made) > HEAD
-        assert len({row.count("|") for row in made}) == 1
+        lines = list(rows(kept().values()))
+        assert len(lines) > HEAD
+        assert len({row.count("|") for row in lines}) == 1
 
 
 def test_a_run_of_a_busy_machine_does_not_count() -> None:
-    """A machine that takes as long to answer itself as it takes to the next question has windows of its own."""
+    """A machine is overloaded if the control probe's latency reaches the probe interval."""
     page, control = series("page/a", "http", 44.0), replace(series("control", "control", 0.0), window=None)
     assert measured(verdict(page, replace(control, latency_p99=0.19)), "15/10/3").counts
     assert not measured(verdict(page, replace(control, latency_p99=0.5)), "15/10/3").counts
@@ -132,12 +125,11 @@ def test_a_run_of_a_busy_machine_does_not_count() -> None:
 
 
 def test_what_is_known_least_is_measured_next() -> None:
-    """Runs that do not count are made up for, but not for ever; settings that matter to a scenario come first."""
-    asked = pairs(["coredns-gone", "worker-down"])
-    coredns, default, quick, last = asked
+    requested = pairs(["coredns-gone", "worker-down"])
+    coredns, default, quick, last = requested
     assert last == Pair("coredns-gone", SETTINGS[1])
-    assert least_known(Counter(), Counter(), asked, 2) == coredns
-    assert least_known(Counter([coredns]), Counter([coredns, default]), asked, 2) == quick
-    assert least_known(Counter(), Counter({coredns: 6, default: 6}), asked, 2) == quick
-    assert least_known(Counter(asked[:3] * 2), Counter(), asked, 2) == last
-    assert least_known(Counter(asked * 2), Counter(), asked, 2) is None
+    assert least_known(Counter(), Counter(), requested, 2) == coredns
+    assert least_known(Counter([coredns]), Counter([coredns, default]), requested, 2) == quick
+    assert least_known(Counter(), Counter({coredns: 6, default: 6}), requested, 2) == quick
+    assert least_known(Counter(requested[:3] * 2), Counter(), requested, 2) == last
+    assert least_known(Counter(requested * 2), Counter(), requested, 2) is None

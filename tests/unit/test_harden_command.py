@@ -1,4 +1,4 @@
-"""``drkit harden`` as it is called: what it prints, and what it ends with."""
+"""Tests for the output and exit codes of ``drkit harden``, and for taking over k3s AddOns."""
 
 from __future__ import annotations
 
@@ -39,16 +39,15 @@ patches:
 
 @pytest.fixture
 def memory() -> Iterator[MemoryApi]:
-    """A cluster with CoreDNS."""
-    with memory_api() as made:
-        made.resources += [LEASES, NODES]
-        made.fields = Fields()
-        made.add(DEPLOYMENTS, deployment("kube-system", "coredns"))
-        yield made
+    """Yield an API server that has CoreDNS."""
+    with memory_api() as server:
+        server.resources += [LEASES, NODES]
+        server.fields = Fields()
+        server.add(DEPLOYMENTS, deployment("kube-system", "coredns"))
+        yield server
 
 
 def configured(memory: MemoryApi, directory: Path, patches: str = PATCHES) -> Path:
-    """A configuration that leads to it."""
     kubeconfig = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -65,21 +64,20 @@ def configured(memory: MemoryApi, directory: Path, patches: str = PATCHES) -> Pa
 
 
 def run(file: Path, *words: str) -> tuple[int, dict[str, Any]]:
-    """Exit code and document."""
-    ended = CliRunner().invoke(app, ["harden", "--config", str(file), "--json", *words])
-    return ended.exit_code, json.loads(ended.stdout)
+    """Run ``drkit harden`` and return its exit code and JSON output."""
+    result = CliRunner().invoke(app, ["harden", "--config", str(file), "--json", *words])
+    return result.exit_code, json.loads(result.stdout)
 
 
 def test_a_plan_ends_with_23_until_it_was_applied(memory: MemoryApi, tmp_path: Path) -> None:
-    """Scripts see from the exit code whether there is drift, and after applying that there is none."""
     file = configured(memory, tmp_path)
-    code, said = run(file, "--plan")
-    assert (code, said["cluster"], said["plan"], said["drifted"]) == (23, "shop", True, 1)
-    assert said["patches"][0]["change"]["fields"] == [
+    code, report = run(file, "--plan")
+    assert (code, report["cluster"], report["plan"], report["drifted"]) == (23, "shop", True, 1)
+    assert report["patches"][0]["change"]["fields"] == [
         {"path": "spec.replicas", "change": "changed", "before": "1", "after": "3"}
     ]
-    code, said = run(file)
-    assert (code, said["drifted"], said["patches"][0]["state"]) == (0, 0, "applied")
+    code, report = run(file)
+    assert (code, report["drifted"], report["patches"][0]["state"]) == (0, 0, "applied")
     assert [run(file, "--plan")[0], run(file)[0]] == [0, 0]
     assert run(file)[1]["patches"][0]["state"] == "kept"
 
@@ -87,51 +85,47 @@ def test_a_plan_ends_with_23_until_it_was_applied(memory: MemoryApi, tmp_path: P
 def test_an_audit_finds_a_lost_patch_until_it_is_applied(
     memory: MemoryApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who never asks ``harden`` is told of the drift all the same, with the object and the field."""
     monkeypatch.setenv("BORG", "of the test")
     file = configured(memory, tmp_path)
 
     def lost() -> list[str]:
-        ended = CliRunner().invoke(app, ["audit", "--config", str(file), "--json", "--fail-on", "never"])
-        found = json.loads(ended.stdout)["findings"]
-        return [f"{each['what']}: {each['said']}" for each in found if each["id"] == "patches-drifted"]
+        result = CliRunner().invoke(app, ["audit", "--config", str(file), "--json", "--fail-on", "never"])
+        found = json.loads(result.stdout)["findings"]
+        return [f"{finding['what']}: {finding['said']}" for finding in found if finding["id"] == "patches-drifted"]
 
-    assert lost() == ["Deployment kube-system/coredns: it is not as declared: spec.replicas"]
+    assert lost() == ["Deployment kube-system/coredns: differs from the declared patch: spec.replicas"]
     run(file)
     assert lost() == []
 
 
 def test_people_are_shown_each_field(memory: MemoryApi, tmp_path: Path) -> None:
-    """The difference stands there field by field, and who is in the way."""
     file = configured(memory, tmp_path)
-    shown = CliRunner().invoke(app, ["harden", "--config", str(file), "--plan"])
-    assert shown.stdout == "Deployment kube-system/coredns: to be applied\n    spec.replicas: 1 -> 3\n"
+    result = CliRunner().invoke(app, ["harden", "--config", str(file), "--plan"])
+    assert result.stdout == "Deployment kube-system/coredns: to be applied\n    spec.replicas: 1 -> 3\n"
     assert memory.fields is not None
     found = there(memory, DEPLOYMENTS, "coredns")
     memory.fields.set((DEPLOYMENTS.path, "kube-system", "coredns"), "deploy@k3s-mgr", found)
-    shown = CliRunner().invoke(app, ["harden", "--config", str(file)])
-    assert shown.exit_code == 3
-    assert "take_over: true" in shown.stdout
-    assert "    set by deploy@k3s-mgr: .spec.replicas\n" in shown.stdout
+    result = CliRunner().invoke(app, ["harden", "--config", str(file)])
+    assert result.exit_code == 3
+    assert "take_over: true" in result.stdout
+    assert "    set by deploy@k3s-mgr: .spec.replicas\n" in result.stdout
 
 
 def test_one_at_a_time_applies(memory: MemoryApi, tmp_path: Path) -> None:
-    """While another drkit works on the cluster and lives, nothing is applied; looking is allowed."""
     file = configured(memory, tmp_path)
     timing = lease.Timing(renewed=0.1)
     with lease.hold(connect(memory.access), "drill worker-down", timing=timing):
         assert run(file, "--plan")[0] == 23
-        code, said = run(file)
+        code, report = run(file)
     assert code == 16
-    assert "drill worker-down" in said["error"]["message"]
+    assert "drill worker-down" in report["error"]["message"]
     assert there(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
     assert run(file)[0] == 0
 
 
 def test_without_patches_there_is_nothing_to_do(memory: MemoryApi, tmp_path: Path) -> None:
-    """Where none are declared no API is needed."""
-    code, said = run(configured(memory, tmp_path, ""))
-    assert (code, said["patches"]) == (0, [])
+    code, report = run(configured(memory, tmp_path, ""))
+    assert (code, report["patches"]) == (0, [])
 
 
 COREDNS = """\
@@ -148,14 +142,13 @@ spec: {template: {spec: {containers: [{name: coredns, image: "coredns:1"}]}}}
 
 
 def test_what_is_owned_is_skipped_by_k3s(memory: MemoryApi, tmp_path: Path) -> None:
-    """A server gets the file that makes k3s leave an AddOn alone, once; a look writes none, nor does an odd name."""
     directory = str(tmp_path)
     (tmp_path / "coredns.yaml").write_text("kind: Deployment\n", encoding="utf-8")
     (coredns,) = addons_of(memory, tmp_path)
 
     def states(name: str, *, dry_run: bool) -> list[str]:
         found = skip_on([LocalNode("k3s-mgr")], [replace(coredns, name=name)], dry_run=dry_run, directory=directory)
-        return [each.state for each in found]
+        return [result.state for result in found]
 
     assert states("coredns", dry_run=True) == [DRIFTED]
     assert not (tmp_path / "coredns.yaml.skip").exists()
@@ -163,16 +156,14 @@ def test_what_is_owned_is_skipped_by_k3s(memory: MemoryApi, tmp_path: Path) -> N
     assert (tmp_path / "coredns.yaml.skip").is_file()
     assert states("coredns", dry_run=False) == [KEPT]
     assert states("../coredns", dry_run=False) == states("own-thing", dry_run=False) == [REFUSED]
-    assert sorted(each.name for each in tmp_path.glob("*.yaml*")) == ["coredns.yaml", "coredns.yaml.skip", "drkit.yaml"]
+    assert sorted(file.name for file in tmp_path.glob("*.yaml*")) == ["coredns.yaml", "coredns.yaml.skip", "drkit.yaml"]
 
 
 def addons_of(memory: MemoryApi, directory: Path, patches: str = f"{PATCHES}  own: true\n") -> tuple[Addon, ...]:
-    """The AddOns that patches own."""
     return addons(load(configured(memory, directory, patches)), connect(memory.access))
 
 
 def test_what_is_owned_is_a_manifest_of_ones_own(memory: MemoryApi, tmp_path: Path) -> None:
-    """In place of the packaged one a server has all of its objects, the patched one as the cluster has it."""
     directory, api = tmp_path / "manifests", connect(memory.access)
     directory.mkdir()
     (directory / "coredns.yaml").write_text(COREDNS, encoding="utf-8")
@@ -183,44 +174,42 @@ def test_what_is_owned_is_a_manifest_of_ones_own(memory: MemoryApi, tmp_path: Pa
     }
     live["spec"]["replicas"] = 3
 
-    def made(found: tuple[Addon, ...], *, dry_run: bool = False) -> Found:
-        (one,) = own_on([LocalNode("k3s-mgr")], found, api, dry_run=dry_run, directory=str(directory))
-        return one
+    def take_over(found: tuple[Addon, ...], *, dry_run: bool = False) -> Found:
+        (result,) = own_on([LocalNode("k3s-mgr")], found, api, dry_run=dry_run, directory=str(directory))
+        return result
 
-    found, own = addons_of(memory, tmp_path), directory / "drkit-coredns.yaml"
-    assert made(found, dry_run=True).state == DRIFTED
-    assert not own.exists()
-    assert made(found).state == APPLIED
-    assert stat.S_IMODE(own.stat().st_mode) == 0o600
-    account, deployed = (each for each in yaml.safe_load_all(own.read_text()) if each)
+    found, manifest = addons_of(memory, tmp_path), directory / "drkit-coredns.yaml"
+    assert take_over(found, dry_run=True).state == DRIFTED
+    assert not manifest.exists()
+    assert take_over(found).state == APPLIED
+    assert stat.S_IMODE(manifest.stat().st_mode) == 0o600
+    account, deployed = (obj for obj in yaml.safe_load_all(manifest.read_text()) if obj)
     assert account["kind"] == "ServiceAccount"
     assert deployed["spec"] == live["spec"]
     assert deployed["metadata"] == {"name": "coredns", "namespace": "kube-system"}
-    assert made(found, dry_run=True).state == KEPT
-    # Another wish is another manifest.
-    assert made(addons_of(memory, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True).state == DRIFTED
-    # What k3s packages after an upgrade is told of, and not taken up unasked.
+    assert take_over(found, dry_run=True).state == KEPT
+    # A changed patch changes the manifest.
+    assert take_over(addons_of(memory, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True).state == DRIFTED
+    # A new packaged manifest after an upgrade is reported but not adopted.
     (directory / "coredns.yaml").write_text(COREDNS.replace("coredns:1", "coredns:2"), encoding="utf-8")
-    assert (made(found).state, "packages another" in made(found).note) == (KEPT, True)
+    assert (take_over(found).state, "has changed: to adopt it" in take_over(found).note) == (KEPT, True)
 
 
 def test_an_object_that_is_of_no_addon_is_not_owned(memory: MemoryApi, tmp_path: Path) -> None:
-    """Where the packaged manifest has no such object, or is none, no manifest is made in its place."""
     found, api = addons_of(memory, tmp_path), connect(memory.access)
-    for text, said in (
+    for text, message in (
         (COREDNS.replace("Deployment", "DaemonSet"), "Deployment kube-system coredns"),
-        ("{", "no mani"),
+        ("{", "not a valid manifest"),
     ):
         (tmp_path / "coredns.yaml").write_text(text, encoding="utf-8")
-        (one,) = own_on([LocalNode("k3s-mgr")], found, api, dry_run=False, directory=str(tmp_path))
-        assert (one.state, said in one.why) == (REFUSED, True)
+        (result,) = own_on([LocalNode("k3s-mgr")], found, api, dry_run=False, directory=str(tmp_path))
+        assert (result.state, message in result.why) == (REFUSED, True)
         assert not (tmp_path / "drkit-coredns.yaml").exists()
 
 
 def test_the_addon_of_an_object_is_k3s_word(memory: MemoryApi, tmp_path: Path) -> None:
-    """An object may be called otherwise than the AddOn that it is of; drkit's own one stands for the packaged one."""
-    assert [each.name for each in addons_of(memory, tmp_path)] == ["coredns"]
+    assert [addon.name for addon in addons_of(memory, tmp_path)] == ["coredns"]
     annotations = there(memory, DEPLOYMENTS, "coredns")["metadata"].setdefault("annotations", {})
     for name in ("dns", "drkit-dns"):
         annotations["objectset.rio.cattle.io/owner-name"] = name
-        assert [each.name for each in addons_of(memory, tmp_path)] == ["dns"]
+        assert [addon.name for addon in addons_of(memory, tmp_path)] == ["dns"]

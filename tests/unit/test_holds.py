@@ -1,4 +1,4 @@
-"""Holding and releasing workloads, and which of them use a database."""
+"""Tests for suspending and resuming workloads and for finding those that use a database."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ APIS = {
 
 
 def maybe(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """A value, or that the key is not there."""
+    """Extend a strategy with the case that the key is absent."""
     return st.one_of(st.just(_ABSENT), strategy)
 
 
 def present(**fields: Any) -> dict[str, Any]:
-    """The fields that are there."""
+    """Drop the absent fields."""
     return {name: value for name, value in fields.items() if value is not _ABSENT}
 
 
 @st.composite
 def workloads(draw: st.DrawFn) -> Object:
-    """An object that can be held, in any state."""
+    """Generate a suspendable workload in any state."""
     kind = draw(st.sampled_from([*APIS]))
     spec: dict[str, Any] = {"other": draw(_WORDS)}
     if kind in {"CronJob", "Job"}:
@@ -54,70 +54,62 @@ def workloads(draw: st.DrawFn) -> Object:
 
 
 def applied(obj: Object, patch: Object | None) -> Object:
-    """What the API makes of a patch."""
     return obj if patch is None else holds.merge(copy.deepcopy(obj), patch)
 
 
 @given(workloads())
 def test_releasing_undoes_holding(obj: Object) -> None:
-    """What was held and released is what it was before, and was held in between; holding twice is holding once."""
     before = copy.deepcopy(obj)
-    held = holds.hold(obj)
+    suspended = holds.hold(obj)
     assert obj == before
-    assert holds.release_patch(held) is not None
-    assert holds.hold(held) == held
-    assert holds.hold_patch(held) is None
-    assert holds.release(held) == obj
+    assert holds.release_patch(suspended) is not None
+    assert holds.hold(suspended) == suspended
+    assert holds.hold_patch(suspended) is None
+    assert holds.release(suspended) == obj
     assert holds.release_patch(obj) is None
 
 
 @given(workloads())
 def test_patches_come_to_the_same(obj: Object) -> None:
-    """What a patch does to an object in the cluster is what holding does to one that has yet to be applied."""
-    held = applied(obj, holds.hold_patch(obj))
-    assert held == holds.hold(obj)
-    assert applied(held, holds.release_patch(held)) == obj
+    suspended = applied(obj, holds.hold_patch(obj))
+    assert suspended == holds.hold(obj)
+    assert applied(suspended, holds.release_patch(suspended)) == obj
 
 
 @given(workloads(), st.integers(1, 9))
 def test_what_somebody_woke_is_held_again(obj: Object, replicas: int) -> None:
-    """An object whose state was changed while it was held is put to sleep again, and gets back what it had at first."""
-    held = holds.hold(obj)
-    woken = copy.deepcopy(held)
+    suspended = holds.hold(obj)
+    restarted = copy.deepcopy(suspended)
     keys = {"CronJob": "suspend", "Job": "suspend", "DaemonSet": "other", "Pooler": "instances"}
     key = keys.get(obj["kind"], "replicas")
-    woken["spec"][key] = {"suspend": False, "other": obj["spec"]["other"]}.get(key, replicas)
-    assert holds.hold(woken) == held
+    restarted["spec"][key] = {"suspend": False, "other": obj["spec"]["other"]}.get(key, replicas)
+    assert holds.hold(restarted) == suspended
 
 
 @given(workloads(), st.one_of(st.text(max_size=20), st.just("[" * 100_000), st.just('{"replicas": true}')))
 def test_an_annotation_of_somebody_else_is_no_hold(obj: Object, text: str) -> None:
-    """What does not say what was there before releases nothing, and keeps nothing from being held."""
     obj["metadata"]["annotations"] = {holds.ANNOTATION: text}
     assert holds.release_patch(obj) is None
-    held = holds.hold(obj)
-    assert holds.release_patch(held) is not None
+    suspended = holds.hold(obj)
+    assert holds.release_patch(suspended) is not None
 
 
 def test_what_cannot_be_held_stays() -> None:
-    """A Service is a Service."""
     service = {"kind": "Service", "metadata": {"name": "a"}, "spec": {}}
     assert holds.hold(service) is service
 
 
 def owned(obj: Object, kind: str, name: str, api: str = "apps/v1") -> Object:
-    """The object, controlled by another."""
+    """Add a controller reference to the object."""
     obj["metadata"]["ownerReferences"] = [{"apiVersion": api, "kind": kind, "name": name, "controller": True}]
     return obj
 
 
 def thing(kind: str, name: str, **more: Any) -> Object:
-    """An object in the namespace ``app``."""
     return {"kind": kind, "metadata": {"name": name, "namespace": "app"}, **more}
 
 
 def test_what_is_held() -> None:
-    """CronJobs, their unfinished Jobs, poolers, users of a database, what leads names are held; not what has ended."""
     done = {"conditions": [{"type": "Complete", "status": "True"}]}
     objects = [
         thing("CronJob", "nightly"),
@@ -138,7 +130,7 @@ def test_what_is_held() -> None:
     names = {("Job", "app", "migrate"), ("Deployment", "app", "web"), ("Deployment", "app", "of-an-operator")}
     names |= {("Deployment", "app", "pooler"), ("ReplicaSet", "app", "web-abc")}
     chosen = holds.choose(objects, names)
-    assert [each["metadata"]["name"] for each in chosen.held] == [
+    assert [obj["metadata"]["name"] for obj in chosen.held] == [
         "nightly",
         "nightly-1",
         "migrate",
@@ -147,19 +139,18 @@ def test_what_is_held() -> None:
         "of-an-operator",
         "pooler",
     ]
-    assert [each["metadata"]["name"] for each in chosen.followers] == ["web-abc"]
+    assert [obj["metadata"]["name"] for obj in chosen.followers] == ["web-abc"]
 
 
 def test_followers_are_kept_and_forgotten() -> None:
-    """A ReplicaSet is scaled to nothing without a note, and a note that was copied onto it is taken off."""
     replica_set = owned(thing("ReplicaSet", "web-abc", spec={"replicas": 2}), "Deployment", "web")
     assert holds.follower_patch(replica_set) == {"spec": {"replicas": 0}}
     replica_set["spec"]["replicas"] = 0
     assert holds.follower_patch(replica_set) is None
     assert holds.forget_patch(replica_set) is None
     replica_set["metadata"]["annotations"] = {holds.ANNOTATION: "{}", "deployment.kubernetes.io/revision": "1"}
-    left = applied(replica_set, holds.forget_patch(replica_set))
-    assert left["metadata"]["annotations"] == {"deployment.kubernetes.io/revision": "1"}
+    patched = applied(replica_set, holds.forget_patch(replica_set))
+    assert patched["metadata"]["annotations"] == {"deployment.kubernetes.io/revision": "1"}
 
 
 CLUSTER = {
@@ -182,19 +173,16 @@ FOUND = databases([CLUSTER], [POOLER], [OWNED], ["db.example.com"])
 
 
 def test_what_shows_the_use_of_a_database() -> None:
-    """Its services and its pooler's, and the secrets that are its own, that it names, or that carry its names."""
     assert {name for _, name in FOUND.services} == {"main-db-rw", "main-db-ro", "main-db-r", "lb", "main-db-pooler"}
     assert {"main-db-app", "main-db-superuser", "given", "of-x", "odd"} <= {name for _, name in FOUND.secrets}
 
 
 def pod_of(namespace: str, **container: Any) -> Object:
-    """A Deployment with one container."""
     spec = {"template": {"spec": {"containers": [container]}}}
     return {"kind": "Deployment", "metadata": {"name": "web", "namespace": namespace}, "spec": spec}
 
 
 def environment(value: str) -> dict[str, Any]:
-    """A container with one variable."""
     return {"env": [{"name": "URL", "value": value}]}
 
 
@@ -216,12 +204,10 @@ def environment(value: str) -> dict[str, Any]:
     ],
 )
 def test_a_services_name_shows_use(namespace: str, value: str, uses: bool) -> None:
-    """A whole name that leads to the database from the workload's own namespace is use; any other is not."""
     assert bool(users([pod_of(namespace, **environment(value))], FOUND, [], [])) is uses
 
 
 def encoded(text: str) -> str:
-    """As a secret holds it."""
     return base64.b64encode(text.encode()).decode()
 
 
@@ -245,9 +231,8 @@ SECRETS: list[Object] = [
     ],
 )
 def test_what_a_container_reads_shows_use(container: dict[str, Any]) -> None:
-    """Names in config maps and secrets that it reads, and in its arguments, count as those in its environment."""
     assert users([pod_of("app", **container)], FOUND, MAPS, SECRETS) == {("Deployment", "app", "web")}
-    elsewhere = [{**each, "metadata": {**each["metadata"], "namespace": "other"}} for each in (*MAPS, *SECRETS)]
+    elsewhere = [{**obj, "metadata": {**obj["metadata"], "namespace": "other"}} for obj in (*MAPS, *SECRETS)]
     if "args" not in container and "command" not in container:
         assert not users([pod_of("app", **container)], FOUND, elsewhere[:1], elsewhere[1:])
 
@@ -261,14 +246,12 @@ def test_what_a_container_reads_shows_use(container: dict[str, Any]) -> None:
     ],
 )
 def test_what_is_mounted_shows_use(volume: dict[str, Any]) -> None:
-    """So do those that it mounts, in a CronJob too."""
     pod = {"containers": [{}], "volumes": [{"name": "v", **volume}]}
     nightly = thing("CronJob", "nightly", spec={"jobTemplate": {"spec": {"template": {"spec": pod}}}})
     assert users([nightly], FOUND, MAPS, SECRETS) == {("CronJob", "app", "nightly")}
 
 
 def test_a_clusters_secret_shows_use() -> None:
-    """Who reads a cluster's password uses it, wherever it says that the server is."""
     reader = pod_of("postgres", env=[{"name": "P", "valueFrom": {"secretKeyRef": {"name": "main-db-app", "key": "p"}}}])
     assert users([reader], FOUND, [], [])
     assert not users([reader], Databases(frozenset(), frozenset()), [], [])
@@ -276,5 +259,4 @@ def test_a_clusters_secret_shows_use() -> None:
 
 @pytest.mark.parametrize("spec", [{}, None, {"template": None}, {"template": {"spec": {"containers": None}}}])
 def test_odd_workloads_use_nothing(spec: Any) -> None:
-    """An object without a pod in it is no user."""
     assert not users([thing("Deployment", "web", spec=spec)], FOUND, [], [])

@@ -1,4 +1,4 @@
-"""What can be said of the image without building it."""
+"""Static checks of the Dockerfile."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def _after(word: str) -> list[str]:
 
 
 def test_nothing_but_the_program_is_copied() -> None:
-    """What is copied is named one by one, and everything else is kept from the build; no key can be among it."""
+    """An allowlist keeps keys out of the image."""
     sources = {
         word.removeprefix("./")
-        for each in _after("COPY")
-        if not each.startswith("--from=")
-        for word in each.split()[:-1]
+        for arguments in _after("COPY")
+        if not arguments.startswith("--from=")
+        for word in arguments.split()[:-1]
     }
     assert sources == TAKEN
     assert not _after("ADD")
@@ -43,14 +43,13 @@ def test_nothing_but_the_program_is_copied() -> None:
 
 
 def test_nothing_without_a_hash_is_installed_from_the_index() -> None:
-    """Each call of pip checks hashes, or asks no index; nothing is built in an environment that pip fills by itself."""
     calls = re.findall(r"pip (?:--python \S+ )?(?:install|wheel) [^&\n]*", "\n".join(_after("RUN")))
     assert len(calls) == 4
-    for each in calls:
+    for call in calls:
         assert (
-            "--require-hashes" in each or "--no-index" in each or ("--no-deps" in each and each.rstrip().endswith("."))
+            "--require-hashes" in call or "--no-index" in call or ("--no-deps" in call and call.rstrip().endswith("."))
         )
-        assert "wheel " not in each or "--no-build-isolation" in each
+        assert "wheel " not in call or "--no-build-isolation" in call
     for name in ("requirements.lock", "requirements-build.lock"):
         lock = (ROOT / name).read_text(encoding="utf-8")
         pinned = re.findall(r"(?m)^[a-z0-9][\w.-]*(?:\[[\w,]+\])?==", lock)
@@ -59,24 +58,22 @@ def test_nothing_without_a_hash_is_installed_from_the_index() -> None:
 
 
 def test_what_builds_it_is_locked() -> None:
-    """The locked packages of the image's build have drkit's build backend and what Borg is compiled with."""
-    wanted = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]["image-build"]
+    requirements = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]["image-build"]
     lock = (ROOT / "requirements-build.lock").read_text(encoding="utf-8")
-    for each in wanted:
-        name = re.split(r"[\[><=]", each)[0]
+    for requirement in requirements:
+        name = re.split(r"[\[><=]", requirement)[0]
         assert re.search(rf"(?mi)^{name}==", lock)
 
 
 def test_it_is_for_every_processor() -> None:
-    """Nothing names an architecture: the same file builds for amd64 and for arm64."""
     assert not re.search(r"x86|amd64|aarch64|arm64|TARGETARCH", "\n".join(INSTRUCTIONS))
-    assert not any("--platform" in each for each in _after("FROM"))
+    assert not any("--platform" in arguments for arguments in _after("FROM"))
 
 
 def test_its_user_is_nobody_and_the_one_that_pods_run_as() -> None:
-    """It does not run as root, and the user has an entry, without which OpenSSH would not start."""
+    """OpenSSH does not start unless the user has a passwd entry."""
     assert _after("USER") == [f"{USER}:{USER}"]
-    assert any(f"useradd --uid {USER} " in each for each in _after("RUN"))
+    assert any(f"useradd --uid {USER} " in arguments for arguments in _after("RUN"))
     assert _after("HEALTHCHECK") == ["NONE"]
     last = INSTRUCTIONS[[index for index, line in enumerate(INSTRUCTIONS) if line.startswith("FROM")][-1] :]
     installed = " ".join(line for line in last if line.startswith("RUN"))
@@ -85,6 +82,5 @@ def test_its_user_is_nobody_and_the_one_that_pods_run_as() -> None:
 
 
 def test_what_the_package_includes_is_in_the_build() -> None:
-    """Directories that the wheel takes from beside the package are copied as well."""
     built = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["hatch"]["build"]
     assert set(built["targets"]["wheel"]["force-include"]) <= TAKEN

@@ -1,4 +1,4 @@
-"""The stand-in for k3s: tokens, the identity in the datastore, node passwords, and certificates."""
+"""Tests for the k3s stand-in's tokens, bootstrap data, node passwords and certificates."""
 
 from __future__ import annotations
 
@@ -22,27 +22,23 @@ WORDS = st.text(st.characters(codec="ascii", exclude_categories=["C", "Z"]), min
 
 
 def test_a_full_token_is_taken_apart() -> None:
-    """A full token gives its user, its password and the CA that it pins, whatever the password's characters."""
     text = token.full("pass:word", "server", CA)
     assert text == f"K10{DIGEST}::server:pass:word"
     assert token.parse(f" {text}\n") == token.Token("pass:word", "server", DIGEST)
 
 
 def test_a_short_token_is_a_password() -> None:
-    """A token without the prefix is a password, and pins nothing."""
     assert token.parse("secret") == token.Token("secret")
     token.check_pin(token.parse("secret"), b"any CA")
 
 
 @pytest.mark.parametrize("text", ["", "K10::server:x", f"K10{DIGEST}::server", f"K10{DIGEST}::server:", "K10ab::u:p"])
 def test_a_malformed_token_is_refused(text: str) -> None:
-    """What begins like a full token and is none is not taken for a password."""
     with pytest.raises(Fatal):
         token.parse(text)
 
 
 def test_another_ca_is_refused() -> None:
-    """A token is good for the cluster whose CA it pins, and for no other."""
     pinned = token.parse(token.full("secret", "node", CA))
     token.check_pin(pinned, CA)
     with pytest.raises(Fatal, match="hash"):
@@ -52,7 +48,6 @@ def test_another_ca_is_refused() -> None:
 @given(WORDS, st.binary(max_size=300))
 @settings(max_examples=15)
 def test_what_is_encrypted_is_opened_with_the_same_token_alone(password: str, plain: bytes) -> None:
-    """The identity opens with its token, and with no other."""
     sealed = bootstrap.encrypt(password, plain)
     assert bootstrap.decrypt(password, sealed) == plain
     with pytest.raises(Fatal, match="decrypt"):
@@ -61,18 +56,16 @@ def test_what_is_encrypted_is_opened_with_the_same_token_alone(password: str, pl
 
 @pytest.mark.parametrize("sealed", ["", "salt", "salt:", "salt:%%%", "salt:AAAA"])
 def test_damaged_data_is_refused(sealed: str) -> None:
-    """Data that is no sealed identity is named as such."""
     with pytest.raises(Fatal, match="decrypt"):
         bootstrap.decrypt("secret", sealed)
 
 
 def test_the_key_names_the_token_without_telling_it() -> None:
-    """The identity lies under the first twelve digits of the token's SHA-256, as k3s has it."""
+    """k3s uses the first twelve digits of the SHA-256."""
     assert bootstrap.storage_key("secret") == "/bootstrap/2bb80d537b1d"
 
 
 def test_a_datastore_of_another_token_is_refused() -> None:
-    """A new datastore has no identity yet; one with another token's identity alone is refused in k3s's words."""
     own, other = bootstrap.storage_key("own"), bootstrap.storage_key("other")
     assert bootstrap.choose([], "own") is None
     assert bootstrap.choose([other, own], "own") == own
@@ -81,7 +74,6 @@ def test_a_datastore_of_another_token_is_refused() -> None:
 
 
 def test_a_bundle_survives_storage_and_disk(tmp_path: Path) -> None:
-    """Files come back from the datastore with their content, their date, and for root's eyes alone."""
     bundle = {"ServerCA": bootstrap.Kept(b"\x00ca", 1_700_000_000), "PasswdFile": bootstrap.Kept(b"", 1_700_000_005)}
     assert bootstrap.load(bootstrap.dump(bundle)) == bundle
     bootstrap.write_to_disk(bundle, tmp_path)
@@ -99,7 +91,7 @@ def test_a_bundle_survives_storage_and_disk(tmp_path: Path) -> None:
     ],
 )
 def test_only_younger_files_contradict_the_datastore(content: bytes, age: int, newer: bool, differs: bool) -> None:
-    """A file that differs is replaced if it is older than the datastore's, and stops k3s if it is younger by 3 s."""
+    """k3s stops if a differing file is at least 3 s newer."""
     stored = {"ServerCA": bootstrap.Kept(b"same", 1000)}
     disk = {"ServerCA": bootstrap.Kept(content, 1000 + age)}
     assert bool(bootstrap.newer_on_disk(disk, stored)) is newer
@@ -108,7 +100,6 @@ def test_only_younger_files_contradict_the_datastore(content: bytes, age: int, n
 
 
 def test_a_node_password_is_kept_as_a_salted_hash() -> None:
-    """A node's password is recognised by its hash, which differs each time and does not tell it."""
     first, second = nodepassword.make_hash("secret"), nodepassword.make_hash("secret")
     assert first != second
     assert first.startswith("$1:")
@@ -119,7 +110,6 @@ def test_a_node_password_is_kept_as_a_salted_hash() -> None:
 
 
 def test_accounts_are_proved_by_both_parts() -> None:
-    """A request is that of an account only with its name and its password."""
     passwd = "secret,node,node,k3s:agent\nsecret,server,server,k3s:server\n"
 
     def basic(text: str) -> str:
@@ -133,7 +123,6 @@ def test_accounts_are_proved_by_both_parts() -> None:
 
 
 def test_a_request_is_certified_for_whom_the_server_says(tmp_path: Path) -> None:
-    """A signing request gets the name that the server chose, and not the one it asks for."""
     authority = pki.Authority(tmp_path / "client-ca")
     pki.make_authority(authority, "test")
     request = pki.make_request(tmp_path / "node", "system:admin")

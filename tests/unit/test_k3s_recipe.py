@@ -1,4 +1,4 @@
-"""The stand-in for k3s: what it is built of, and the images that it brings."""
+"""Tests for the Go builds and container images of the k3s stand-in."""
 
 from __future__ import annotations
 
@@ -53,12 +53,10 @@ def test_changed_source_is_compiled_again(tmp_path: Path) -> None:
     ],
 )
 def test_an_old_go_is_not_used(said: str, enough: bool) -> None:
-    """A Go that cannot build the add-ons is told from one that can."""
     assert recipe.new_enough(said) is enough
 
 
 def test_an_image_holds_its_program_and_is_the_same_each_time(tmp_path: Path) -> None:
-    """An image's file names the image, holds the program as executable, and has the same bytes when written again."""
     program = tmp_path / "program"
     program.write_bytes(b"\x7fELF")
     image = images.Image("localhost/drkit-lab/x:1", (("/x", program),), ("/x",))

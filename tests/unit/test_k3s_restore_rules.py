@@ -27,7 +27,7 @@ def test_drop_ins_are_read_in_one_order() -> None:
 
 
 def test_missing_token_files_are_written() -> None:
-    """k3s exits without them, and the recovery point holds both secrets."""
+    """The recovery point holds both tokens, and k3s exits without the files."""
     config = "token-file: /run/secrets/token\nagent-token-file: /srv/agents"
     result = rewritten(old("s", "10.0.0.2", config=config, **{f"{SERVER}/agent-token": "K10a::node:for-agents\n"}))
     assert (text(result, "/run/secrets/token"), text(result, "/srv/agents")) == (f"{TOKEN}\n", "for-agents\n")
@@ -99,7 +99,6 @@ def installation(directory: Path, settings: str) -> K3sInstallation:
 
 @pytest.mark.parametrize("key", ["installer", "binary"])
 def test_own_installation_files_must_exist(key: str, tmp_path: Path) -> None:
-    """They are looked for beside the configuration."""
     source = installation(tmp_path, f"{{{key}: own}}")
     with pytest.raises(PreflightFailed, match=f"clusters.new.k3s.{key}: cannot read"):
         program.require_files("new", source)

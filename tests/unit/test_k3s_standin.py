@@ -1,4 +1,4 @@
-"""The stand-in for k3s: an agent's own way to the API servers."""
+"""Tests for the k3s stand-in's agent load balancer and saved server list."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PATIENCE_SECONDS = 30.0
 
 
 class Server(socketserver.ThreadingTCPServer):
-    """Says its name to whoever comes, and then nothing more."""
+    """A server that sends its name to each client."""
 
     daemon_threads = True
 
@@ -31,14 +31,13 @@ class Server(socketserver.ThreadingTCPServer):
         self.name, self.address = name, f"127.0.0.1:{self.server_address[1]}"
 
     def finish_request(self, request: socket.socket, _: object) -> None:  # type: ignore[override]
-        """See ``BaseServer``: the connection stays until the other side ends it."""
+        """Keep the connection open until the client closes it."""
         request.sendall(self.name)
         request.recv(1)
 
 
 @contextmanager
 def serving(name: bytes) -> Iterator[Server]:
-    """A server on loopback."""
     server = Server(name)
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield server
@@ -50,32 +49,30 @@ def serving(name: bytes) -> Iterator[Server]:
     ("failures", "dropped"), [([], False), ([99.0], False), ([80.0, 99.0], False), ([91.0, 99.0], True)]
 )
 def test_a_server_is_dropped_after_more_than_one_failure_in_ten_seconds(failures: list[float], dropped: bool) -> None:
-    """k3s's own rule."""
+    """This is the rule that k3s uses."""
     assert is_dropped(failures, now=100.0) is dropped
 
 
 def test_clients_of_a_server_that_fails_are_led_to_another_one() -> None:
-    """Their connections are closed, though the server would have held them, and the next ones lead elsewhere."""
     port = free_port()
 
-    def ask() -> tuple[bytes, socket.socket]:
+    def connect() -> tuple[bytes, socket.socket]:
         client = socket.create_connection(("127.0.0.1", port), _PATIENCE_SECONDS)
         return client.recv(1), client
 
     with serving(b"b") as second:
         with serving(b"a") as first:
             Balancer([first.address, second.address], port).start()
-            name, held = ask()
+            name, connection = connect()
             assert name == b"a"
-        with held:
-            assert held.recv(1) == b""
-        name, client = ask()
+        with connection:
+            assert connection.recv(1) == b""
+        name, client = connect()
         client.close()
         assert name == b"b"
 
 
 def test_a_node_whose_power_was_cut_in_mid_write_starts_again(tmp_path: Path) -> None:
-    """Half a file is none, and what was known before is there until all of the new one is."""
     file = tmp_path / "agent" / "api-servers.json"
     assert memory.recall(file, []) == []
     memory.remember(file, ["10.0.0.2:6443"])

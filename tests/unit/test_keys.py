@@ -1,4 +1,4 @@
-"""The pure parts of an escrow: the bundle's form, the lines on paper, and changes in the text of ``drkit.yaml``."""
+"""Tests for key escrow: the bundle format, paper copies and edits to ``drkit.yaml``."""
 
 from __future__ import annotations
 
@@ -50,12 +50,11 @@ notify:
 
 
 def parsed(text: str) -> Config:
-    """What a configuration says, paths as they are."""
+    """Parse a configuration without resolving its paths."""
     return load.parse(Path("drkit.yaml"), text, lambda path: path)
 
 
 def material(content: bytes = b"secret") -> Material:
-    """Something small to keep."""
     return Material(
         "docfast",
         (VaultFacts("cluster", "ssh://u1@box.example:23/./k3s", "ab" * 32, "repokey-blake2"),),
@@ -70,12 +69,11 @@ def material(content: bytes = b"secret") -> Material:
 
 
 def packed(what: Material) -> bytes:
-    """It, before it is encrypted."""
+    """Return the unencrypted bundle."""
     return bundle.pack(what, bundle.manifest(what, "2026-03-01T12:00:00Z", "0.1", ["age1x"]), "read me\n")
 
 
 def test_every_secret_and_file_of_the_configuration_is_found() -> None:
-    """No place that a secret can stand at is forgotten."""
     found = {place.name for place in places(parsed(FULL))}
     assert found == {
         "cluster.kubeconfig",
@@ -96,20 +94,18 @@ def test_every_secret_and_file_of_the_configuration_is_found() -> None:
 
 
 def test_names_of_files_are_safe_and_differ() -> None:
-    """What people call their targets becomes no path and no other's file."""
     found = file_names(["clusters.new one.token", "clusters.new-one.token", "clusters.../../etc.token"])
     assert list(found.values())[:2] == ["keys/clusters.new-one.token", "keys/clusters.new-one.token-2"]
     assert all(path.count("/") == 1 and ".." not in path.replace("keys/", "", 1)[:2] for path in found.values())
 
 
 def test_the_rewritten_configuration_names_files_and_keeps_comments() -> None:
-    """Every secret becomes a file of the bundle, other values stay, and so do comments."""
     config = parsed(FULL)
     files = {place.where: f"keys/{number}" for number, place in enumerate(places(config))}
     text = rewritten(FULL, config, files)
-    now = parsed(text)
-    assert {place.where: str(getattr(place.value, "file", place.value)) for place in places(now)} == files
-    assert now.clusters["new one"].servers == ["a"]
+    updated = parsed(text)
+    assert {place.where: str(getattr(place.value, "file", place.value)) for place in places(updated)} == files
+    assert updated.clusters["new one"].servers == ["a"]
     for comment in ("# the shop's", "# as it is called", "# the box", "# the second", "# the end"):
         assert comment in text
 
@@ -124,25 +120,22 @@ STYLES = [
 
 @pytest.mark.parametrize("text", STYLES)
 def test_a_trusted_key_is_added_and_nothing_else_changes(text: str) -> None:
-    """Every line that was there is there still, comments and layout included."""
     after = with_trusted_key(text, KEY)
     assert after.count(KEY) == 1
-    left = [line for line in text.splitlines() if line not in after.splitlines()]
-    assert len(left) <= 1  # the one with a list on one line
-    assert all(line.partition("#")[2] in after for line in left)
+    changed = [line for line in text.splitlines() if line not in after.splitlines()]
+    assert len(changed) <= 1  # the line with an inline list
+    assert all(line.partition("#")[2] in after for line in changed)
     empty = with_trusted_key("vaults: {}\ntrusted_keys: []  # none\n", KEY)
     assert KEY in empty
 
 
 @pytest.mark.parametrize("indent", ["", "  ", "    "])
 def test_an_edit_keeps_the_layout_of_lists(indent: str) -> None:
-    """However lists are set in, they stay so."""
     text = f"a:\n{indent}- x: 1\n{indent}  y: 2\nb: old\n"
     assert edited(text, {("b",): "new"}) == text.replace("old", "new")
 
 
 def test_equal_contents_give_equal_bytes() -> None:
-    """What is packed depends on nothing else; and is opened by gunzip and tar."""
     assert packed(material()) == packed(material())
     with tarfile.open(fileobj=io.BytesIO(packed(material()))) as archive:
         assert archive.getnames() == ["READ-ME-FIRST.txt", "drkit.yaml", "keys/a", "keys/b", "manifest.json"]
@@ -152,7 +145,7 @@ def test_equal_contents_give_equal_bytes() -> None:
 
 
 def hostile(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"x") -> bytes:
-    """An archive with one entry."""
+    """Return an archive with one unvalidated entry."""
     written = io.BytesIO()
     with tarfile.open(fileobj=written, mode="w:gz") as archive:
         entry = tarfile.TarInfo(name)
@@ -178,22 +171,21 @@ def hostile(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"x") -> 
         packed(material())[:-20],
         b"",
     ],
-    # The archives have the time in them: as names of tests they would differ from process to process.
+    # The archives contain timestamps, so default test IDs would differ between processes.
     ids=lambda raw: f"{len(raw)} bytes",
 )
 def test_what_is_no_bundle_is_refused(raw: bytes) -> None:
-    """Whoever has a recipient's public key can make something that decrypts: nothing of it is believed."""
+    """An attacker needs only the recipient's public key to create a file that decrypts."""
     with pytest.raises(VerificationFailed):
         bundle.unpack(raw)
 
 
 def opened_with(config: str) -> bundle.Bundle:
-    """A bundle that somebody made, with this configuration."""
     return bundle.Bundle({}, {"drkit.yaml": config.encode()})
 
 
 def test_what_a_bundle_would_run_is_told() -> None:
-    """Anybody can make one for a public key: drkit would run its commands on the machine that opens it."""
+    """A forged bundle could otherwise run commands on the machine that opens it."""
     with pytest.raises(VerificationFailed, match=r"vaults\.databases\.passphrase is a command"):
         opened.programs(opened_with(FULL))
     plain = FULL.replace("{command: [pass, show, vault]}", "{file: keys/a}")
@@ -205,15 +197,14 @@ def test_what_a_bundle_would_run_is_told() -> None:
 
 
 def test_a_later_format_is_named() -> None:
-    """A bundle of a newer drkit says so."""
-    what = {**bundle.manifest(material(), "now", "9", []), "format": 2}
+    manifest = {**bundle.manifest(material(), "now", "9", []), "format": 2}
     with pytest.raises(VerificationFailed, match="format 2"):
-        bundle.unpack(bundle.pack(material(), what, ""))
+        bundle.unpack(bundle.pack(material(), manifest, ""))
 
 
 def armored(content: bytes) -> str:
-    """Text of the form of age's armor."""
-    import base64  # noqa: PLC0415 - here alone
+    """Wrap bytes in age's ASCII armor."""
+    import base64  # noqa: PLC0415 - only used here
 
     body = base64.encodebytes(content).decode().replace("\n", "")
     lines = [body[begin : begin + 64] for begin in range(0, len(body), 64)]
@@ -222,7 +213,6 @@ def armored(content: bytes) -> str:
 
 @given(st.binary(min_size=1, max_size=600), st.sampled_from(["{}", "  {}  ", "\t{}", "> no\n{}\nat all"]))
 def test_printed_lines_are_read_again(content: bytes, around: str) -> None:
-    """Whatever stands around them, and however wide the gaps came out."""
     text = armored(content)
     printed = "\n".join(around.format(line.replace(" ", "  ")) for line in paper.lines(text))
     assert paper.is_paper(printed)
@@ -231,60 +221,54 @@ def test_printed_lines_are_read_again(content: bytes, around: str) -> None:
 
 @given(st.binary(min_size=200, max_size=400), st.data())
 def test_a_character_that_was_misread_is_never_believed(content: bytes, data: st.DataObject) -> None:
-    """One wrong character anywhere, in numbers and checksums too, is found, and its line named."""
     lines = paper.lines(armored(content))
     number = data.draw(st.integers(0, len(lines) - 1))
     columns = [at for at, character in enumerate(lines[number]) if character not in " -/:"]
     column = data.draw(st.sampled_from(columns))
-    other = data.draw(st.sampled_from([each for each in "0Ol1Ia7+" if each.lower() != lines[number][column].lower()]))
+    other = data.draw(st.sampled_from([char for char in "0Ol1Ia7+" if char.lower() != lines[number][column].lower()]))
     lines[number] = lines[number][:column] + other + lines[number][column + 1 :]
     with pytest.raises(VerificationFailed, match=rf"\b{number + 1}\b"):
         paper.read("\n".join(lines))
 
 
 def test_a_page_shows_names_and_no_contents() -> None:
-    """What is on paper in clear names no secret, and nothing on it is fetched from elsewhere."""
     text = armored(bytes(300))
-    shown = page.html(material(b"correct horse").essentials(), ["age1<x>"], "2026-03-01T12:00:00Z", text)
-    assert "correct horse" not in shown
-    assert "vaults.cluster.passphrase" in shown
-    assert "age1&lt;x&gt;" in shown
-    assert "cluster.kubeconfig: not essential: left off the paper" in shown
-    assert "http" not in shown.replace("http-equiv", "")
-    assert paper.read(shown) == text
+    markup = page.html(material(b"correct horse").essentials(), ["age1<x>"], "2026-03-01T12:00:00Z", text)
+    assert "correct horse" not in markup
+    assert "vaults.cluster.passphrase" in markup
+    assert "age1&lt;x&gt;" in markup
+    assert "cluster.kubeconfig: not essential: omitted from the paper copy" in markup
+    assert "http" not in markup.replace("http-equiv", "")
+    assert paper.read(markup) == text
 
 
 def test_the_text_has_the_command_for_a_lost_repository_key() -> None:
-    """Who stands before a repository without its key reads how the exported one is put back."""
-    said = readme(material(), "2026-03-01T12:00:00Z", "b.age")
-    assert "borg key import ssh://u1@box.example:23/./k3s keys/vaults.cluster.borg-key" in said
-    assert "UserKnownHostsFile=keys/vaults.cluster.ssh.known_hosts" in said
-    assert "drkit keys open --bundle b.age" in said
+    text = readme(material(), "2026-03-01T12:00:00Z", "b.age")
+    assert "borg key import ssh://u1@box.example:23/./k3s keys/vaults.cluster.borg-key" in text
+    assert "UserKnownHostsFile=keys/vaults.cluster.ssh.known_hosts" in text
+    assert "drkit keys open --bundle b.age" in text
 
 
 def test_differences_are_told_by_fingerprints() -> None:
-    """What changed, came or went is named; what cannot be read now, and what changes every day, is not."""
-    marks = bundle.fingerprints("docfast", material().items)
-    assert set(marks) == {"drkit.yaml", "vaults.cluster.passphrase"}
-    last = Record("then", "b.age", "00", {**marks, "cluster.token": "x", "old.token": "y"})
-    assert record.differences(last, material()) == ["old.token is not used any more"]
+    digests = bundle.fingerprints("docfast", material().items)
+    assert set(digests) == {"drkit.yaml", "vaults.cluster.passphrase"}
+    last = Record("then", "b.age", "00", {**digests, "cluster.token": "x", "old.token": "y"})
+    assert record.differences(last, material()) == ["old.token is no longer used"]
     assert record.differences(last, material(b"another")) == [
         "vaults.cluster.passphrase has changed since",
-        "old.token is not used any more",
+        "old.token is no longer used",
     ]
-    assert bundle.fingerprints("other", material().items) != marks
+    assert bundle.fingerprints("other", material().items) != digests
 
 
 @pytest.mark.parametrize("recipient", ["age1qqqq", "ssh-ed25519 AAAA"])
 def test_a_recipient_that_is_none_is_named(recipient: str) -> None:
-    """A typing error in a public key is found before anything is encrypted."""
     with pytest.raises(DrkitError, match=r"escrow.recipients\[0\]"):
         age.encrypt(b"", [recipient])
 
 
 @pytest.mark.parametrize("text", ["", "no key", "AGE-SECRET-KEY-1NONSENSE", "-----BEGIN OPENSSH PRIVATE KEY-----\n"])
 def test_an_identity_that_is_none_is_named(text: str, tmp_path: Path) -> None:
-    """A wrong file as identity is exit code 4, and nothing of it is shown."""
     file = tmp_path / "identity"
     file.write_text(text)
     with pytest.raises(DrkitError) as raised:

@@ -1,4 +1,4 @@
-"""Reading kubeconfigs, and the credentials that they lead to."""
+"""Tests for reading kubeconfig files and their credentials."""
 
 from __future__ import annotations
 
@@ -61,7 +61,6 @@ def _config(path: Path, user: Any = None, cluster: Any = None, **changed: Any) -
 
 
 def test_inline_data_wins_over_files_beside_it(tmp_path: Path) -> None:
-    """Certificates and keys come from the document where they stand in it, else from files relative to it."""
     (tmp_path / "pki").mkdir()
     for name, content in (("ca", CERTIFICATE), ("crt", CERTIFICATE), ("key", KEY)):
         (tmp_path / "pki" / name).write_bytes(content)
@@ -79,7 +78,6 @@ def test_inline_data_wins_over_files_beside_it(tmp_path: Path) -> None:
 
 
 def test_secrets_are_masked_and_never_shown(tmp_path: Path) -> None:
-    """A token and a key that were read appear nowhere."""
     access = read(_config(tmp_path, {"token": "very-secret-token"}))
     assert access.credentials.token == "very-secret-token"
     assert "very-secret" not in repr(access)
@@ -87,13 +85,11 @@ def test_secrets_are_masked_and_never_shown(tmp_path: Path) -> None:
 
 
 def test_another_context_can_be_asked_for(tmp_path: Path) -> None:
-    """The current context is only the default; one whose cluster is not there is an error."""
     with pytest.raises(ConfigurationError, match="nowhere"):
         read(_config(tmp_path), "other")
 
 
 def test_a_renewed_token_is_read_again(tmp_path: Path) -> None:
-    """A token's file wins over the token beside it, and is read again when the old one was refused."""
     (tmp_path / "token").write_text("first-token\n")
     identity = Identity(read(_config(tmp_path, {"token": "stale", "tokenFile": "token"})), SystemClock())
     assert identity.headers() == {"Authorization": "Bearer first-token"}
@@ -118,7 +114,6 @@ def _plugin(path: Path, script: str) -> Path:
 
 
 def test_a_plugin_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gets its arguments and environment, no secret of drkit's, and is asked once while its answer serves."""
     monkeypatch.setenv("BORG_PASSPHRASE", "secret")
     file = _plugin(
         tmp_path,
@@ -144,14 +139,12 @@ def test_a_plugin_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     ],
 )
 def test_a_plugin_that_fails_is_named(tmp_path: Path, script: str, said: str) -> None:
-    """What a plugin cannot give is an error that names it."""
     with pytest.raises(ConfigurationError, match=said) as caught:
         Identity(read(_plugin(tmp_path, script)), SystemClock()).headers()
     assert "plugin" in caught.value.message
 
 
 def test_a_plugin_that_is_not_there_says_how_to_get_it(tmp_path: Path) -> None:
-    """Its author's words are the hint."""
     access = read(_config(tmp_path))
     plugin = Plugin((str(tmp_path / "gone"),), "client.authentication.k8s.io/v1", {}, "apt install plugin")
     with pytest.raises(ConfigurationError) as caught:
@@ -167,7 +160,7 @@ def test_a_plugin_that_is_not_there_says_how_to_get_it(tmp_path: Path) -> None:
         ({"contexts": "text"}, "contexts"),
         ({"cluster": {"server": "http://192.0.2.1:6443"}}, "not encrypted"),
         ({"cluster": {"server": "ftp://192.0.2.1"}}, "expected https"),
-        ({"cluster": {"server": "https://h:99999"}}, "no URL"),
+        ({"cluster": {"server": "https://h:99999"}}, "not a URL"),
         ({"cluster": {"server": 7}}, "expected text"),
         ({"cluster": {"insecure-skip-tls-verify": True}}, "insecure-skip-tls-verify"),
         ({"cluster": {"proxy-url": "http://192.0.2.2"}}, "proxy-url"),
@@ -177,7 +170,7 @@ def test_a_plugin_that_is_not_there_says_how_to_get_it(tmp_path: Path) -> None:
         ({"user": {"username": "admin", "password": "x"}}, "basic authentication"),
         ({"user": {"auth-provider": {"name": "gcp"}}}, "auth-provider"),
         ({"user": {"exec": {"command": "x"}}}, "apiVersion"),
-        ({"user": {"exec": 3}}, "expected keys"),
+        ({"user": {"exec": 3}}, "expected a mapping"),
         (
             {
                 "user": {
@@ -188,12 +181,11 @@ def test_a_plugin_that_is_not_there_says_how_to_get_it(tmp_path: Path) -> None:
                     }
                 }
             },
-            "questions",
+            "interactive",
         ),
     ],
 )
 def test_what_cannot_be_used_is_said(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
-    """Each complaint names the file and what was expected."""
     with pytest.raises(ConfigurationError, match=said) as caught:
         read(_config(tmp_path, **changed))
     assert str(tmp_path) in caught.value.message
@@ -205,7 +197,6 @@ def test_what_cannot_be_used_is_said(tmp_path: Path, changed: dict[str, Any], sa
     ids=["empty", "list", "no-yaml", "control", "open", "itself", "deep", "large"],
 )
 def test_what_is_no_kubeconfig_is_said(tmp_path: Path, text: str) -> None:
-    """A file of another kind is refused without repeating what is in it."""
     file = tmp_path / "kubeconfig"
     file.write_text(text)
     with pytest.raises(ConfigurationError, match="expected"):
@@ -213,8 +204,7 @@ def test_what_is_no_kubeconfig_is_said(tmp_path: Path, text: str) -> None:
 
 
 def test_a_kubeconfig_that_is_not_there(tmp_path: Path) -> None:
-    """It is named, and where to get it."""
-    with pytest.raises(ConfigurationError, match="not there") as caught:
+    with pytest.raises(ConfigurationError, match="not found") as caught:
         read(tmp_path / "gone")
     assert "k3s.yaml" in caught.value.hint
 
@@ -225,7 +215,6 @@ def test_a_kubeconfig_that_is_not_there(tmp_path: Path) -> None:
     ids=["no certificate", "no key", "another key"],
 )
 def test_certificates_that_do_not_fit_are_said(tmp_path: Path, certificate: bytes, key: bytes) -> None:
-    """A key that is another certificate's, or none, is a configuration's error."""
     access = replace(read(_config(tmp_path)), credentials=Credentials(certificate, key))
     with pytest.raises(ConfigurationError, match="expected a pair"):
         Identity(access, SystemClock()).context()
@@ -241,7 +230,6 @@ def _service_account(path: Path) -> Path:
 
 
 def test_a_pod_reaches_its_cluster_as_its_service_account(tmp_path: Path) -> None:
-    """Address, authority and the token's file are what the kubelet gave the pod; IPv6 addresses stand in brackets."""
     directory = _service_account(tmp_path)
     access = in_cluster.access(POD, directory)
     assert access == Access("https://10.43.0.1:443", CERTIFICATE, "", Credentials(token_file=directory / "token"))
@@ -261,17 +249,16 @@ def test_a_pod_reaches_its_cluster_as_its_service_account(tmp_path: Path) -> Non
 def test_outside_of_a_pod_in_cluster_is_refused(
     tmp_path: Path, environment: dict[str, str], lost: str, said: str
 ) -> None:
-    """Without the pod's environment, token or authority the configuration is said to be wrong, and what to do."""
     directory = _service_account(tmp_path)
     if lost:
         (directory / lost).unlink()
     with pytest.raises(ConfigurationError, match=said) as refused:
         in_cluster.access(environment, directory)
-    assert "name a kubeconfig" in refused.value.hint
+    assert "set a kubeconfig" in refused.value.hint
 
 
 def test_an_empty_authority_does_not_mean_everybody_s(tmp_path: Path) -> None:
-    """A ca.crt with nothing in it is refused: the machine's own list of authorities would be believed instead."""
+    """The system trust store would be used instead."""
     (_service_account(tmp_path) / "ca.crt").write_bytes(b"\n")
     with pytest.raises(ConfigurationError, match="is empty"):
         in_cluster.access(POD, tmp_path)
@@ -287,9 +274,9 @@ def test_an_empty_authority_does_not_mean_everybody_s(tmp_path: Path) -> None:
     ],
 )
 def test_a_servers_own_kubeconfig_names_nothing_here(user: Any, cluster: Any, tmp_path: Path) -> None:
-    """Who has that server would have a program run on this machine, or be sent what is in one of its files."""
+    """A compromised server could otherwise run programs or read files on this machine."""
     file = _config(tmp_path, user, cluster)
-    with pytest.raises(ConfigurationError, match="expected keys that stand in the file"):
+    with pytest.raises(ConfigurationError, match="expected inline credentials"):
         parse(file, file.read_bytes(), "https://192.0.2.1:6443")
     plain = _config(tmp_path, {"token": "t"})
     assert parse(plain, plain.read_bytes(), "https://192.0.2.9:6443").server == "https://192.0.2.9:6443"

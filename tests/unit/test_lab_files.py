@@ -1,4 +1,4 @@
-"""What a lab's containers and its user are given to read."""
+"""Tests for the lab's generated configuration files, image recipes and status."""
 
 from __future__ import annotations
 
@@ -31,19 +31,16 @@ ACCESS = Access("ssh-ed25519 NODE", "ssh-ed25519 APPEND", "ssh-ed25519 FULL", "t
 
 
 def a_lab(servers: int = 1, agents: int = 2, datastore: Datastore = Datastore.ETCD) -> Topology:
-    """A lab of that size."""
     return topology(LabSpec("lab", servers, agents, datastore), IPv4Network("10.211.0.0/24"))
 
 
 def told(lab: Topology, member: str) -> dict[str, Any]:
-    """What k3s reads on one of its nodes."""
     node = next(node for node in lab.nodes if node.member == member)
     found: dict[str, Any] = YAML(typ="safe").load(cluster.render(cluster.settings(lab, node, "t", "p")))
     return found
 
 
 def test_the_first_server_founds_the_cluster_and_the_others_join_it() -> None:
-    """Three servers make one etcd, not three."""
     lab = a_lab(servers=3, agents=0)
     assert told(lab, "server-1")["cluster-init"] is True
     assert "server" not in told(lab, "server-1")
@@ -53,7 +50,6 @@ def test_the_first_server_founds_the_cluster_and_the_others_join_it() -> None:
 
 
 def test_agents_join_with_the_clusters_token_and_their_own_address() -> None:
-    """An agent is told where the cluster is, who it is itself, and nothing that only servers take."""
     agent = told(a_lab(), "agent-2")
     assert agent["server"] == "https://10.211.0.11:6443"
     assert (agent["token"], agent["node-name"], agent["node-ip"]) == ("t", "agent-2", "10.211.0.102")
@@ -61,13 +57,11 @@ def test_agents_join_with_the_clusters_token_and_their_own_address() -> None:
 
 
 def test_sqlite_is_what_k3s_uses_when_told_nothing() -> None:
-    """A lab on SQLite is the user's default single server: no cluster-init, no endpoint."""
     server = told(a_lab(datastore=Datastore.SQLITE), "server-1")
     assert not {"cluster-init", "datastore-endpoint", "server"} & set(server)
 
 
 def test_servers_on_postgres_share_its_address_and_do_not_join_each_other() -> None:
-    """With an external datastore each server is told the same endpoint."""
     lab = a_lab(servers=2, datastore=Datastore.POSTGRES)
     for server in ("server-1", "server-2"):
         assert told(lab, server)["datastore-endpoint"] == "postgres://postgres:p@10.211.0.5:5432/k3s"
@@ -75,12 +69,10 @@ def test_servers_on_postgres_share_its_address_and_do_not_join_each_other() -> N
 
 
 def test_a_kubeconfig_is_made_to_work_from_elsewhere() -> None:
-    """The server's own kubeconfig names loopback; the user's names the server."""
     assert cluster.reachable("server: https://127.0.0.1:6443\n", a_lab()) == "server: https://10.211.0.11:6443\n"
 
 
 def test_only_ready_nodes_count() -> None:
-    """A node that has joined and is not Ready yet is still waited for; one that is Ready said so at a time."""
     states = {"a": "True", "b": "Unknown", "c": "False"}
     items = [
         {
@@ -99,7 +91,6 @@ def test_only_ready_nodes_count() -> None:
 
 
 def test_a_node_without_k3s_is_never_ready() -> None:
-    """Whatever the cluster still says of it: a node counts from the start of its k3s, and not while that is down."""
     assert running_since("MainPID=77\nExecMainStartTimestamp=@1767225600\n") == 1767225600
     assert running_since("MainPID=0\nExecMainStartTimestamp=@1767225600\n") == math.inf
     assert running_since("MainPID=0\nExecMainStartTimestamp=\n") == math.inf
@@ -107,7 +98,6 @@ def test_a_node_without_k3s_is_never_ready() -> None:
 
 
 def test_the_labs_configuration_is_one_that_drkit_takes(tmp_path: Path) -> None:
-    """The drkit.yaml that ``lab up`` writes needs no edit: addresses, keys and both vaults are in it."""
     path = tmp_path / "drkit.yaml"
     path.write_text(drkit_yaml(a_lab(servers=3)))
     config = load(path)
@@ -119,7 +109,6 @@ def test_the_labs_configuration_is_one_that_drkit_takes(tmp_path: Path) -> None:
 
 
 def test_each_key_of_the_box_is_good_for_one_thing() -> None:
-    """The backup's key only appends, the other one does all; both are held to the account's home, without a shell."""
     append, full = BACKUP.authorized_keys("ssh-ed25519 A comment", "ssh-ed25519 F").splitlines()
     serve = "borg-1.4 serve {}--restrict-to-path /home --storage-quota 20G"
     assert append == f'restrict,command="{serve.format("--append-only ")}" ssh-ed25519 A comment'
@@ -127,13 +116,12 @@ def test_each_key_of_the_box_is_good_for_one_thing() -> None:
 
 
 def test_accounts_differ_in_home_and_quota() -> None:
-    """The account that is soon full is another one than the lab's own."""
     assert BACKUP.home != SMALL.home
     assert BACKUP.quota != SMALL.quota
 
 
 def test_the_load_balancer_checks_as_hetzners_does() -> None:
-    """Interval and timeout as asked, and as many successes to come back as failures to go."""
+    """A target needs as many successes to return as failures to be removed."""
     text = balancer.configuration([balancer.Service(443, 8443, balancer.Check(15, 10, 3))], {"b": "10.0.0.2"})
     assert "default-server check inter 15s fall 3 rise 3" in text
     assert "timeout check 10s" in text
@@ -143,13 +131,12 @@ def test_the_load_balancer_checks_as_hetzners_does() -> None:
 
 @pytest.mark.parametrize(("interval", "timeout", "retries"), [(2, 1, 3), (3, 0, 3), (3, 4, 3), (15, 10, 0)])
 def test_a_check_that_hetzner_would_refuse_is_refused(interval: int, timeout: int, retries: int) -> None:
-    """A rehearsal with times that the real load balancer does not offer would promise too much."""
+    """A rehearsal with such timings would promise too much."""
     with pytest.raises(ValueError, match=r"\d"):
         balancer.Check(interval, timeout, retries)
 
 
 def test_every_member_has_a_name() -> None:
-    """The lab's DNS knows all its members, in a zone that exists nowhere else."""
     lines = names.hosts(a_lab()).splitlines()
     assert "10.211.0.3 box.lab.test" in lines
     assert "10.211.0.102 agent-2.lab.test" in lines
@@ -157,7 +144,6 @@ def test_every_member_has_a_name() -> None:
 
 
 def test_secrets_are_placed_where_root_alone_reads() -> None:
-    """The cluster's token is in a file that only root reads on a node."""
     lab = a_lab()
     placed = {file.path: file for file in files(lab, lab.the(Role.SERVER), ACCESS)}
     assert placed[cluster.CONFIG].mode == 0o600
@@ -166,7 +152,6 @@ def test_secrets_are_placed_where_root_alone_reads() -> None:
 
 
 def test_an_image_is_named_by_all_that_goes_into_it() -> None:
-    """Another base, another content and another file name are another image; the same recipe is the same one."""
     recipe = Recipe("x", "base:1", (File("a", b"bc"),))
     others = [
         Recipe("x", "base:2", (File("a", b"bc"),)),
@@ -181,7 +166,6 @@ def test_an_image_is_named_by_all_that_goes_into_it() -> None:
 
 @pytest.mark.parametrize("name", ["node", "box", "balancer", "dns", "database"])
 def test_every_recipe_is_whole(name: str) -> None:
-    """Each file that a Dockerfile copies is in its build context, and its base is given to it."""
     recipe = read(name)
     context = {file.name: file.content.decode() for file in recipe.files}
     assert "FROM ${BASE}" in context["Dockerfile"]
@@ -190,7 +174,6 @@ def test_every_recipe_is_whole(name: str) -> None:
 
 
 def test_a_missing_engine_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where no Docker engine answers, the error says so and what to do, before anything is made."""
     monkeypatch.setenv("DOCKER_HOST", "unix:///nonexistent/docker.sock")
     with pytest.raises(PreflightFailed) as caught:
         engine.connect()
@@ -199,13 +182,12 @@ def test_a_missing_engine_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_lab_is_up_when_all_of_it_is(tmp_path: Path) -> None:
-    """A container that does not run, a node that is not Ready and a run that did not end make a lab incomplete."""
-    lab, mine = a_lab(), LabFiles(tmp_path)
+    lab, lab_files = a_lab(), LabFiles(tmp_path)
     running = {container.name: "running" for container in lab.containers}
     ready = ["server-1", "agent-1", "agent-2"]
-    assert describe(lab, running, ready, None, mine)["state"] == "incomplete"
-    mine.config.write_text("")
-    assert describe(lab, running, ready, None, mine)["state"] == "up"
-    assert describe(lab, running, ready[1:], None, mine)["state"] == "incomplete"
-    assert describe(lab, {**running, lab.the(Role.BOX).name: "exited"}, ready, None, mine)["state"] == "incomplete"
-    assert describe(lab, {}, [], None, mine)["nodes"][0]["state"] == "missing"
+    assert describe(lab, running, ready, None, lab_files)["state"] == "incomplete"
+    lab_files.config.write_text("")
+    assert describe(lab, running, ready, None, lab_files)["state"] == "up"
+    assert describe(lab, running, ready[1:], None, lab_files)["state"] == "incomplete"
+    assert describe(lab, {**running, lab.the(Role.BOX).name: "exited"}, ready, None, lab_files)["state"] == "incomplete"
+    assert describe(lab, {}, [], None, lab_files)["nodes"][0]["state"] == "missing"

@@ -1,4 +1,4 @@
-"""What programs say: lines of JSON for machines, plain ones for people, secrets in neither."""
+"""Tests for JSON and text logging."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ NOW = datetime(2026, 3, 2, 3, 0, 0, 250_000, tzinfo=UTC)
 
 
 def test_a_line_is_json_with_time_level_and_message() -> None:
-    """Fields come as they are, those that are None not at all."""
     stream = io.StringIO()
     JsonLog(stream, SetClock(NOW)).say(Level.WARNING, "late\nby far", job="prune", code=None)
     assert stream.getvalue().count("\n") == 1
@@ -38,7 +37,6 @@ def test_a_line_is_json_with_time_level_and_message() -> None:
 
 
 def test_no_form_shows_a_secret() -> None:
-    """A passphrase that surfaces in a message or a field is masked, its spelling in JSON as well."""
     secret = register('hush "quiet" \\ übel')
     for log in (JsonLog, TextLog):
         stream = io.StringIO()
@@ -49,52 +47,47 @@ def test_no_form_shows_a_secret() -> None:
 
 @given(st.sampled_from(Level), st.text(), st.dictionaries(st.text(min_size=1), st.integers() | st.text()))
 def test_what_was_said_is_understood(level: Level, message: str, fields: dict[str, int | str]) -> None:
-    """A line that one program writes says the same to the one that passes it on."""
-    fields = {name: each for name, each in fields.items() if name not in {"time", "level", "message"}}
+    fields = {name: value for name, value in fields.items() if name not in {"time", "level", "message"}}
     assert parse(line(NOW, level, message, fields)) == (level, message, fields)
 
 
 @pytest.mark.parametrize("text", ["", "plain words", "[1]", "{", '{"a": 1}', "[" * 100_000, "\x00"])
 def test_what_is_no_line_of_json_is_a_message(text: str) -> None:
-    """Tracebacks and other programs' words are passed on as they are."""
     assert parse(text) == (Level.INFO, text, {})
 
 
 def test_work_is_told_in_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the environment asks for it, each piece of work ends with a line that has its seconds and bytes."""
     assert isinstance(make_reporter(), PlainReporter)
     monkeypatch.setenv(FORMAT, "json")
-    with make_reporter() as told:
-        assert isinstance(told, JsonReporter)
-        with told.task("database/a") as task:
+    with make_reporter() as reporter:
+        assert isinstance(reporter, JsonReporter)
+        with reporter.task("database/a") as task:
             task.update(1000, 2000)
-        with pytest.raises(ValueError, match="broken"), told.task("database/b"):
+        with pytest.raises(ValueError, match="broken"), reporter.task("database/b"):
             raise ValueError("broken")
-        told.note("a note")
-        told.warn("a warning")
-    said = [json.loads(each) for each in capsys.readouterr().err.splitlines()]
-    assert [(each["level"], each["message"]) for each in said] == [
+        reporter.note("a note")
+        reporter.warn("a warning")
+    records = [json.loads(record) for record in capsys.readouterr().err.splitlines()]
+    assert [(record["level"], record["message"]) for record in records] == [
         ("info", "database/a: done"),
         ("error", "database/b: failed"),
         ("info", "a note"),
         ("warning", "a warning"),
     ]
-    assert (said[0]["task"], said[0]["bytes"], said[0]["total_bytes"]) == ("database/a", 1000, 2000)
+    assert (records[0]["task"], records[0]["bytes"], records[0]["total_bytes"]) == ("database/a", 1000, 2000)
 
 
 def test_errors_are_told_in_json(tmp_path: Path) -> None:
-    """A command's last word is a line as well, with its exit code and what to do."""
-    ended = CliRunner().invoke(app, ["status", "--config", str(tmp_path / "none.yaml")], env={FORMAT: "json"})
-    said = json.loads(ended.stderr)
-    assert ended.exit_code == said["code"] == 4
-    assert (said["level"], said["hint"]) == ("error", "name the file with --config")
-    assert "there is no such file" in said["message"]
+    result = CliRunner().invoke(app, ["status", "--config", str(tmp_path / "none.yaml")], env={FORMAT: "json"})
+    record = json.loads(result.stderr)
+    assert result.exit_code == record["code"] == 4
+    assert (record["level"], record["hint"]) == ("error", "specify the file with --config")
+    assert ": no such file" in record["message"]
 
 
 @pytest.mark.parametrize(("asked", "kind"), [("json", JsonLog), ("text", TextLog), ("", JsonLog)])
 def test_a_service_says_json_where_no_person_watches(
     asked: str, kind: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Unless the environment says otherwise."""
     monkeypatch.setenv(FORMAT, asked)
     assert isinstance(make_log(), kind)

@@ -1,4 +1,4 @@
-"""Where new machines are, who would answer of the old ones, and what outside has to be entered anew. Pure."""
+"""Tests for addressing new servers, checking the old cluster and listing manual follow-up steps."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ TOPOLOGY: dict[str, Any] = {
             (),
             (("198.51.100.9", "2001:db8:1::1"), ("198.51.100.9", "2001:db8:1::1"), "eth0"),
         ),
-        # Behind another's address: what it has itself, by the way that leads outside.
+        # Behind NAT, the server's own addresses on the default route are used.
         (("203.0.113.5",), (), (("198.51.100.9", "2001:db8:1::1"), ("203.0.113.5",), "eth0")),
         (("s1.example.org",), (), (("198.51.100.9", "2001:db8:1::1"), (), "eth0")),
     ],
@@ -57,25 +57,22 @@ TOPOLOGY: dict[str, Any] = {
 def test_machines_of_a_cluster_know_each_other_by_their_private_addresses(
     public: tuple[str, ...], private: tuple[str, ...], expected: tuple[Any, ...]
 ) -> None:
-    """Private addresses come first, with the interface that has them; without any the public ones are used."""
     found = placed(Made("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
     assert found == Machine("k3s-w1-r1", "agent", *expected)
 
 
 def test_a_private_address_that_is_not_there_yet_is_waited_for() -> None:
-    """A machine whose private interface is not up has no place in the cluster yet."""
     assert placed(Made("a", "a", "198.51.100.9", ("198.51.100.9",), ("10.0.0.4",)), "agent", HETZNER) is None
 
 
 def test_what_a_step_leaves_is_read_back() -> None:
-    """A server goes through the journal and comes out the same."""
-    made = Made("a-r1", "a", "192.0.2.1", ("192.0.2.1",), ("10.0.0.1",), ("ssh-ed25519 AAAA",), "cax11", "nbg1")
-    made = replace(made, provider_id="hcloud://42")
-    assert from_result(to_result(made, Machine("a-r1", "server", ("10.0.0.1",)))) == made
+    server = Made("a-r1", "a", "192.0.2.1", ("192.0.2.1",), ("10.0.0.1",), ("ssh-ed25519 AAAA",), "cax11", "nbg1")
+    server = replace(server, provider_id="hcloud://42")
+    assert from_result(to_result(server, Machine("a-r1", "server", ("10.0.0.1",)))) == server
 
 
 def test_the_way_in_is_the_targets_else_the_clusters() -> None:
-    """A target's SSH settings count as a whole; a machine that is made lets root in by the key, at SSH's own port."""
+    """A newly created server inherits the key but not the user or port."""
     own, old = Ssh(key=None, port=2222), Ssh(user="admin", port=2200, key=Path("id"), jump="bastion")
     assert way(own, old, makes=True) == Ssh(user="root", port=2222)
     assert way(Ssh(), old, makes=True) == Ssh(user="root", key=Path("id"), jump="bastion")
@@ -84,60 +81,55 @@ def test_the_way_in_is_the_targets_else_the_clusters() -> None:
 
 
 def test_a_public_half_beside_the_key_is_taken(tmp_path: Path) -> None:
-    """The private key is not opened where its public half lies beside it."""
     (tmp_path / "id.pub").write_text("ssh-ed25519 AAAA me\n")
     assert public_half(tmp_path / "id", "clusters.new.ssh.key") == "ssh-ed25519 AAAA me"
 
 
 def itself(host: str) -> frozenset[str]:
-    """Where a host leads, in a world without names."""
     return frozenset({host})
 
 
 def test_the_old_clusters_doors_are_those_that_backups_knew() -> None:
-    """Configured addresses count for more than the API's word, and a node's API is asked once."""
     cluster = Cluster(servers=[Server(name="k3s-mgr", address="192.0.2.1")], ssh=Ssh(port=2222))
     found = alive.doors(cluster, "https://k3s.example.org:6443", TOPOLOGY, itself)
-    assert [str(each) for each in found] == [
+    assert [str(endpoint) for endpoint in found] == [
         "k3s-mgr at 192.0.2.1:2222",
         "k3s-mgr at 192.0.2.1:6443",
         "k3s-w1 at 198.51.100.7:2222",
         "the API at k3s.example.org:6443",
     ]
-    leads = {"k3s.example.org": frozenset({"192.0.2.1"})}
-    again = alive.doors(cluster, "https://k3s.example.org:6443", TOPOLOGY, lambda host: leads.get(host, itself(host)))
-    assert [each.node for each in again] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
+    dns = {"k3s.example.org": frozenset({"192.0.2.1"})}
+    again = alive.doors(cluster, "https://k3s.example.org:6443", TOPOLOGY, lambda host: dns.get(host, itself(host)))
+    assert [endpoint.node for endpoint in again] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
 
 
 def test_this_machine_is_no_door_of_the_old_api() -> None:
-    """Who answers on loopback may be a tunnel's end that is left, or the new cluster on the same host."""
+    """A leftover tunnel or the new cluster could answer there."""
     found = alive.doors(Cluster(), "https://localhost:6443", TOPOLOGY, lambda host: frozenset({host, "127.0.0.1"}))
-    assert "" not in {each.node for each in found}
+    assert "" not in {endpoint.node for endpoint in found}
 
 
 def test_behind_a_host_on_the_way_silence_proves_nothing() -> None:
-    """With ``ssh.jump`` no door is asked: the host on the way might be the one that is silent."""
+    """A timeout could mean that only the jump host is down."""
     assert alive.doors(Cluster(ssh=Ssh(jump="bastion")), "", TOPOLOGY, itself) == ()
 
 
 def test_a_load_balancer_is_no_door() -> None:
-    """It takes connections whoever is behind it: a kubeconfig that names it says nothing of who lives."""
+    """A load balancer accepts connections even if all its targets are dead."""
     balancer = {"public_net": {"ipv4": {"ip": "203.0.113.9"}}, "private_net": []}
     known = {**TOPOLOGY, "hetzner": {"load_balancers": [balancer]}}
     found = alive.doors(Cluster(), "https://203.0.113.9:6443", known, itself)
-    assert "203.0.113.9" not in {each.host for each in found}
+    assert "203.0.113.9" not in {endpoint.host for endpoint in found}
 
 
 def test_only_what_the_provider_has_can_be_switched_off() -> None:
-    """By its name, or by its address, which may be all that is known of the API; whatever else answers is free."""
-    doors = [door(name, "192.0.2.1") for name in ("there", "gone", "")]
+    endpoints = [door(name, "192.0.2.1") for name in ("there", "gone", "")]
     known = [Fenced("there", off=False, there=True, addresses=frozenset({"198.51.100.1"})), Fenced("gone", off=True)]
-    assert [door.node for door in alive.unheld(doors, known)] == ["gone", ""]
+    assert [endpoint.node for endpoint in alive.unheld(endpoints, known)] == ["gone", ""]
     assert alive.unheld([door("", "198.51.100.1")], known) == ()
 
 
 def door(node: str, host: str) -> alive.Door:
-    """One of the old cluster's."""
     return alive.Door(node, host, 22, itself(host))
 
 
@@ -153,31 +145,28 @@ UNKNOWN, DELETED = Fenced("w1", off=False), Fenced("w1", off=True)
         (alive.Seen((SILENT,), (), (UNKNOWN,)), "", ""),
         (alive.Seen((), (), (DELETED,)), "", ""),
         (alive.Seen((), (), (UNKNOWN,), renewed=True), "", ""),
-        (alive.Seen((), (), (UNKNOWN,)), "cannot be told", "--old-is-dead"),
-        (alive.Seen((), (), ()), "cannot be told", "--old-is-dead"),
+        (alive.Seen((), (), (UNKNOWN,)), "cannot determine", "--old-is-dead"),
+        (alive.Seen((), (), ()), "cannot determine", "--old-is-dead"),
         (alive.Seen((SILENT,), (SILENT,), (UNKNOWN,)), "w1 at 192.0.2.1:22 answers", "--old-is-dead"),
-        (alive.Seen((SILENT,), (SILENT,), (ON,)), "w1: on, by the word of the provider", "--switch-off"),
-        (alive.Seen((SILENT,), (), (ON,)), "w1: on, by the word of the provider", "--old-is-dead"),
+        (alive.Seen((SILENT,), (SILENT,), (ON,)), "w1: running according to the provider", "--switch-off"),
+        (alive.Seen((SILENT,), (), (ON,)), "w1: running according to the provider", "--old-is-dead"),
     ],
 )
 def test_a_restore_goes_on_where_the_old_cluster_is_dead(seen: alive.Seen, refused: str, helps: str) -> None:
-    """Silent, off, deleted or set up anew is dead; where nothing tells, the user does, before anything is made."""
-    said = alive.objection(seen, may_switch_off=False, at_once=False)
-    assert (said is None) == (not refused)
-    assert said is None or (refused in said[0] and helps in said[1])
-    given_up = alive.objection(seen, may_switch_off=True, at_once=False)
-    assert (given_up is None) is (not refused or ON in seen.known)
+    refusal = alive.objection(seen, may_switch_off=False, at_once=False)
+    assert (refusal is None) == (not refused)
+    assert refusal is None or (refused in refusal[0] and helps in refusal[1])
+    refusal_with_fencing = alive.objection(seen, may_switch_off=True, at_once=False)
+    assert (refusal_with_fencing is None) is (not refused or ON in seen.known)
 
 
 def test_targets_that_are_not_healthy_are_named() -> None:
-    """Those that nothing is known of are among them."""
     known = [TargetHealth("a", 80, HEALTHY), TargetHealth("a", 443, UNHEALTHY)]
     assert unwell(known, ["a", "b"]) == ["a port 443 unhealthy", "b unknown"]
 
 
 def test_what_names_an_old_address_is_listed() -> None:
-    """Addresses that stayed need nothing; a fresh identity makes all kubeconfigs useless."""
     assert list(reissue.of_machine("w1", ["10.0.0.2"], ["10.0.0.2"])) == []
-    assert "w1 (10.0.0.2): it is 10.0.0.9 now" in next(reissue.of_machine("w1", ["10.0.0.2"], ["10.0.0.9"]))
+    assert "w1 (10.0.0.2): now at 10.0.0.9" in next(reissue.of_machine("w1", ["10.0.0.2"], ["10.0.0.9"]))
     assert any("new certificates" in line for line in reissue.of_cluster("manifests", ["10.0.0.9"]))
     assert not any("new certificates" in line for line in reissue.of_cluster("etcd", ["10.0.0.9"]))

@@ -1,4 +1,4 @@
-"""What changed between two exports; in which order objects are applied; what an API server would refuse of them."""
+"""Tests for comparing exports, ordering objects and applying them as a dry run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ def _fields(old: dict[str, Any], new: dict[str, Any], kind: Resource = CONFIG_MA
 
 
 def test_objects_are_added_removed_and_changed() -> None:
-    """Each object that differs is named once, with its fields where it is there on both sides."""
     old = [_object(CONFIG_MAPS, "a", data={"x": "1"}), _object(CONFIG_MAPS, "b"), _object(DEPLOYMENTS, "c")]
     new = [_object(DEPLOYMENTS, "c"), _object(CONFIG_MAPS, "b", "two"), _object(CONFIG_MAPS, "a", data={"x": "2"})]
     assert compare(old, new) == (
@@ -42,13 +41,11 @@ def test_objects_are_added_removed_and_changed() -> None:
 
 
 def test_another_served_version_is_no_change() -> None:
-    """After an update of the cluster the same object may come in a newer version."""
     newer = resource("deployments", "Deployment", "apps", "v2")
     assert compare([_object(DEPLOYMENTS, "a", spec=1)], [_object(newer, "a", spec=1)]) == ()
 
 
 def test_fields_are_named_by_their_path() -> None:
-    """Elements with names are found by them, wherever they stand; others by their number."""
     old = {"spec": {"containers": [{"name": "web", "image": "a:1"}, {"name": "side"}], "args": ["x", "y"]}}
     new = {"spec": {"containers": [{"name": "side"}, {"name": "web", "image": "a:2"}], "args": ["x", "z", "w"]}}
     assert _fields(old, new) == [
@@ -61,7 +58,6 @@ def test_fields_are_named_by_their_path() -> None:
 
 
 def test_values_of_one_kind_are_not_those_of_another() -> None:
-    """A number is not a truth or a text, and nothing is not empty."""
     assert _fields({"a": 1, "b": "1", "c": None}, {"a": True, "b": 1, "c": {}}) == [
         ("a", CHANGED, "1", "true"),
         ("b", CHANGED, '"1"', "1"),
@@ -71,7 +67,6 @@ def test_values_of_one_kind_are_not_those_of_another() -> None:
 
 
 def test_long_values_are_shortened() -> None:
-    """A file in a ConfigMap does not fill the screen."""
     ((_, _, before, after),) = _fields({"data": "x" * 5000}, {"data": "short"})
     assert len(before) == 80
     assert before.endswith("…")
@@ -80,7 +75,6 @@ def test_long_values_are_shortened() -> None:
 
 @pytest.mark.parametrize("secret", ["hunter2"])
 def test_secrets_are_never_shown(secret: str) -> None:
-    """That a secret changed is said, its value never: in Secrets, and under names that say what they hold."""
     applied = {"annotations": {"kubectl.kubernetes.io/last-applied-configuration": f'{{"data":"{secret}"}}'}}
     changes = [
         _fields({"data": {"a": "x"}}, {"data": {"a": secret, "b": secret}, "metadata": applied}, SECRETS),
@@ -111,7 +105,6 @@ def _workload(name: str, namespace: str, account: str = "") -> tuple[Resource, O
 
 
 def test_what_others_need_comes_first() -> None:
-    """Definitions, namespaces, rights, configuration, operators, workloads and, last, admission webhooks."""
     hook = {"clientConfig": {"service": {"namespace": "cert-manager", "name": "x"}}}
     found = [
         _object(_WEBHOOKS, "a", webhooks=[hook, {"clientConfig": {"url": "https://example.com"}}]),
@@ -128,19 +121,18 @@ def test_what_others_need_comes_first() -> None:
         _object(resource("namespaces", "Namespace"), "one"),
         _object(_CRD, "things.postgresql.cnpg.io", spec={"group": "postgresql.cnpg.io"}),
     ]
-    told = order.operators(found)
-    ordered = sorted(found, key=lambda each: order.phase(each[0], each[1], told))
+    operators = order.operators(found)
+    ordered = sorted(found, key=lambda pair: order.phase(pair[0], pair[1], operators))
     names = [obj["metadata"]["name"] for _, obj in ordered]
     assert names[:2] == ["things.postgresql.cnpg.io", "one"]
     assert names[-1] == "a"
-    phases = {obj["metadata"]["name"]: order.phase(kind, obj, told) for kind, obj in found}
+    phases = {obj["metadata"]["name"]: order.phase(kind, obj, operators) for kind, obj in found}
     assert phases["operator"] == phases["cert-manager-webhook"] == order.Phase.OPERATORS
     assert phases["web"] == phases["db"] == order.Phase.WORKLOADS
     assert phases["r"] < phases["c"] < phases["p"] < phases["s"] < phases["operator"] < phases["web"] < phases["a"]
 
 
 def test_the_pods_network_comes_before_what_needs_it() -> None:
-    """A network that looks after no custom resources is there before operators are waited for, which run in it."""
     daemons = resource("daemonsets", "DaemonSet", "apps")
     host = {"template": {"spec": {"hostNetwork": True, "serviceAccountName": "flannel"}}}
     flannel = _object(daemons, "kube-flannel-ds", "kube-flannel", spec=host)
@@ -158,39 +150,36 @@ def _subject(namespace: str, name: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("odd", [None, 3, "x", [], {}, [1], [{"clientConfig": 3}], {"a": None}])
 def test_odd_shapes_have_an_order_too(odd: Any) -> None:
-    """Whatever an object looks like, it is applied some time."""
     fields = {"spec": odd, "rules": odd, "webhooks": odd, "subjects": odd, "roleRef": odd}
     found = [_object(kind, "a", **fields) for kind in (_CRD, _ROLES, _BINDINGS, _WEBHOOKS, DEPLOYMENTS)]
-    told = order.operators(found)
-    assert all(isinstance(order.phase(kind, obj, told), order.Phase) for kind, obj in found)
+    operators = order.operators(found)
+    assert all(isinstance(order.phase(kind, obj, operators), order.Phase) for kind, obj in found)
 
 
 def test_a_rehearsal_says_what_would_be_refused() -> None:
-    """Every object is tried and nothing is changed; what cannot be tried yet is told from what is refused."""
     with memory_api() as memory:
-        things = [_object(CONFIG_MAPS, f"map-{number}") for number in range(200)]
+        config_maps = [_object(CONFIG_MAPS, f"map-{number}") for number in range(200)]
         memory.fail("map-7\\?", status=422)
-        found = rehearse(
+        result = rehearse(
             connect(memory.access),
-            [*things, _object(resource("things", "Thing", "example.com"), "x"), _object(CONFIG_MAPS, "..")],
+            [*config_maps, _object(resource("things", "Thing", "example.com"), "x"), _object(CONFIG_MAPS, "..")],
         )
-        assert found.taken == 199
-        assert [(each.name, each.kind) for each in found.refused] == [
+        assert result.taken == 199
+        assert [(obj.name, obj.kind) for obj in result.refused] == [
             ("map-7", "v1/configmaps"),
             ("..", "v1/configmaps"),
         ]
-        assert [each.kind for each in found.untried] == ["example.com/v1/things"]
+        assert [obj.kind for obj in result.untried] == ["example.com/v1/things"]
         assert memory.objects.get(CONFIG_MAPS.path, []) == []
         assert all("dryRun=All" in request for request in memory.requests)
 
 
 def test_a_rehearsal_needs_a_server() -> None:
-    """A server that does not answer refuses nothing."""
     from drkit.cluster.transport import Transport  # noqa: PLC0415
     from tests.contract.test_kube import StoppedClock  # noqa: PLC0415
 
-    with memory_api() as gone:
-        access = gone.access
+    with memory_api() as stopped:
+        access = stopped.access
     clock = StoppedClock()
     with pytest.raises(KubeUnreachable):
         rehearse(HttpApi(Transport(access, clock, clock.pause)), [_object(CONFIG_MAPS, "a")])

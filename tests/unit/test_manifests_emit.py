@@ -1,4 +1,4 @@
-"""YAML that every reader understands alike."""
+"""Tests for writing YAML that parsers of versions 1.1 and 1.2 read identically."""
 
 from __future__ import annotations
 
@@ -117,7 +117,6 @@ def _read_by_1_2(text: str) -> Any:
 @given(st.dictionaries(_texts, _values, min_size=1, max_size=5))
 @example({"key" * 500: {"a": [[], {}, [[1, [2]], {"a\nb": "c\nd"}], "x\ny"]}})
 def test_what_was_written_is_read_back(value: dict[str, Any]) -> None:
-    """Any value that JSON has comes back from a reader of YAML 1.1 and from one of 1.2, with its types."""
     text = emit(value)
     for found in (_read_by_1_1(text), _read_by_1_2(text)):
         assert found == value
@@ -132,7 +131,6 @@ def _types(value: Any) -> Any:
 
 @pytest.mark.parametrize("text", _DOUBTFUL)
 def test_doubtful_text_stays_text(text: str) -> None:
-    """What some reader takes for a number, a date or a truth is text still, as a key, a value and in a list."""
     value = {text: text, "list": [text, [text, {text: text}]]}
     written = emit(value)
     assert _read_by_1_1(written) == value
@@ -141,7 +139,6 @@ def test_doubtful_text_stays_text(text: str) -> None:
 
 @pytest.mark.parametrize("number", [0.0, -0.0, 1e16, 1e-7, 1.5, 1e300, 5e-324, 123456789.125, -1e22])
 def test_numbers_stay_numbers(number: float) -> None:
-    """A number with an exponent is one to both readers."""
     written = emit({"a": number})
     for found in (_read_by_1_1(written)["a"], _read_by_1_2(written)["a"]):
         assert isinstance(found, float)
@@ -150,7 +147,6 @@ def test_numbers_stay_numbers(number: float) -> None:
 
 
 def test_it_reads_well() -> None:
-    """Keys are sorted, ordinary words are bare, and a text of several lines stands as it is."""
     obj = {
         "kind": "ConfigMap",
         "apiVersion": "v1",
@@ -185,7 +181,6 @@ def test_it_reads_well() -> None:
 
 
 def test_what_is_nested_too_deep_is_an_error() -> None:
-    """A hostile object ends in an error and not in the interpreter's end."""
     value: dict[str, Any] = {}
     for _ in range(5000):
         value = {"a": value}

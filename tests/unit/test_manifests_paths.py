@@ -1,4 +1,4 @@
-"""Where an object's file is in an export."""
+"""Tests for the file paths of exported objects."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ _names = st.one_of(
 
 @given(_names, _names)
 def test_every_name_has_a_file_of_its_own(one: str, other: str) -> None:
-    """Any two names have two files, also where the file system does not tell case, and none leaves its directory."""
-    paths_of = [paths.of_object(KIND, "", name) for name in (one, other)]
-    assert (paths_of[0].lower() == paths_of[1].lower()) == (one == other)
-    for path in paths_of:
+    files = [paths.of_object(KIND, "", name) for name in (one, other)]
+    assert (files[0].lower() == files[1].lower()) == (one == other)
+    for path in files:
         assert path.isascii()
         assert path.isprintable()
         parts = path.split("/")
@@ -28,7 +27,6 @@ def test_every_name_has_a_file_of_its_own(one: str, other: str) -> None:
 
 
 def test_ordinary_names_are_readable() -> None:
-    """By scope, namespace, group and kind, and name."""
     pods = Resource("", "v1", "pods", "Pod", namespaced=True, verbs=frozenset())
     assert paths.of_object(pods, "kube-system", "a.b-c") == "objects/namespaces/kube-system/core/pods/a.b-c.yaml"
     role = paths.of_object(KIND, "", "system:Node")

@@ -1,4 +1,4 @@
-"""What of an object is exported, and which objects a restore applies."""
+"""Tests for the fields that an export strips and the objects that a restore skips."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ def _reason(group: str, plural: str, obj: Object, *verbs: str) -> str:
 
 
 def test_what_the_cluster_adds_is_left_out() -> None:
-    """Identity, versions, times, managers, owners and status are of the old cluster; the rest is its owner's wish."""
-    wished = _object("apps/v1", "Deployment", {"labels": {"a": "b"}, "finalizers": ["x"]}, spec={"replicas": 3})
-    seen = copy.deepcopy(wished)
-    seen["status"] = {"replicas": 3}
-    seen["metadata"] |= {
+    desired = _object("apps/v1", "Deployment", {"labels": {"a": "b"}, "finalizers": ["x"]}, spec={"replicas": 3})
+    live = copy.deepcopy(desired)
+    live["status"] = {"replicas": 3}
+    live["metadata"] |= {
         "uid": "u",
         "resourceVersion": "1",
         "generation": 7,
@@ -42,13 +41,12 @@ def test_what_the_cluster_adds_is_left_out() -> None:
         "ownerReferences": [{"kind": "Gone", "name": "x", "uid": "u"}],
         "annotations": {"deployment.kubernetes.io/revision": "4"},
     }
-    before = copy.deepcopy(seen)
-    assert strip(seen) == wished
-    assert seen == before
+    before = copy.deepcopy(live)
+    assert strip(live) == desired
+    assert live == before
 
 
 def test_annotations_of_the_owner_stay() -> None:
-    """Only the annotations that controllers keep are left out."""
     annotations = {"deployment.kubernetes.io/revision": "4", "kubectl.kubernetes.io/last-applied-configuration": "{}"}
     stripped = strip(_object("apps/v1", "Deployment", {"annotations": annotations}))
     assert stripped["metadata"]["annotations"] == {"kubectl.kubernetes.io/last-applied-configuration": "{}"}
@@ -68,7 +66,6 @@ def _node_ports(obj: Object) -> list[Any]:
 
 
 def test_addresses_of_services_are_the_clusters() -> None:
-    """A service gets new addresses, unless it has none on purpose."""
     assert "clusterIP" not in strip(_service(clusterIPs=["10.43.0.9"]))["spec"]
     assert "clusterIPs" not in strip(_service(clusterIPs=["10.43.0.9"]))["spec"]
     headless = strip(_service(clusterIP="None", clusterIPs=["None"]))["spec"]
@@ -76,7 +73,6 @@ def test_addresses_of_services_are_the_clusters() -> None:
 
 
 def test_node_ports_that_were_asked_for_stay() -> None:
-    """A node port that the cluster chose is left out; one that its managers or what was applied name stays."""
     assert _node_ports(_service()) == [None, None, None]
     fields: dict[str, Any] = {
         "f:spec": {"f:ports": {'k:{"port":80,"protocol":"TCP"}': {"f:nodePort": {}, "f:port": {}}}}
@@ -88,14 +84,12 @@ def test_node_ports_that_were_asked_for_stay() -> None:
 
 
 def test_the_health_checks_port_too() -> None:
-    """The port of health checks is treated like the others."""
     assert "healthCheckNodePort" not in strip(_service(healthCheckNodePort=31000))["spec"]
     managed: dict[str, Any] = {"managedFields": [{"fieldsV1": {"f:spec": {"f:healthCheckNodePort": {}}}}]}
     assert strip(_service(managed, healthCheckNodePort=31000))["spec"]["healthCheckNodePort"] == 31000
 
 
 def test_claims_are_bound_anew() -> None:
-    """A claim names no volume, and a volume only the claim's name."""
     claim = _object(
         "v1",
         "PersistentVolumeClaim",
@@ -117,7 +111,6 @@ def test_claims_are_bound_anew() -> None:
 
 
 def test_jobs_select_their_pods_anew() -> None:
-    """The controller's uid goes with the selector that is made of it, unless somebody chose the selector."""
     labels = {"controller-uid": "u", "batch.kubernetes.io/controller-uid": "u", "app": "x"}
     spec = {"selector": {"matchLabels": {"controller-uid": "u"}}, "template": {"metadata": {"labels": labels}}}
     stripped = strip(_object("batch/v1", "Job", {"labels": labels}, spec=spec))
@@ -128,7 +121,6 @@ def test_jobs_select_their_pods_anew() -> None:
 
 
 def test_pods_find_their_node_anew() -> None:
-    """A pod of nobody's is not bound to a node that may be gone."""
     assert strip(_object("v1", "Pod", spec={"nodeName": "w1", "containers": []}))["spec"] == {"containers": []}
 
 
@@ -166,7 +158,6 @@ _json = st.recursive(
     ),
 )
 def test_no_shape_is_too_odd(kind: str, rest: dict[str, Any]) -> None:
-    """Whatever a server calls an object is stripped and judged without an error; stripping twice changes nothing."""
     api_version = "batch/v1" if kind == "Job" else "v1"
     obj = {"apiVersion": api_version, "kind": kind, **rest}
     once = strip(obj)
@@ -188,7 +179,6 @@ def test_no_shape_is_too_odd(kind: str, rest: dict[str, Any]) -> None:
     ],
 )
 def test_what_the_cluster_keeps_by_itself_is_not_applied(group: str, plural: str) -> None:
-    """Kinds that belong to this cluster are in the raw form alone."""
     assert _reason(group, plural, _object("v1", "Kind"))
     assert not _reason("example.com", plural, _object("example.com/v1", "Kind"))
 
@@ -279,11 +269,9 @@ def _owned(*, controller: bool) -> dict[str, Any]:
 def test_of_a_kind_only_what_nobody_makes_again_is_applied(
     group: str, plural: str, skipped: Object, kept: Object
 ) -> None:
-    """What its owner or the cluster makes again is left to them; what somebody wrote is applied."""
     assert _reason(group, plural, skipped)
     assert not _reason(group, plural, kept)
 
 
 def test_what_cannot_be_made_is_not_applied() -> None:
-    """A kind that its API only shows, such as metrics, is in the raw form alone."""
     assert _reason("metrics.k8s.io", "pods", _object("metrics.k8s.io/v1", "PodMetrics"), "get", "list")

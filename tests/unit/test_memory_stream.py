@@ -1,4 +1,4 @@
-"""Bytes in memory on their way into the vault."""
+"""Tests for streaming in-memory content to a vault."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ CONTENT = b"what is to be stored, and nothing else" * 10
 
 
 def test_what_is_read_to_its_end_is_whole() -> None:
-    """Read once to the end, the stream is what was put there; nothing at all is whole too."""
     for content in (CONTENT, b""):
         with MemoryStream(content) as stream:
             assert os.read(stream.fileno(), 10_000) == content
@@ -21,7 +20,7 @@ def test_what_is_read_to_its_end_is_whole() -> None:
 
 
 def test_what_another_wrote_over_it_is_seen() -> None:
-    """What a write to a descriptor that was given away again left there is not sealed, wherever it went."""
+    """A stray write to a reused file descriptor must not end up in a backup."""
     for position in (0, 5, len(CONTENT)):
         with MemoryStream(CONTENT) as stream:
             os.pwrite(stream.fileno(), b"alert", position)
@@ -32,7 +31,6 @@ def test_what_another_wrote_over_it_is_seen() -> None:
 
 
 def test_what_was_not_read_to_its_end_is_not_whole() -> None:
-    """Nothing is sealed of which a part was not read."""
     with MemoryStream(CONTENT) as stream:
         os.read(stream.fileno(), 7)
         with pytest.raises(SourceFailed):

@@ -1,4 +1,4 @@
-"""Metrics: samples from values, Prometheus's text of them, and the three ways to it, over real servers on loopback."""
+"""Tests for metrics and their delivery by text file, Pushgateway and HTTP endpoint."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def standing(**changed: Any) -> Standing:
-    """A cluster of which something of every kind is known; a database failed in its newest point."""
+    """Return a status with data of every kind and a failed database in the newest point."""
     sizes: dict[str, Any] = {
         "size": 5000,
         "added": 70,
@@ -59,7 +59,7 @@ def standing(**changed: Any) -> Standing:
 
 
 def values(text: str, cluster: str = "docfast") -> Values:
-    """What a reader of Prometheus's own makes of a text, by name and labels but ``cluster``."""
+    """Parse metrics with the Prometheus client, keyed by name and all labels except ``cluster``."""
     found: Values = {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
@@ -70,13 +70,11 @@ def values(text: str, cluster: str = "docfast") -> Values:
 
 
 def labelled(name: str, **labels: str) -> tuple[str, tuple[tuple[str, str], ...]]:
-    """A key of ``values``."""
     return name, tuple(sorted(labels.items()))
 
 
 def test_what_is_known_is_measured() -> None:
-    """Age, size, duration and result of each source; the last proof; RTO and RPO; a drill's windows; jobs."""
-    seen = values(exposition.text(standing()))
+    metrics = values(exposition.text(standing()))
     billing = {"source": "database/billing", "kind": "database", "vault": "databases"}
     other = {**billing, "source": "database/other"}
     expected = {
@@ -100,71 +98,66 @@ def test_what_is_known_is_measured() -> None:
         labelled("drkit_standing", verdict="safe"): 0.0,
         labelled("drkit_escrow_timestamp_seconds"): 0.0,
     }
-    assert {key: seen.get(key) for key in expected} == expected
-    windows = {name for name, _ in seen if name.startswith("drkit_drill_")}
+    assert {key: metrics.get(key) for key in expected} == expected
+    windows = {name for name, _ in metrics if name.startswith("drkit_drill_")}
     assert {"drkit_drill_window_seconds", "drkit_drill_outage_seconds", "drkit_drill_lost_writes"} <= windows
 
 
 def test_every_family_can_come_and_has_a_help() -> None:
-    """None is only promised; names end with their unit, and nothing is called a total that is none."""
-    come = {each.name for each in samples(standing())} | {
-        each.name
-        for each in samples(standing(jobs=(JobSeen("b", "backup", failing=False, due="2026-03-01T18:00:00Z"),)))
+    emitted = {sample.name for sample in samples(standing())} | {
+        sample.name
+        for sample in samples(standing(jobs=(JobSeen("b", "backup", failing=False, due="2026-03-01T18:00:00Z"),)))
     }
-    assert come == FAMILIES.keys()
+    assert emitted == FAMILIES.keys()
     for family in FAMILIES.values():
         assert family.help.endswith((".", "; always 1."))
         assert not family.name.endswith("_total")
 
 
 def test_metrics_do_not_wait_for_the_next_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pod's jobs wait an hour for a vault that is in use; who publishes metrics has three minutes for all of it."""
+    """Jobs may wait an hour for a vault, but publishing metrics has only three minutes."""
     monkeypatch.setenv("BORG", "correct horse battery staple")
     file = tmp_path / "drkit.yaml"
     file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
-    asked: list[Setup] = []
+    setups: list[Setup] = []
 
-    def stands(setup: Setup) -> tuple[Standing, None]:
-        asked.append(setup)
+    def fake_status(setup: Setup) -> tuple[Standing, None]:
+        setups.append(setup)
         return standing(), None
 
-    monkeypatch.setattr("drkit.cli.metrics.standing_of", stands)
+    monkeypatch.setattr("drkit.cli.metrics.read_cluster_status", fake_status)
     assert "drkit_standing" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
-    assert [each.repository.lock_wait for each in asked[0].vaults.values()] == [30]
+    assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
 
 
 def test_vaults_that_do_not_answer_make_no_false_zeros() -> None:
-    """Nothing is known of points then: their metrics are absent, and the vault is down."""
-    seen = values(exposition.text(judge(known(vaults=(VaultSeen("databases", answers=False, error="down"),)))))
-    assert seen[labelled("drkit_vault_up", vault="databases")] == 0.0
-    assert labelled("drkit_points") not in seen
-    assert not [name for name, _ in seen if name.startswith("drkit_source_")]
-    assert seen[labelled("drkit_standing", verdict="would be lost")] == 1.0
+    metrics = values(exposition.text(judge(known(vaults=(VaultSeen("databases", answers=False, error="down"),)))))
+    assert metrics[labelled("drkit_vault_up", vault="databases")] == 0.0
+    assert labelled("drkit_points") not in metrics
+    assert not [name for name, _ in metrics if name.startswith("drkit_source_")]
+    assert metrics[labelled("drkit_standing", verdict="would be lost")] == 1.0
 
 
 def test_a_clusters_names_cannot_fill_prometheus() -> None:
-    """Sources beyond the bound are counted, not exported; names are cut, and meet without spoiling the rest."""
     count = MOST["sources"] + 7
     many = [source(f"database/{number:05}") for number in range(count)]
     long = ["database/" + "x" * 500 + str(number) for number in range(2)]
-    seen = values(exposition.text(judge(known(point(NOON, [*many, *(source(name) for name in long)])))))
-    exported = [key for key in seen if key[0] == "drkit_source_copies"]
+    metrics = values(exposition.text(judge(known(point(NOON, [*many, *(source(name) for name in long)])))))
+    exported = [key for key in metrics if key[0] == "drkit_source_copies"]
     assert len(exported) == MOST["sources"]
-    assert seen[labelled("drkit_left_out", what="sources")] == 7 + 2 + 1  # the configured one, which has no backup
+    assert metrics[labelled("drkit_left_out", what="sources")] == 7 + 2 + 1  # the configured one, which has no backup
     values(exposition.text(judge(known(point(NOON, [source(name) for name in long])))))
 
 
 @given(st.text(min_size=1, max_size=30))
 def test_any_name_survives_as_a_label(name: str) -> None:
-    """Quotes, backslashes, newlines and markup from a cluster are a label's value, and nothing else of the text."""
-    for each in (name, EVIL):
-        text = exposition.text(judge(known(point(NOON, [source(f"database/{each}")]), names=())))
+    for database in (name, EVIL):
+        text = exposition.text(judge(known(point(NOON, [source(f"database/{database}")]), names=())))
         assert len([key for key in values(text) if key[0] == "drkit_source_copies"]) == 1
         assert all(line.startswith(("drkit_", "# HELP drkit_", "# TYPE drkit_")) for line in text.split("\n") if line)
 
 
 def test_promtool_finds_nothing_to_say() -> None:
-    """Prometheus's linter has no objection to names, help and units."""
     argv = [program("promtool"), "check", "metrics"]
     text = exposition.text(standing())
     linted = subprocess.run(argv, input=text, capture_output=True, text=True, timeout=60, check=False)
@@ -172,7 +165,7 @@ def test_promtool_finds_nothing_to_say() -> None:
 
 
 def test_the_text_file_is_replaced_whole_and_read_by_everybody(tmp_path: Path) -> None:
-    """node_exporter runs as another user, and never sees a half of it."""
+    """node_exporter runs as another user."""
     file = tmp_path / "drkit.prom"
     for _ in range(2):
         exposition.write(standing(), file)
@@ -189,13 +182,12 @@ def test_the_text_file_is_replaced_whole_and_read_by_everybody(tmp_path: Path) -
 
 @pytest.fixture
 def gateway() -> Iterator[Sink]:
-    """Takes what is pushed, as a Pushgateway does."""
     with sink() as server:
         yield server
 
 
 def test_a_pushgateway_gets_one_group_for_the_cluster(gateway: Sink) -> None:
-    """It is replaced as a whole, so that a source that is gone does not stay there for ever."""
+    """Otherwise a removed source would stay in the Pushgateway forever."""
     exposition.push(standing(), f"http://{gateway.place}")
     [pushed] = gateway.sent
     assert (pushed.method, pushed.path) == ("PUT", "/metrics/job/drkit/cluster/docfast")
@@ -203,24 +195,22 @@ def test_a_pushgateway_gets_one_group_for_the_cluster(gateway: Sink) -> None:
 
 
 def test_pods_that_know_a_part_leave_what_others_told(gateway: Sink) -> None:
-    """A pod replaces what is its job's own, and all of the vault that it backs up into; it judges no cluster."""
     part = Part(name="databases-postgres", vaults=["databases"])
     exposition.push(standing(), f"http://{gateway.place}", part)
     cluster = "/metrics/job/drkit/cluster/docfast"
-    told = {each.path.removeprefix(cluster): values(each.body) for each in gateway.sent}
-    assert told.keys() == {"/part/databases-postgres", "/vault/databases"}
-    assert all(each.method == "PUT" for each in gateway.sent)
-    of_job, of_vault = ({name for name, _ in told[each]} for each in ("/part/databases-postgres", "/vault/databases"))
-    assert {"drkit_job_failing", "drkit_drill_outcome"} <= of_job
-    assert {"drkit_verification_timestamp_seconds", "drkit_proof_age_limit_seconds"} <= of_job, "a rule compares them"
-    assert {"drkit_vault_up", "drkit_source_copies", "drkit_collected_timestamp_seconds"} <= of_vault
-    assert not {"drkit_standing", "drkit_escrow_timestamp_seconds", "drkit_points"} & (of_job | of_vault)
-    vaults = {dict(labels).get("vault") for _, labels in told["/vault/databases"]}
+    pushed = {request.path.removeprefix(cluster): values(request.body) for request in gateway.sent}
+    assert pushed.keys() == {"/part/databases-postgres", "/vault/databases"}
+    assert all(request.method == "PUT" for request in gateway.sent)
+    job_metrics, vault_metrics = ({name for name, _ in pushed[group]} for group in ("/part/databases-postgres", "/vault/databases"))
+    assert {"drkit_job_failing", "drkit_drill_outcome"} <= job_metrics
+    assert {"drkit_verification_timestamp_seconds", "drkit_proof_age_limit_seconds"} <= job_metrics, "a rule compares them"
+    assert {"drkit_vault_up", "drkit_source_copies", "drkit_collected_timestamp_seconds"} <= vault_metrics
+    assert not {"drkit_standing", "drkit_escrow_timestamp_seconds", "drkit_points"} & (job_metrics | vault_metrics)
+    vaults = {dict(labels).get("vault") for _, labels in pushed["/vault/databases"]}
     assert vaults == {"databases", None}
 
 
 def test_a_gateway_that_refuses_or_is_not_there_is_an_error(gateway: Sink) -> None:
-    """Whoever pushes hears of it; an address with a password is refused, since everybody here could read it."""
     gateway.status = 400
     with pytest.raises(NotDelivered, match="400"):
         exposition.push(standing(), f"http://{gateway.place}")
@@ -233,7 +223,6 @@ def test_a_gateway_that_refuses_or_is_not_there_is_an_error(gateway: Sink) -> No
 
 
 def test_prometheus_is_answered_with_what_stands_now() -> None:
-    """Each question gets what is known then, as text or as OpenMetrics, whichever was asked for."""
     now = standing()
     with exposition.served(lambda: now, "127.0.0.1", 0) as port:
         address = f"http://127.0.0.1:{port}/metrics"
@@ -244,7 +233,7 @@ def test_prometheus_is_answered_with_what_stands_now() -> None:
             "GET", address, headers={"Accept": "application/openmetrics-text; version=1.0.0"}, retries=False
         )
     key = labelled("drkit_standing", verdict="would be lost")
-    assert [values(each.data.decode())[key] for each in (first, second)] == [0.0, 1.0]
+    assert [values(response.data.decode())[key] for response in (first, second)] == [0.0, 1.0]
     assert open_metrics.data.decode().endswith("# EOF\n")
     with pytest.raises(UsageError), exposition.served(lambda: now, "192.0.2.1", 0):
         pass

@@ -1,4 +1,4 @@
-"""Scripts on nodes and in pods leave nothing behind, whenever the signal to end comes."""
+"""Tests that remote scripts clean up no matter when they are terminated."""
 
 from __future__ import annotations
 
@@ -22,13 +22,12 @@ if TYPE_CHECKING:
 
 _RUNS = 600
 _LATEST_SECONDS = 0.003
-"""Of the signal, after the input's end: the shell has ended by then."""
+"""The longest delay between end of input and the signal. The shell has exited by then."""
 _SLOW_FORKS = "inject=clone,clone3,vfork:delay_exit=500000:when="
-"""Of strace: a process goes on 0.5 s after it has started that many others; whom it started goes on at once."""
+"""An strace option that delays the parent, but not the child, by 0.5 s after the nth fork."""
 
 
 def test_a_signal_at_any_moment_leaves_nothing(tmp_path: Path) -> None:
-    """Input that ends too early and a signal to end, at the same time or shortly after, leave no part of a file."""
     for run in range(_RUNS):
         sending = subprocess.Popen(
             ["sh", "-c", _SEND, "sh", tmp_path / "file", "600", "1000", "?"],
@@ -53,7 +52,6 @@ def test_a_signal_at_any_moment_leaves_nothing(tmp_path: Path) -> None:
 def test_an_end_that_comes_before_the_program_is_heard(
     command: Callable[[list[str]], list[str]], forks: int, follow: tuple[str, ...], tmp_path: Path
 ) -> None:
-    """Input that ends while the shell is still starting its second half ends what that starts, too."""
     slowly = ["strace", *follow, "-o", str(tmp_path / "calls"), "-e", f"{_SLOW_FORKS}{forks}"]
     with subprocess.Popen(
         [*slowly, *command(["sleep", "60"])],
@@ -63,7 +61,7 @@ def test_an_end_that_comes_before_the_program_is_heard(
         start_new_session=True,
     ) as child:
         try:
-            child.communicate(timeout=30)  # until nobody has its output
+            child.communicate(timeout=30)  # returns once every process has closed stdout
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Who is told what: one message for a trouble until it is over; over real HTTP, to servers on loopback."""
+"""Tests for notifications and dead man's switch pings, sent to local HTTP servers."""
 
 from __future__ import annotations
 
@@ -38,43 +38,38 @@ OUTCOMES = {Change.SUCCESS: Outcome.DONE, Change.RECOVERY: Outcome.DONE, Change.
 
 
 class Clock:
-    """The test's own time."""
+    """A clock set by the test."""
 
     def __init__(self) -> None:
         self.at = NOON
 
     def now(self) -> datetime:
-        """What it is."""
         return self.at
 
     def monotonic(self) -> float:
-        """Likewise."""
         return self.at.timestamp()
 
 
 class Reporter:
-    """Keeps what it is told."""
+    """A reporter that records notes and warnings."""
 
     def __init__(self) -> None:
         self.warnings: list[str] = []
 
     def task(self, name: str) -> Any:
-        """Nothing here takes long."""
         raise NotImplementedError(name)
 
     def note(self, text: str) -> None:
-        """Kept too."""
         self.warnings.append(text)
 
     def warn(self, text: str) -> None:
-        """Kept."""
         self.warnings.append(text)
 
 
 def event(change: Change, job: str = "backup", **changed: Any) -> Event:
-    """News of a job that began at noon."""
+    """Return an event for a job that started at noon."""
     outcome = OUTCOMES.get(change, Outcome.FAILED)
-    made = Event(
+    default = Event(
         cluster="docfast",
         job=job,
         kind="backup",
@@ -88,18 +83,17 @@ def event(change: Change, job: str = "backup", **changed: Any) -> Event:
         exit_code=0 if outcome is Outcome.DONE else 10,
         summary="the box does not answer",
     )
-    return replace(made, **changed)
+    return replace(default, **changed)
 
 
 @pytest.fixture
 def server() -> Iterator[Sink]:
-    """Takes messages and pings."""
-    with sink() as made:
-        yield made
+    with sink() as receiver:
+        yield receiver
 
 
 class Addressed:
-    """A notifier whose messages and pings go to a server, and its time."""
+    """The configuration, clock and reporter for notifiers that send to a test server."""
 
     def __init__(self, server: Sink, monkeypatch: pytest.MonkeyPatch, **notify: Any) -> None:
         monkeypatch.setenv("NOTIFY_URL", f"json://{server.place}/messages")
@@ -114,53 +108,49 @@ class Addressed:
         self.clock, self.reporter, self._server = Clock(), Reporter(), server
 
     def fresh(self) -> Notifier:
-        """As a process makes it that has just begun."""
+        """Return a notifier as a newly started process would create it."""
         return Notifier(self.config, self.clock, self.reporter)
 
     def messages(self) -> list[dict[str, str]]:
-        """What people got."""
-        return [json.loads(each.body) for each in self._server.sent if each.path == "/messages"]
+        return [json.loads(request.body) for request in self._server.sent if request.path == "/messages"]
 
     def pings(self) -> list[tuple[str, str]]:
-        """What the dead man's switch got."""
-        return [(each.path, each.body) for each in self._server.sent if each.path.startswith("/ping")]
+        """Return the path and body of each ping."""
+        return [(request.path, request.body) for request in self._server.sent if request.path.startswith("/ping")]
 
 
 @pytest.fixture
 def told(server: Sink, monkeypatch: pytest.MonkeyPatch) -> Addressed:
-    """With all that can be configured."""
     return Addressed(server, monkeypatch)
 
 
 def test_a_failure_is_told_once_then_daily_then_its_end(told: Addressed) -> None:
-    """A job that fails every hour of two days: a message, one reminder a day, and one when it is well again."""
     for hour in range(49):
         told.clock.at = NOON + hour * HOUR
         told.fresh()(event(Change.STILL_FAILING if hour else Change.FAILURE))
     told.clock.at = NOON + 49 * HOUR
     told.fresh()(event(Change.RECOVERY))
     told.fresh()(event(Change.SUCCESS))
-    got = told.messages()
-    assert [each["type"] for each in got] == ["failure"] * 3 + ["success"]
-    assert "next: drkit check; then drkit backup" in got[0]["message"]
-    assert "(10: vault unreachable" in got[0]["message"]
-    assert "(for 1 d 0 h)" in got[1]["message"]
-    assert got[3]["title"].startswith("docfast: well again:")
-    assert "over after 2 d 1 h" in got[3]["message"]
+    received = told.messages()
+    assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
+    assert "next: drkit check; then drkit backup" in received[0]["message"]
+    assert "(10: vault unreachable" in received[0]["message"]
+    assert "(for 1 d 0 h)" in received[1]["message"]
+    assert received[3]["title"].startswith("docfast: resolved:")
+    assert "resolved after 2 d 1 h" in received[3]["message"]
 
 
 def test_a_run_that_did_not_come_is_told_and_over_with_the_one_that_makes_up_for_it(told: Addressed) -> None:
-    """The box down for a day, then back: an alert is sent, and cleared."""
     told.fresh()(event(Change.MISSED, missed=3))
     told.fresh()(event(Change.SUCCESS))
-    assert [(each["type"], each["title"]) for each in told.messages()] == [
-        ("warning", "docfast: 3 runs of the job backup did not come when due"),
-        ("success", "docfast: well again: 3 runs of the job backup did not come when due"),
+    assert [(sent["type"], sent["title"]) for sent in told.messages()] == [
+        ("warning", "docfast: the job backup missed 3 runs"),
+        ("success", "docfast: resolved: the job backup missed 3 runs"),
     ]
 
 
 def test_an_address_that_was_rotated_is_taken_up(told: Addressed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A scheduler runs for months; one that cannot be fetched leaves those that were known."""
+    """A scheduler runs for months."""
     notifier = told.fresh()
     monkeypatch.delenv("NOTIFY_URL")
     notifier(event(Change.FAILURE))
@@ -172,7 +162,7 @@ def test_an_address_that_was_rotated_is_taken_up(told: Addressed, monkeypatch: p
 
 
 def test_a_dead_mans_switch_hears_of_begin_end_and_failure(told: Addressed) -> None:
-    """And of nothing where a run did not come, or was interrupted: its silence is the alarm."""
+    """Missed and interrupted runs send no ping: the silence raises the alarm."""
     notifier = told.fresh()
     notifier.started("backup", "backup")
     for change in (Change.SUCCESS, Change.FAILURE, Change.MISSED, Change.INTERRUPTED):
@@ -186,21 +176,20 @@ def test_a_dead_mans_switch_hears_of_begin_end_and_failure(told: Addressed) -> N
 
 
 def test_a_ping_is_tried_again_and_its_failure_harms_nobody(server: Sink, told: Addressed) -> None:
-    """A server that is busy for a moment gets it; one that refuses is warned of without its address."""
     server.statuses = [503, 500]
     told.fresh().started("backup", "backup")
     assert len(told.pings()) == 3
     assert told.reporter.warnings == []
     server.status = 404
     told.fresh().started("backup", "backup")
-    assert told.reporter.warnings == ["notify.ping.backup: it answered with HTTP 404"]
+    assert told.reporter.warnings == ["notify.ping.backup: ping failed with HTTP 404"]
     server.status = 302
-    assert Pings().ping(f"http://{server.place}/x", "success") == "it answered with HTTP 302"
+    assert Pings().ping(f"http://{server.place}/x", "success") == "ping failed with HTTP 302"
     assert "MaxRetryError" in Pings().ping("http://127.0.0.1:1/x", "fail")
 
 
 def test_a_message_that_nobody_took_comes_with_the_next_news_of_any_job(server: Sink, told: Addressed) -> None:
-    """A job that fails once a month is not silent for another one because a service was away; what is over is."""
+    """Otherwise the failure of a monthly job could go unreported for a month."""
     server.status = 502
     told.fresh()(event(Change.FAILURE, job="verify-deep", kind="verify-deep"))
     told.fresh()(event(Change.FAILURE, job="prune", kind="prune"))
@@ -209,29 +198,27 @@ def test_a_message_that_nobody_took_comes_with_the_next_news_of_any_job(server: 
     before = len(told.messages())
     told.fresh()(event(Change.SUCCESS))
     told.fresh()(event(Change.SUCCESS))
-    (got,) = told.messages()[before:]
-    assert "verify-deep failed" in got["message"]
-    assert "over after" in got["message"]
-    assert "the job prune failed" in got["message"]
+    (received,) = told.messages()[before:]
+    assert "verify-deep failed" in received["message"]
+    assert "resolved after" in received["message"]
+    assert "the job prune failed" in received["message"]
 
 
 def test_who_cannot_wait_for_another_sender_leaves_his_news(
     server: Sink, told: Addressed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seven jobs fail at once, and the service hangs: none of them is forgotten."""
-    monkeypatch.setattr("drkit.observe.notify.notifier._WAIT", 0.0)
+    monkeypatch.setattr("drkit.observe.notify.notifier._LOCK_WAIT_SECONDS", 0.0)
     with state.exclusive("notify-docfast", "the test", 0.0, lambda _: AssertionError(), lambda _: None):
         for job in ("prune", "verify"):
             told.fresh()(event(Change.FAILURE, job=job, kind=job))
     before = len(told.messages())
     told.fresh()(event(Change.SUCCESS))
-    (got,) = told.messages()[before:]
-    assert "the job prune failed" in got["message"]
-    assert "the job verify failed" in got["message"]
+    (received,) = told.messages()[before:]
+    assert "the job prune failed" in received["message"]
+    assert "the job verify failed" in received["message"]
 
 
 def test_where_a_cluster_stands_changes_nothing_of_what_a_job_has_to_tell(server: Sink, told: Addressed) -> None:
-    """It finds its own troubles again the next time; a job's news are still there after it, and its own are not."""
     server.status = 502
     told.fresh()(event(Change.FAILURE, job="verify-deep", kind="verify-deep"))
     with pytest.raises(NotDelivered):
@@ -240,23 +227,22 @@ def test_where_a_cluster_stands_changes_nothing_of_what_a_job_has_to_tell(server
     assert told.fresh().standing(judge(known(WELL))) is None
     before = len(told.messages())
     told.fresh()(event(Change.SUCCESS))
-    (got,) = told.messages()[before:]
-    assert "verify-deep failed" in got["message"]
-    assert "old" not in got["message"]
+    (received,) = told.messages()[before:]
+    assert "verify-deep failed" in received["message"]
+    assert "old" not in received["message"]
 
 
 def test_a_service_that_is_away_for_a_moment_is_asked_again(server: Sink, told: Addressed) -> None:
-    """A pod that keeps nothing has no other time to tell it."""
+    """A pod without persistent state has no later chance to send the message."""
     server.statuses = [502]
     told.fresh()(event(Change.FAILURE, kind="prune", job="prune"))
     assert (len(told.messages()), told.reporter.warnings) == (2, [])
 
 
 def test_a_message_that_nobody_took_is_told_again(server: Sink, told: Addressed) -> None:
-    """What was not delivered is not remembered as told; the job is no worse for it."""
     server.status = 500
     told.fresh()(event(Change.FAILURE))
-    assert any("nobody took the message" in each for each in told.reporter.warnings)
+    assert any("no service accepted the notification" in warning for warning in told.reporter.warnings)
     server.status = 200
     before = len(told.messages())
     told.fresh()(event(Change.STILL_FAILING))
@@ -265,55 +251,51 @@ def test_a_message_that_nobody_took_is_told_again(server: Sink, told: Addressed)
 
 
 def test_only_what_is_wanted_is_told(server: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who wants to hear of failures alone hears of each again after it was over, without being told that."""
-    told = Addressed(server, monkeypatch, on=["failure"])
+    harness = Addressed(server, monkeypatch, on=["failure"])
     for change in (Change.MISSED, Change.FAILURE, Change.RECOVERY, Change.FAILURE):
-        told.fresh()(event(change))
-    assert [each["type"] for each in told.messages()] == ["failure", "failure"]
+        harness.fresh()(event(change))
+    assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
 
 
 def test_no_secret_and_no_flood_gets_out(told: Addressed, capfd: pytest.CaptureFixture[str]) -> None:
-    """Registered secrets are masked before lines are cut, control characters are replaced, and long text is short."""
+    """Masking must come first, or truncation could leave part of a secret."""
     masking.register(SECRET)
     summary = "x" * 290 + SECRET + "\x1b[2J\n" + "y" * 5000
     told.fresh()(event(Change.FAILURE, summary=summary))
     assert len(told.messages()[0]["message"]) < 700
-    seen = json.dumps(told.messages()) + "".join(capfd.readouterr()) + "".join(told.reporter.warnings)
-    seen += "".join(body for _, body in told.pings())
-    seen += "".join(each.read_text() for each in state.state_dir().glob("notify/*.json"))
+    output = json.dumps(told.messages()) + "".join(capfd.readouterr()) + "".join(told.reporter.warnings)
+    output += "".join(body for _, body in told.pings())
+    output += "".join(file.read_text() for file in state.state_dir().glob("notify/*.json"))
     for secret in (SECRET, SECRET[:8], "\\u001b", "\x1b", "0123456789abcdef"):
-        assert secret not in seen
+        assert secret not in output
 
 
 def test_where_a_cluster_stands_is_told_as_news(told: Addressed) -> None:
-    """Each thing that puts it at risk once, in one message; and while a vault is silent nothing is said to be over."""
     old = point(NOON - 30 * HOUR, verified="restored")
     assert (first := told.fresh().standing(judge(known(old)))) is not None
     assert first.kind == "missed"
     assert told.fresh().standing(judge(known(old))) is None
-    silent = judge(known(old, vaults=(VaultSeen("databases", answers=False, error="no route"),), points=()))
-    assert (second := told.fresh().standing(silent)) is not None
+    unreachable = judge(known(old, vaults=(VaultSeen("databases", answers=False, error="no route"),), points=()))
+    assert (second := told.fresh().standing(unreachable)) is not None
     assert "no vault can be read" in second.body
-    assert "over" not in second.body
+    assert "resolved" not in second.body
     assert (third := told.fresh().standing(judge(known(WELL)))) is not None
-    assert (third.kind, third.title) == ("recovery", "docfast: 2 troubles are over")
+    assert (third.kind, third.title) == ("recovery", "docfast: 2 problems resolved")
     assert told.fresh().standing(judge(known(WELL))) is None
 
 
 def test_a_job_is_told_once_whoever_sees_it_first(told: Addressed) -> None:
-    """The scheduler and ``drkit notify`` know the same troubles by the same names."""
     told.fresh()(event(Change.FAILURE))
     failing = judge(known(WELL, jobs=(JobSeen("backup", "backup", failing=True),)))
     assert told.fresh().standing(failing) is None
-    assert told.fresh().standing(judge(known(WELL))) is None  # nothing is known of jobs there, so nothing is over
-    well = judge(known(WELL, jobs=(JobSeen("backup", "backup", failing=False),)))
-    assert told.fresh().standing(well) is not None
+    assert told.fresh().standing(judge(known(WELL))) is None  # a status without job data resolves nothing
+    healthy = judge(known(WELL, jobs=(JobSeen("backup", "backup", failing=False),)))
+    assert told.fresh().standing(healthy) is not None
 
 
 def test_what_cannot_work_is_said_when_it_is_configured(
     server: Sink, monkeypatch: pytest.MonkeyPatch, told: Addressed
 ) -> None:
-    """Not when the first failure comes; and no message repeats the address, with its token."""
     for name, value in (("NOTIFY_URL", f"nonsense://{SECRET}"), ("PING_URL", f"ftp://{SECRET}")):
         broken = Addressed(server, monkeypatch)
         monkeypatch.setenv(name, value)
@@ -325,16 +307,14 @@ def test_what_cannot_work_is_said_when_it_is_configured(
 
 
 def test_a_test_is_sent_and_says_where_it_was_not_taken(server: Sink, told: Addressed) -> None:
-    """Whoever sets it up sees that it works before it is needed."""
-    assert told.fresh().test().title == "docfast: a test"
-    assert told.messages()[0]["title"] == "docfast: a test"
+    assert told.fresh().test().title == "docfast: test notification"
+    assert told.messages()[0]["title"] == "docfast: test notification"
     server.status = 403
     with pytest.raises(NotDelivered, match=r"notify\.urls\.0"):
         told.fresh().test()
 
 
 def test_a_memory_that_is_damaged_tells_twice_rather_than_never(told: Addressed) -> None:
-    """After a crash, or by hand: what is no memory is none."""
     file = state.state_dir() / "notify" / "docfast.json"
     file.parent.mkdir()
     for text in ("", "[]", '{"job/backup": 5}', '{"job/backup": {"at": "tomorrow", "since": "", "text": ""}}'):
@@ -347,28 +327,26 @@ def test_a_memory_that_is_damaged_tells_twice_rather_than_never(told: Addressed)
     st.lists(st.tuples(st.integers(0, 40), st.sets(st.sampled_from("abc"))), max_size=30),
 )
 def test_nobody_is_flooded_and_nothing_is_kept_from_them(story: list[tuple[int, set[str]]]) -> None:
-    """Whatever comes and goes: a trouble is known exactly while it is there, and told once a day at most."""
     memory: Memory = {}
     now = NOON
     last: dict[str, datetime] = {}
-    for hours, there in story:
+    for hours, active in story:
         now += hours * HOUR
-        found = [Trouble(key, "failure", key, "hint") for key in there]
-        told = news(memory, found, set(memory) - there, now, ALL, DAY)
-        if told:
-            assert message("docfast", told, memory, now).body
-        for each in (*told.new, *told.still):
-            assert each.key not in last or now - last[each.key] >= timedelta(days=1)
-            last[each.key] = now
-        for key in told.over:
+        found = [Trouble(key, "failure", key, "hint") for key in active]
+        changes = news(memory, found, set(memory) - active, now, ALL, DAY)
+        if changes:
+            assert message("docfast", changes, memory, now).body
+        for problem in (*changes.new, *changes.still):
+            assert problem.key not in last or now - last[problem.key] >= timedelta(days=1)
+            last[problem.key] = now
+        for key in changes.over:
             del last[key]
-        memory = remembered(memory, told, now)
-        assert set(memory) == there
+        memory = remembered(memory, changes, now)
+        assert set(memory) == active
 
 
 def test_a_clock_that_went_back_reminds_rather_than_falls_silent() -> None:
-    """What was told in the future was told long ago."""
     memory = {"job/backup": Told("x", to_text(NOON + 50 * HOUR), to_text(NOON + 50 * HOUR))}
-    told = news(memory, [BROKEN], (), NOON, ALL, DAY)
-    assert told.still == (BROKEN,)
-    assert "unknown time" in message("docfast", told, memory, NOON).body
+    changes = news(memory, [BROKEN], (), NOON, ALL, DAY)
+    assert changes.still == (BROKEN,)
+    assert "unknown time" in message("docfast", changes, memory, NOON).body

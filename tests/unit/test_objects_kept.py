@@ -1,4 +1,4 @@
-"""What a new cluster keeps itself, told from the marks that k3s, Helm and the API server leave."""
+"""Tests for recognizing objects that k3s, Helm or the API server manage in a new cluster."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ OWN = kept.own(
 
 
 def managed(*managers: str, **metadata: Any) -> Object:
-    """A live object whose fields these managers own."""
-    return {"metadata": {"managedFields": [{"manager": each} for each in managers], **metadata}}
+    """Return a live object with the given field managers."""
+    return {"metadata": {"managedFields": [{"manager": manager} for manager in managers], **metadata}}
 
 
 def marked(owner: str, namespace: str, name: str) -> Object:
-    """A sealed object that k3s's library has marked as belonging to an owner."""
+    """Return a backed-up object with k3s's owner annotations."""
     prefix = "objectset.rio.cattle.io/owner"
     annotations = {f"{prefix}-gvk": owner, f"{prefix}-namespace": namespace, f"{prefix}-name": name}
     return {"metadata": {"name": "a", "annotations": annotations}}
 
 
 def of_release(namespace: str, name: str) -> Object:
-    """A sealed object that Helm has installed."""
+    """Return a backed-up object that Helm installed."""
     return {
         "metadata": {"annotations": {"meta.helm.sh/release-namespace": namespace, "meta.helm.sh/release-name": name}}
     }
@@ -61,7 +61,6 @@ RELEASE = {"type": "helm.sh/release.v1", "metadata": {"namespace": "kube-system"
     ],
 )
 def test_what_k3s_brings_itself_is_left_though_it_is_not_there_yet(wish: Object) -> None:
-    """Objects of AddOns and packaged charts that the new cluster has too come from k3s, sooner or later."""
     assert kept.reason(CONFIG_MAPS, wish, None, OWN)
     assert not kept.reason(CONFIG_MAPS, wish, None, kept.Own())
 
@@ -79,7 +78,6 @@ def test_what_k3s_brings_itself_is_left_though_it_is_not_there_yet(wish: Object)
     ],
 )
 def test_what_the_user_has_installed_is_applied(wish: Object) -> None:
-    """AddOns and charts of the user's own that the new cluster does not have are brought back by the restore."""
     assert kept.reason(CONFIG_MAPS, wish, None, OWN) == ""
 
 
@@ -97,7 +95,7 @@ def test_what_the_user_has_installed_is_applied(wish: Object) -> None:
     ],
 )
 def test_what_k3s_alone_has_written_is_left(managers: list[str], left: bool) -> None:
-    """An object that is there and that nobody but k3s has written is k3s's; who notes its status has not written it."""
+    """Status updates do not count as writes."""
     live = managed(*managers)
     live["metadata"]["managedFields"].append({"manager": "someone", "subresource": "status"})
     assert bool(kept.reason(DEPLOYMENTS, {"metadata": {"name": "a"}}, live, kept.Own())) == left
@@ -107,12 +105,10 @@ def test_what_k3s_alone_has_written_is_left(managers: list[str], left: bool) -> 
     "live", [{}, {"metadata": None}, {"metadata": {"managedFields": [None, 3, {}]}}, {"metadata": []}]
 )
 def test_odd_shapes_are_nobodys(live: Object) -> None:
-    """What a server answers may have any shape."""
     assert kept.reason(ROLES, {"metadata": 7}, live, kept.Own()) == ""
 
 
 def test_default_rights_are_the_api_servers_unless_somebody_took_them() -> None:
-    """A default role stays as the new version has it, unless the old cluster's owner had taken it out of its care."""
     live = managed("kube-apiserver", labels={"kubernetes.io/bootstrapping": "rbac-defaults"})
     annotation = "rbac.authorization.kubernetes.io/autoupdate"
     assert kept.reason(ROLES, {"metadata": {"annotations": {annotation: "true"}}}, live, kept.Own())
@@ -121,14 +117,13 @@ def test_default_rights_are_the_api_servers_unless_somebody_took_them() -> None:
 
 
 def test_k3s_own_definitions_are_left() -> None:
-    """Definitions of k3s's own groups are there before any restore, and are of its version."""
     live = {**managed("kubectl"), "spec": {"group": "helm.cattle.io"}}
     assert kept.reason(DEFINITIONS, {"metadata": {}}, live, kept.Own())
     assert not kept.reason(DEFINITIONS, {"metadata": {}}, {**live, "spec": {"group": "example.com"}}, kept.Own())
 
 
 def test_the_balancers_own_daemon_sets_are_no_wish() -> None:
-    """k3s makes one for each service of type LoadBalancer, named with the service's identifier: an export skips it."""
+    """k3s creates one for each LoadBalancer Service and names it after the Service's UID."""
     kind = resource("daemonsets", "DaemonSet", "apps")
     labels = {"svccontroller.k3s.cattle.io/svcname": "traefik"}
     assert skipped({"metadata": {"name": "svclb-traefik-1a2b3c4d", "labels": labels}}, kind)

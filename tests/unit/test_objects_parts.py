@@ -1,4 +1,4 @@
-"""Parts of an export, and namespaces under another name."""
+"""Tests for selecting objects from an export and renaming namespaces."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ NAMES = {"docfast": "docfast-test"}
 
 
 def found() -> list[tuple[Resource, Object]]:
-    """A small cluster."""
 
     def named(name: str, namespace: str = "") -> Object:
         return {"metadata": {"name": name, **({"namespace": namespace} if namespace else {})}}
@@ -60,10 +59,9 @@ def found() -> list[tuple[Resource, Object]]:
     ],
 )
 def test_a_part_is_what_it_names(text: str, expected: list[str]) -> None:
-    """A part names one object, all of a kind, or a namespace with all that is in it."""
-    part = parts.parse(text)
-    assert str(part) == text
-    assert [_shown(*each) for each in parts.select(found(), [part])] == expected
+    selector = parts.parse(text)
+    assert str(selector) == text
+    assert [_shown(*pair) for pair in parts.select(found(), [selector])] == expected
 
 
 def _shown(kind: Resource, obj: Object) -> str:
@@ -72,7 +70,6 @@ def _shown(kind: Resource, obj: Object) -> str:
 
 
 def test_several_parts_are_one_selection() -> None:
-    """An object that two parts name is there once; everything is a part too."""
     chosen = [parts.parse(text) for text in ("manifests/docfast", "manifests/docfast/Deployment/web")]
     assert len(list(parts.select(found(), chosen))) == 6
     assert list(parts.select(found(), [parts.parse("manifests")])) == found()
@@ -80,13 +77,11 @@ def test_several_parts_are_one_selection() -> None:
 
 @pytest.mark.parametrize("text", ["manifests/", "manifests//Deployment", "manifests/a/b/c/d", "databases/a", ""])
 def test_what_names_no_part_is_refused(text: str) -> None:
-    """A part that is none is a mistake of the command line."""
     with pytest.raises(UsageError, match="expected manifests/NAMESPACE"):
         parts.parse(text)
 
 
 def test_a_part_that_is_not_there_is_named_with_what_may_have_been_meant() -> None:
-    """Nothing is restored silently: a name that is nowhere is said, and similar ones are."""
     with pytest.raises(NoSuchPoint) as caught:
         list(parts.select(found(), [parts.parse("manifests/docfast/Deployment/webb")]))
     assert "manifests/docfast/Deployment/web?" in caught.value.hint
@@ -98,7 +93,6 @@ def test_a_part_that_is_not_there_is_named_with_what_may_have_been_meant() -> No
 
 
 def test_a_name_of_two_kinds_is_asked_about() -> None:
-    """Where two groups have a kind of one name, the one that is meant has to be said."""
     with pytest.raises(UsageError, match=r"clusters.example.com, clusters.postgresql.cnpg.io"):
         list(parts.select(found(), [parts.parse("manifests/docfast/Cluster/main")]))
 
@@ -161,7 +155,6 @@ _REFERENCES: list[tuple[str, dict[str, Any]]] = [
 
 @pytest.mark.parametrize(("kind", "rest"), _REFERENCES)
 def test_every_field_that_names_the_namespace_is_renamed(kind: str, rest: dict[str, Any]) -> None:
-    """The old name is in none of these fields any more, and nothing else has changed."""
     obj = {"apiVersion": "example.com/v1", "kind": kind, "metadata": {"name": "web"}, **rest}
     before = copy.deepcopy(obj)
     after = rename.rename(obj, NAMES)
@@ -171,7 +164,6 @@ def test_every_field_that_names_the_namespace_is_renamed(kind: str, rest: dict[s
 
 
 def test_the_namespace_itself_is_renamed() -> None:
-    """Its name and the label that carries it."""
     obj = {
         "apiVersion": "v1",
         "kind": "Namespace",
@@ -185,7 +177,6 @@ def test_the_namespace_itself_is_renamed() -> None:
 
 
 def test_what_kubectl_applied_last_is_forgotten() -> None:
-    """A copy does not carry the text of an object in another namespace; one that is not renamed keeps it."""
     annotations = {"kubectl.kubernetes.io/last-applied-configuration": "{}", "a": "b"}
     obj = {"kind": "Deployment", "metadata": {"name": "web", "namespace": "docfast", "annotations": annotations}}
     assert rename.rename(obj, NAMES)["metadata"]["annotations"] == {"a": "b"}
@@ -193,7 +184,6 @@ def test_what_kubectl_applied_last_is_forgotten() -> None:
 
 
 def test_text_is_left_and_told_of() -> None:
-    """What environment variables, ConfigMaps and Secrets say stays as it is; where it means the namespace is named."""
     container = {
         "name": "main",
         "env": [
@@ -229,14 +219,12 @@ def test_text_is_left_and_told_of() -> None:
     [["docfast"], ["=a"], ["a="], ["A=b"], ["a=b/c"], ["kube-system=a"], ["a=default"], ["a=b", "a=c"], ["a=c", "b=c"]],
 )
 def test_what_is_no_pair_of_names_is_refused(pairs: list[str]) -> None:
-    """Names that no namespace can have, that every cluster has of its own, or that are named twice are refused."""
     with pytest.raises(UsageError, match="--namespace"):
         rename.parse(pairs)
     assert rename.parse(["a=b", "c=d"]) == {"a": "b", "c": "d"}
 
 
 def test_objects_of_every_kind_are_moved_whole() -> None:
-    """Of objects of every built-in kind none names the old namespace, and going back gives the same ones."""
     objects = every_kind.objects("docs", "docfast")
     moved = [rename.rename(obj, NAMES) for obj in objects]
     assert '"docfast"' not in json.dumps(moved)
@@ -260,7 +248,6 @@ _JSON = st.recursive(
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "data", "kind", "apiVersion"]), _JSON, max_size=4))
 def test_no_shape_is_too_odd(obj: dict[str, Any]) -> None:
-    """Whatever an object looks like it is copied, and with names that it does not hold it stays the same."""
     assert rename.rename(obj, {"nowhere": "elsewhere"}) == obj
     rename.rename(obj, NAMES)
     rename.mentions(obj, NAMES)

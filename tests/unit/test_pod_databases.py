@@ -1,4 +1,4 @@
-"""Databases of CloudNativePG clusters, before anything is loaded into them."""
+"""Checks on a CloudNativePG database before a restore loads into it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ANSWERS: dict[str, list[Row]] = {
 
 @dataclass(frozen=True)
 class _Rows:
-    """What a statement answered."""
+    """A fake query result."""
 
     rows: list[Row]
 
@@ -45,7 +45,7 @@ class _Rows:
 
 
 class _Living:
-    """A database that somebody uses, its server and a session there: all that a restore asks of them."""
+    """A fake non-empty database that also acts as its own server and session."""
 
     shown, database, application, doors = "postgres/main-db-1/shop", "shop", APPLICATION, ("postgres",)
 
@@ -59,25 +59,25 @@ class _Living:
         return self
 
     def check(self, *_: object) -> None:
-        """There is room."""
+        """Pass the free space check."""
 
     def close(self) -> None:
-        """Nothing is open."""
+        ...
 
     def execute(self, query: str) -> _Rows:
         return _Rows(next((rows for words, rows in ANSWERS.items() if words in query), []))
 
 
 def test_a_database_that_somebody_uses_is_refused_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who resumes a restore that was refused is refused again: what is there is not taken for what was loaded."""
+    """Existing tables must not be mistaken for a partial load."""
     monkeypatch.setattr(pod_databases, "InPrimary", lambda *_: _Living())
     sealed = source("database/postgres/main-db/shop", details=DETAILS)
     details = {"cluster": "postgres/main-db", "database": "shop", "source": sealed.name}
     step = Step("create postgres/main-db/shop", f"{IN_POD}{plan.CREATE}", "", (), details)
-    means = SimpleNamespace(plan=Plan("lives", (step,), ()), sources={sealed.name: sealed})
-    made = pod_databases.PodDatabases(cast("Any", means), cast("Any", SimpleNamespace(api=lambda _: None)))
+    context = SimpleNamespace(plan=Plan("lives", (step,), ()), sources={sealed.name: sealed})
+    databases = pod_databases.PodDatabases(cast("Any", context), cast("Any", SimpleNamespace(api=lambda _: None)))
     attempt = cast("Any", SimpleNamespace(journal=SimpleNamespace(restore="20260301t120000z-abc123")))
     for begun_before in (False, True):
         call = Call(step, attempt, begun_before=begun_before, results={}, task=cast("Any", None))
         with pytest.raises(TargetNotEmpty, match=r"not empty: table public\.orders"):
-            made.actions()[step.action].run(call)
+            databases.actions()[step.action].run(call)

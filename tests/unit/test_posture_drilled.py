@@ -1,4 +1,4 @@
-"""What is predicted of drills: that chance may end an outage early, and what pages owe to their databases."""
+"""Drill predictions: outages that end early by chance, and the dependence of web apps on databases."""
 
 from __future__ import annotations
 
@@ -34,29 +34,28 @@ URI = "postgresql://docfast:secret@main-db-pooler.postgres:5432/docfast"
 
 
 def bounds(found: Prediction) -> tuple[float, float]:
-    """At least, and at most."""
+    """Return the shortest and longest predicted outage."""
     return round(found.seconds - found.error, 3), round(found.seconds + found.error, 3)
 
 
 def way(seconds: float, share: float = 1.0, *, even: bool = False) -> Path:
-    """A way that takes exactly so long."""
+    """Return a failure path with an exact duration."""
     return Path((("detection", Span(seconds, seconds)),), share, even=even)
 
 
 @pytest.mark.parametrize("share", [0.25, 0.5, 0.6])
 def test_chance_ends_an_outage_after_the_time_that_is_predicted(share: float) -> None:
-    """The formula for the wait is that of the judge's own outages, of questions that go lost at random."""
-    dice = random.Random(7)  # noqa: S311 - no secret
-    asked = [(k * ASKING.every, "failed" if dice.random() < share else "ok") for k in range(400_000)]
-    questions = [Question(due, k, due, due, outcome) for k, (due, outcome) in enumerate(asked)]
-    found = outages(questions, Pace(ASKING.every, ASKING.needed))
-    # An outage begins with a failure, from which on the wait goes to the row's end; its own end is the row's begin.
+    rng = random.Random(7)  # noqa: S311 - not used for security
+    outcomes = [(k * ASKING.every, "failed" if rng.random() < share else "ok") for k in range(400_000)]
+    requests = [Question(due, k, due, due, outcome) for k, (due, outcome) in enumerate(outcomes)]
+    found = outages(requests, Pace(ASKING.every, ASKING.needed))
+    # The wait runs from the first failure to the end of the success streak; the outage ends where the streak starts.
     expected = ASKING.every + paths.mean_wait(share, ASKING) - ASKING.needed * ASKING.every
-    assert mean(each.seconds for each in found) == pytest.approx(expected, rel=0.05)
+    assert mean(outage.seconds for outage in found) == pytest.approx(expected, rel=0.05)
 
 
 def test_what_goes_lost_for_all_holds_an_outage_up_for_sure() -> None:
-    """A share that goes lost at random for long ends by chance; one for so short that chance is unlikely does not."""
+    """A partial failure can end early by chance, unless it is short or affects most requests."""
     assert bounds(predicted([way(10), way(50, 0.5)], asking=ASKING)) == (10, 50)
     assert bounds(predicted([way(10), way(15, 0.5)], asking=ASKING)) == (15, 15)
     assert bounds(predicted([way(50, 0.9)], asking=ASKING)) == (50, 50)
@@ -64,14 +63,14 @@ def test_what_goes_lost_for_all_holds_an_outage_up_for_sure() -> None:
 
 
 def test_a_share_that_is_dealt_out_in_turn_may_spare_who_asks() -> None:
-    """A load balancer that goes round two targets may lead every question of one probe to the one that works."""
+    """With two targets, every request of one probe may reach the healthy one."""
     assert bounds(predicted([way(5), way(50, 0.9, even=True)], asking=ASKING)) == (5, 50)
     isolated = predict(settings(snapshot()), PAGE, Failure(NODE_ISOLATED, "k3s-w1", lasts=120), ASKING)
     assert (*bounds(isolated), isolated.lasting) == (0, 120, True)
 
 
 def of_stand_in(listed: Objects) -> None:
-    """The lab's stand-in for the operator, and a PgBouncer as the lab's workload has it."""
+    """Use the lab's stand-in operator and PgBouncer settings."""
     listed["deployments.apps"][2]["metadata"] |= {"name": "cnpg-stand-in", "labels": {}}
     parameters = {"server_login_retry": "1", "tcp_user_timeout": "10000"}
     listed["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"] = parameters
@@ -79,31 +78,30 @@ def of_stand_in(listed: Objects) -> None:
 
 @pytest.mark.parametrize("measured", [51.6, 27.2, 55.0, 49.0, 56.2, 43.8, 34.4, 29.8])
 def test_a_write_that_loses_the_primarys_node_is_predicted_as_it_was_measured(measured: float) -> None:
-    """Half of the questions go to a pooler that is lost: after the promotion chance decides when an outage ends."""
+    """Half of the requests go to the lost pooler, so the end of the outage is random."""
     found = predict(settings(snapshot(of_stand_in)), POOLED, Failure(NODE_DOWN, "k3s-w2", lasts=120), ASKING)
     low, high = found.seconds - found.error, found.seconds + found.error
     assert low - 0.2 <= measured <= high + 0.2
 
 
 def test_a_failed_look_up_is_remembered() -> None:
-    """PgBouncer may go on without the new primary's address for as long as it keeps a failure, and may not need it."""
     lost = Failure(NODE_DOWN, "k3s-w2", lasts=120)
     found = settings(snapshot(of_stand_in))
     assert found.poolers[0].unresolved.where == "PgBouncer's default of dns_nxdomain_ttl"
     assert predict(found, POOLED, lost, ASKING).seconds + predict(found, POOLED, lost, ASKING).error == 55 + 2 + 15
 
-    def forgetful(listed: Objects) -> None:
+    def short_negative_ttl(listed: Objects) -> None:
         of_stand_in(listed)
         listed["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"]["dns_nxdomain_ttl"] = "1"
 
-    shorter = predict(settings(snapshot(forgetful)), POOLED, lost, ASKING)
+    shorter = predict(settings(snapshot(short_negative_ttl)), POOLED, lost, ASKING)
     assert shorter.seconds + shorter.error == 55 + 2 + 1
     replica = predict(found, POOLED, Failure(NODE_DOWN, "k3s-w1", lasts=120), ASKING)
     assert replica.seconds + replica.error == 57
 
 
 def configured(**container: Any) -> Callable[[Objects], None]:
-    """The application's container says this as well."""
+    """Set fields on the application's container."""
 
     def change(listed: Objects) -> None:
         listed["deployments.apps"][0]["spec"]["template"]["spec"]["containers"][0] |= container
@@ -112,12 +110,11 @@ def configured(**container: Any) -> Callable[[Objects], None]:
 
 
 def asked(found: Snapshot) -> tuple[str, ...]:
-    """The services of PostgreSQL that the application asks."""
-    return next(each.asks for each in settings(found).workloads if each.name == "docfast")
+    """Return the PostgreSQL Services that the application uses."""
+    return next(app.asks for app in settings(found).workloads if app.name == "docfast")
 
 
 def secret(namespace: str = "docfast", **values: str) -> dict[str, Any]:
-    """A Secret."""
     data = {key: base64.b64encode(value.encode()).decode() for key, value in values.items()}
     return {"kind": "Secret", "metadata": {"namespace": namespace, "name": "database"}, "data": data}
 
@@ -135,12 +132,12 @@ def secret(namespace: str = "docfast", **values: str) -> dict[str, Any]:
     ],
 )
 def test_a_workload_says_which_database_it_asks(container: dict[str, Any], services: tuple[str, ...]) -> None:
-    """The host in its environment or command line tells: with its namespace, or without it in the same one."""
+    """A host name without a namespace counts only within the same namespace."""
     assert asked(snapshot(configured(**container))) == services
 
 
 def test_a_config_map_or_a_secret_may_say_it() -> None:
-    """Of a Secret nothing is kept but the services that it names."""
+    """Only the Service names are retained from a Secret."""
 
     def mapped(listed: Objects) -> None:
         configured(envFrom=[{"configMapRef": {"name": "settings"}}])(listed)
@@ -154,28 +151,26 @@ def test_a_config_map_or_a_secret_may_say_it() -> None:
     named = dependencies.named_by(secret(u=URI, other="main-db-rw"), dependencies.services(referring))
     assert named == ("postgres/main-db-pooler",)
     assert asked(referring) == ()
-    told = snapshot(
+    resolved = snapshot(
         configured(env=[{"name": "URI", "valueFrom": {"secretKeyRef": {"name": "database", "key": "u"}}}]),
-        named={"docfast/database": named},
+        secret_services={"docfast/database": named},
     )
-    assert asked(told) == ("postgres/main-db-pooler",)
-    assert "secret" not in str(settings(told).as_json()).replace("Secret", "")
+    assert asked(resolved) == ("postgres/main-db-pooler",)
+    assert "secret" not in str(settings(resolved).as_json()).replace("Secret", "")
 
 
 def test_a_page_may_fail_with_its_database() -> None:
-    """The primary's pod takes a page away that asks it, for as long as a write at most; one that asks none stays."""
     lost = Failure(POD_DELETED, pod_of="postgres/main-db")
     assert predict(settings(snapshot()), PAGE, lost, ASKING).seconds == 0
-    asking = settings(snapshot(configured(env=[{"name": "DATABASE_URL", "value": URI}])))
-    page, write = predict(asking, PAGE, lost, ASKING), predict(asking, POOLED, lost, ASKING)
+    dependent = settings(snapshot(configured(env=[{"name": "DATABASE_URL", "value": URI}])))
+    page, write = predict(dependent, PAGE, lost, ASKING), predict(dependent, POOLED, lost, ASKING)
     assert bounds(page) == (0, write.seconds + write.error)
     assert sum(spent for _, spent in page.parts) == pytest.approx(page.seconds)
     pooler = Failure(POD_DELETED, pod_of="postgres/main-db-pooler")
-    assert bounds(predict(asking, PAGE, pooler, ASKING)) == (0, 2)
+    assert bounds(predict(dependent, PAGE, pooler, ASKING)) == (0, 2)
 
 
 def test_a_pod_that_is_cut_off_may_be_without_its_database() -> None:
-    """The only pod answers on the node that is cut off, as far as it needs nobody else there."""
 
     def single(listed: Objects) -> None:
         app = workload("Deployment", "docfast", "docfast", 1)
@@ -189,19 +184,18 @@ def test_a_pod_that_is_cut_off_may_be_without_its_database() -> None:
 
 
 def test_all_pods_at_once_are_one_failure() -> None:
-    """CoreDNS deleted as a whole is away until new pods are ready, and so may be whoever asks by name."""
     found = settings(snapshot())
     names = [f"kube-system/coredns-{n}" for n in range(3)]
-    hits = tuple(Injection("delete-pod", each, 1.0, 60.0) for each in names)
+    injections = tuple(Injection("delete-pod", name, 1.0, 60.0) for name in names)
     resolver = Probe("dns", "dns", "", 0.2, 2.0, 30.0)
     web = Probe("page", "http", "", 0.2, 2.0, 5.0, options={"url": "https://docfast.example/"})
-    drill = Drill("coredns-gone", "", 5.0, (resolver, web), hits, 5, 60.0)
+    drill = Drill("coredns-gone", "", 5.0, (resolver, web), injections, 5, 60.0)
     expected = for_drill(found, drill)
     # Endpoints, start and readiness: 2 + 15 + 5 s at most.
     assert (expected["dns"]["seconds"], expected["dns"]["error"]) == (11.5, 10.5)
     assert (expected["page"]["seconds"], expected["page"]["error"]) == (11.0, 11.0)
-    assert for_drill(found, replace(drill, injections=hits[:2])) == {}
-    later = replace(hits[2], after=30.0)
-    assert for_drill(found, replace(drill, injections=(*hits[:2], later))) == {}
-    one = for_drill(found, replace(drill, injections=hits[:1]))
+    assert for_drill(found, replace(drill, injections=injections[:2])) == {}
+    later = replace(injections[2], after=30.0)
+    assert for_drill(found, replace(drill, injections=(*injections[:2], later))) == {}
+    one = for_drill(found, replace(drill, injections=injections[:1]))
     assert (one["dns"]["seconds"], one["dns"]["error"]) == (1.0, 1.0)

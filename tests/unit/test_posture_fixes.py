@@ -1,4 +1,4 @@
-"""A finding's fix, done as it stands there, mends what the finding is about."""
+"""Applying a finding's fix as printed resolves the finding."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from tests.unit.posture_changes import Case
     from tests.unit.posture_cluster import Objects
 
-_BOUGHT: Final = "another machine has to be there first; what it is to be told is in the finding"
-_FOUND: Final = "why it is so has to be found out first"
-_RUN: Final = "something has to be done again, and no setting is wrong"
-_MADE_ANEW: Final = "machines or data have to be made again elsewhere"
+_BOUGHT: Final = "needs another machine; the finding contains its configuration"
+_FOUND: Final = "the cause must be diagnosed first"
+_RUN: Final = "a task must be run again; no setting is wrong"
+_MADE_ANEW: Final = "machines or data must be recreated elsewhere"
 NO_PATCH: Final = {
     "one-server": _BOUGHT,
     "etcd-even-members": _BOUGHT,
@@ -54,7 +54,7 @@ NO_PATCH: Final = {
     "authority-ends": "new authorities are made by hand, with keys that no audit may hold",
     "ingress-certificate-ends": _FOUND,
     "patches-drifted": "the patch is declared already: drkit harden applies it",
-    "patches-refused": "what was meant by the declaration is known to its author alone",
+    "patches-refused": "only the author of the patch knows its intent",
     "no-backup": _RUN,
     "backup-old": _RUN,
     "backup-lacking": _RUN,
@@ -62,68 +62,63 @@ NO_PATCH: Final = {
     "backup-unproven": _RUN,
     "prediction-off": _FOUND,
 }
-"""Rules whose fix is no patch, and why. Whoever adds one to these has to argue for it."""
+"""Rules whose fix is not a patch. Every entry needs a reason."""
 WORDS_ALONE: Final = {
     "authority-ends": "the script is not k3s' own, and runs on one server: the page says how",
     "etcd-across-clouds": "the page says which members to move",
-    "local-data-alone": "how data is replicated is the application's own",
-    "network-nearly-full": "the second network is the rebuild's",
+    "local-data-alone": "how data is replicated depends on the application",
+    "network-nearly-full": "the second network is created by a rebuild",
     "postgres-barman-in-tree": "the migration takes several steps: the page names them",
-    "servers-in-one-place": "a server is made anew in its new place: the page says how",
+    "servers-in-one-place": "a server is recreated in its new location: the page says how",
     "version-skew": "the page says in which order",
 }
-"""Of these, the ones that have no command either."""
+"""The subset of ``NO_PATCH`` that has no command either."""
 
 
 def broken(case: Case) -> Snapshot:
-    """The cluster as the case spoils it."""
     return case.known(hardened(case.objects, case.project))
 
 
 def found(seen: Snapshot, rule: str) -> tuple[Finding, ...]:
-    """What a rule finds in it."""
-    return next(each.findings for each in check(seen, settings(seen)) if each.rule.id == rule)
+    return next(result.findings for result in check(seen, settings(seen)) if result.rule.id == rule)
 
 
 def is_mended(case: Case) -> bool:
-    """Whether the rule has nothing to say any more, once all of its fixes were done."""
-    spoilt = broken(case)
-    return not found(mended(spoilt, [each.fix for each in found(spoilt, case.rule)]), case.rule)
+    """Return whether applying all of the rule's fixes resolves its findings."""
+    cluster = broken(case)
+    return not found(mended(cluster, [finding.fix for finding in found(cluster, case.rule)]), case.rule)
 
 
-@pytest.mark.parametrize("case", [each for each in CASES if each.rule not in NO_PATCH], ids=lambda case: case.rule)
+@pytest.mark.parametrize("case", [case for case in CASES if case.rule not in NO_PATCH], ids=lambda case: case.rule)
 def test_a_fix_that_was_applied_ends_the_finding(case: Case) -> None:
-    """Merged into the cluster that breaks the rule, the patch or the commands leave it nothing to say."""
     assert is_mended(case)
 
 
 def test_a_patch_takes_nothing_else_away() -> None:
-    """A list is replaced as a whole, so what else it had is in the patch: tolerations, rules, containers."""
+    """Lists are replaced atomically, so the patch must repeat existing items."""
     tolerated = {"key": "gpu", "operator": "Exists", "effect": "NoSchedule"}
     late = {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": 900}
     (slow,) = found(hardened(pod_spec("docfast", tolerations=[tolerated, late])), "evicted-late")
-    wished = slow.fix.patch["spec"]["template"]["spec"]["tolerations"]
-    assert [each.get("tolerationSeconds") for each in wished] == [10, 10, None]
-    assert wished[2] == tolerated
+    tolerations = slow.fix.patch["spec"]["template"]["spec"]["tolerations"]
+    assert [toleration.get("tolerationSeconds") for toleration in tolerations] == [10, 10, None]
+    assert tolerations[2] == tolerated
     term = {"topologyKey": "topology.kubernetes.io/zone", "labelSelector": {}}
     rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     bouncer = {"name": "pgbouncer", "resources": {}}
     own = pooler(template={"spec": {"containers": [bouncer], "affinity": rules}})
-    (together,) = found(hardened(both(own, moved("main-db-pooler", "k3s-w1"))), "poolers-on-one-node")
-    spec = together.fix.patch["spec"]["template"]["spec"]
+    (colocated,) = found(hardened(both(own, moved("main-db-pooler", "k3s-w1"))), "poolers-on-one-node")
+    spec = colocated.fix.patch["spec"]["template"]["spec"]
     assert spec["containers"] == [bouncer]
     assert spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0] == term
 
 
 def test_only_replicas_are_made_anew() -> None:
-    """Where instances share a node no line takes the primary away, nor an instance that has become it meanwhile."""
     (finding,) = found(hardened(moved("main-db", "k3s-w1")), "postgres-instances-on-one-node")
     (line,) = finding.fix.commands
     assert "cnpg.io/instanceName=main-db-2,cnpg.io/instanceRole=replica" in shlex.split(line)
 
 
 def test_a_patch_outlives_the_next_release() -> None:
-    """It means pods by the labels that their workload knows them by, and not by their version."""
 
     def released(listed: Objects) -> None:
         labels = deployment("docfast")(listed)["spec"]["template"]["metadata"]["labels"]
@@ -137,32 +132,29 @@ def test_a_patch_outlives_the_next_release() -> None:
 
 
 def test_no_fix_of_a_firewall_undoes_another() -> None:
-    """Where one rule lets the world in everywhere, all that it opened is closed in the end, and pages still answer."""
     opened = hardened(around=let_in("any"))
     fixes = [
-        each.fix
+        finding.fix
         for rule in ("api-open-to-the-world", "ssh-open-to-the-world", "firewall-hole")
-        for each in found(opened, rule)
+        for finding in found(opened, rule)
     ]
     assert len(fixes) > 2
     for order in (fixes, fixes[::-1]):
         closed = mended(opened, order)
-        assert not [each for each in RULES if each.runbook.endswith("network.md") and found(closed, each.id)]
-        spans = [each["port"] for each in closed.hetzner("firewalls")[0]["rules"] if "0.0.0.0/0" in each["source_ips"]]
+        assert not [rule for rule in RULES if rule.runbook.endswith("network.md") and found(closed, rule.id)]
+        spans = [rule["port"] for rule in closed.hetzner("firewalls")[0]["rules"] if "0.0.0.0/0" in rule["source_ips"]]
         assert "23-2378" in spans
 
 
 def test_a_server_without_any_firewall_gets_one() -> None:
-    """Where no node has a firewall, one is made that lets in pages from everywhere, API and SSH from the reader."""
     bare = hardened(around=lambda project: project["firewalls"].clear())
     first = found(bare, "no-firewall")
     assert "<your address>/32" in first[0].fix.commands[0]
-    closed = mended(bare, [each.fix for each in first])
-    assert not [each for each in RULES if each.runbook.endswith("network.md") and found(closed, each.id)]
+    closed = mended(bare, [finding.fix for finding in first])
+    assert not [rule for rule in RULES if rule.runbook.endswith("network.md") and found(closed, rule.id)]
 
 
 def test_a_patch_is_shown_as_the_line_that_applies_it() -> None:
-    """What a terminal shows of a patch is one line for a shell, which hands kubectl the very object."""
     fix = Fix("…", applied("v1", "ConfigMap", "a", "it's", data={"x": "$HOME `id`"}), "apply")
     (line,) = ways(fix)
     words = shlex.split(line.removeprefix("$ "))
@@ -171,46 +163,42 @@ def test_a_patch_is_shown_as_the_line_that_applies_it() -> None:
 
 
 def test_every_report_shows_what_is_to_be_copied() -> None:
-    """Text, page and SARIF have the commands, and JSON has them beside the patch."""
-    made = audit(hardened(around=target(3)), "docfast")
+    report = audit(hardened(around=target(3)), "docfast")
     line = "hcloud load-balancer add-target --server k3s-w2 --use-private-ip k3s-lb"
-    assert f"           $ {line}" in list(text.lines(made))
-    assert line in page.html(made, {})
-    assert line in sarif.sarif(made)["runs"][0]["results"][0]["message"]["text"]
+    assert f"           $ {line}" in list(text.lines(report))
+    assert line in page.html(report, {})
+    assert line in sarif.sarif(report)["runs"][0]["results"][0]["message"]["text"]
     assert [line] == list(found(hardened(around=target(3)), "balancer-targets")[0].as_json()["fix"]["commands"])
 
 
 def test_servers_are_never_off_at_the_same_time() -> None:
-    """The line that puts servers on hosts of their own goes on only after the server before is back."""
-    together = servers(placement_group=None, location={"name": "nbg1"})
-    (finding,) = found(hardened(around=together), "servers-may-share-a-host")
-    verbs = [shlex.split(each)[1:3] for each in finding.fix.commands[0].split(" && ")]
+    same_location = servers(placement_group=None, location={"name": "nbg1"})
+    (finding,) = found(hardened(around=same_location), "servers-may-share-a-host")
+    verbs = [shlex.split(command)[1:3] for command in finding.fix.commands[0].split(" && ")]
     off = [number for number, verb in enumerate(verbs) if verb == ["server", "shutdown"]]
     assert len(off) == 3
     for number in off:
-        lasting = [["server", "add-to-placement-group"], ["wait", "--for=condition=Ready=Unknown"]]
-        assert verbs[number + 1 : number + 5] == [*lasting, ["server", "poweron"], ["wait", "--for=condition=Ready"]]
+        while_off = [["server", "add-to-placement-group"], ["wait", "--for=condition=Ready=Unknown"]]
+        assert verbs[number + 1 : number + 5] == [*while_off, ["server", "poweron"], ["wait", "--for=condition=Ready"]]
 
 
 def test_a_name_that_comes_from_outside_stays_one_word() -> None:
-    """What a provider calls its things is quoted: no name becomes a command."""
 
-    def odd(project: dict[str, list[dict[str, object]]]) -> None:
+    def hostile_name(project: dict[str, list[dict[str, object]]]) -> None:
         target(3)(project)
         project["load_balancers"][0]["name"] = "lb; reboot"
 
-    commands = [line for each in found(hardened(around=odd), "balancer-targets") for line in each.fix.commands]
+    commands = [line for finding in found(hardened(around=hostile_name), "balancer-targets") for line in finding.fix.commands]
     assert [shlex.split(line)[-1] for line in commands] == ["lb; reboot"]
 
 
 def test_a_fix_that_is_no_patch_is_argued_for() -> None:
-    """What is listed as no patch is none, or not in all cases, and each has commands unless that is argued for too."""
-    assert {each.rule for each in CASES if each.rule in NO_PATCH and not is_mended(each)} == set(NO_PATCH)
+    assert {case.rule for case in CASES if case.rule in NO_PATCH and not is_mended(case)} == set(NO_PATCH)
     bare = {
         case.rule
         for case in CASES
-        for each in found(broken(case), case.rule)
-        if not each.fix.patch and not each.fix.commands
+        for finding in found(broken(case), case.rule)
+        if not finding.fix.patch and not finding.fix.commands
     }
     assert bare - {"postgres-isolated-primary"} == set(WORDS_ALONE)
     assert set(NO_PATCH) <= {rule.id for rule in RULES}
@@ -218,24 +206,23 @@ def test_a_fix_that_is_no_patch_is_argued_for() -> None:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.rule)
 def test_a_fix_is_about_its_own_finding_and_can_be_copied(case: Case) -> None:
-    """A patch is YAML that names the finding's object and that drkit.yaml takes, and commands are lines of a shell."""
-    for each in found(broken(case), case.rule):
-        patch = json.loads(json.dumps(dict(each.fix.patch)))
+    for finding in found(broken(case), case.rule):
+        patch = json.loads(json.dumps(dict(finding.fix.patch)))
         assert yaml.safe_load(json.dumps(patch)) == patch
-        if each.fix.by == "apply":
-            wished = ObjectPatch.model_validate(patch)
-            assert wished.metadata.namespace is not None
-            named = each.what.partition(" ")[2]
-            assert named == f"{wished.metadata.namespace}/{wished.metadata.name}"
-        if each.fix.by == "drkit":
+        if finding.fix.by == "apply":
+            parsed = ObjectPatch.model_validate(patch)
+            assert parsed.metadata.namespace is not None
+            named = finding.what.partition(" ")[2]
+            assert named == f"{parsed.metadata.namespace}/{parsed.metadata.name}"
+        if finding.fix.by == "drkit":
             Config.model_validate(_filled(patch))
-        for line in each.fix.commands:
+        for line in finding.fix.commands:
             assert "\n" not in line
             assert shlex.split(line)[0] in {"drkit", "etcdctl", "hcloud", "kubectl", "printf", "systemctl"}
 
 
 def _filled(patch: dict[str, object]) -> dict[str, object]:
-    """With what only the reader knows filled in, beside the vaults that a configuration has."""
+    """Return the patch as a complete configuration, with its placeholders filled in."""
     text = (
         json.dumps(patch, ensure_ascii=False).replace("age1…", "age1qqqq").replace("<user>@<host>", "u@vault.example")
     )

@@ -1,4 +1,4 @@
-"""Settings are found where they stand; the windows that follow are those of the formulas and of what was measured."""
+"""Reading failover settings, and predicting outage windows that match formulas and measurements."""
 
 from __future__ import annotations
 
@@ -34,29 +34,28 @@ WRITE = Target("sql-write", database="postgres/main-db", route="rw")
 
 
 def plain(listed: Objects) -> None:
-    """Commits that wait for nobody, as where the measurements were made."""
+    """Use asynchronous replication, as the measured cluster did."""
     del listed["clusters.postgresql.cnpg.io"][0]["spec"]["postgresql"]["synchronous"]
 
 
 def bounds(found: paths.Prediction) -> tuple[float, float]:
-    """At least, and at most."""
+    """Return the shortest and longest predicted outage."""
     return found.seconds - found.error, found.seconds + found.error
 
 
 def test_settings_say_where_they_stand() -> None:
-    """Each number can be traced to the object or the default that it comes from."""
     found = settings(snapshot())
     assert (found.version, found.servers, found.agents) == ("v1.34.4+k3s1", ("k3s-mgr",), ("k3s-w1", "k3s-w2"))
     assert (found.loss.grace.value, found.loss.grace.where) == (
         50,
         "default of node-monitor-grace-period since Kubernetes 1.32",
     )
-    app = next(each for each in found.workloads if each.name == "docfast")
+    app = next(item for item in found.workloads if item.name == "docfast")
     assert (app.nodes, app.eviction.value) == (("k3s-w1", "k3s-w2"), 10)
     assert app.eviction.where == "tolerations of Deployment docfast/docfast"
     assert app.readiness is not None
     assert (app.readiness.period.value, app.readiness.failures.value) == (5, 2)
-    web = next(each for each in found.checks if each.port == 443)
+    web = next(check for check in found.checks if check.port == 443)
     assert (web.targets, web.interval.value, web.timeout.value, web.retries.value) == (("k3s-w1", "k3s-w2"), 15, 10, 3)
     assert web.interval.where == "health check of k3s-lb, port 443"
     database, pooler = found.databases[0], found.poolers[0]
@@ -68,7 +67,6 @@ def test_settings_say_where_they_stand() -> None:
 
 
 def test_the_first_toleration_that_fits_says_how_long_a_pod_stays() -> None:
-    """Kubernetes takes the first one that tolerates a lost node, and looks at no other."""
     default, for_ever = Setting(300, "default"), {"operator": "Exists"}
     ten = {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": 10}
     assert stays({"tolerations": [ten, for_ever]}, "a", default).value == 10
@@ -77,30 +75,28 @@ def test_the_first_toleration_that_fits_says_how_long_a_pod_stays() -> None:
 
 
 def test_settings_of_k3s_are_read_from_what_its_servers_were_told() -> None:
-    """A grace period in k3s's configuration counts, in each of the ways in which it can be written."""
-    said = '["server","--kube-controller-manager-arg","node-monitor-grace-period=16s",'
-    said += '"--kube-controller-manager-arg=node-monitor-period=2s"]'
+    args = '["server","--kube-controller-manager-arg","node-monitor-grace-period=16s",'
+    args += '"--kube-controller-manager-arg=node-monitor-period=2s"]'
 
     def tuned(listed: Objects) -> None:
-        listed["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, args=said)
+        listed["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, args=args)
 
     found = settings(snapshot(tuned)).loss
     assert (found.grace.value, found.period.value) == (16, 2)
     assert found.grace.where == "kube-controller-manager-arg of k3s-mgr: node-monitor-grace-period=16s"
 
-    def silent(listed: Objects) -> None:
+    def invalid_annotation(listed: Objects) -> None:
         listed["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, args="not JSON")
 
-    told = {"k3s-mgr": ("server", "--kube-controller-manager-arg=node-monitor-grace-period=20s")}
-    assert settings(snapshot(silent, told=told)).loss.grace.value == 20
+    file_args = {"k3s-mgr": ("server", "--kube-controller-manager-arg=node-monitor-grace-period=20s")}
+    assert settings(snapshot(invalid_annotation, k3s_args=file_args)).loss.grace.value == 20
 
 
 def test_kubernetes_before_1_32_waits_ten_seconds_less() -> None:
-    """The default of the grace period is that of the servers' version."""
 
     def old(listed: Objects) -> None:
-        for each in listed["nodes"]:
-            each["status"]["nodeInfo"]["kubeletVersion"] = "v1.31.5+k3s1"
+        for item in listed["nodes"]:
+            item["status"]["nodeInfo"]["kubeletVersion"] = "v1.31.5+k3s1"
 
     assert settings(snapshot(old)).loss.grace.value == 40
 
@@ -110,7 +106,6 @@ def test_kubernetes_before_1_32_waits_ten_seconds_less() -> None:
     [("", 40, 55), ("node.grace=40s", 30, 45), ("node.grace=16s", 10, 25), ("node.grace=10s", 0, 15)],
 )
 def test_a_lost_node_is_noticed_within_the_bounds_of_the_node_controller(wished: str, low: float, high: float) -> None:
-    """The bounds are those that the controller's own loop gives: 40 to 55 s with the defaults."""
     found = windows.node_lost(what_if(settings(snapshot()), wished).loss)
     assert (found.low, found.high) == (low, high)
 
@@ -124,7 +119,6 @@ def test_a_lost_node_is_noticed_within_the_bounds_of_the_node_controller(wished:
 def test_the_formula_holds_for_the_loop_that_it_is_about(
     fault: float, looks: float, renewals: float, grace: int
 ) -> None:
-    """Whenever a node ends, and however loops are shifted, the node controller finds out within the bounds."""
     loss = what_if(settings(snapshot()), f"node.grace={grace}s").loss
     last = renewals + 10 * math.floor((fault + 200 - renewals) / 10) - 200
     seen = looks + 5 * math.ceil((last - looks) / 5)
@@ -138,16 +132,13 @@ def test_the_formula_holds_for_the_loop_that_it_is_about(
     [("", 55, 40), ("lb.interval=3s,lb.timeout=1s", 10, 7), ("lb.interval=3s", 12, 9)],
 )
 def test_a_black_holed_target_is_given_up_after_the_last_check_in_a_row(wished: str, most: float, least: float) -> None:
-    """15/10/3 may take 55 s and 3/1/3 10 s, and no check is longer than the interval."""
+    """The timeout of a check is capped at its interval."""
     found = windows.black_holed(what_if(settings(snapshot()), wished).checks[0])
     assert (found.low, found.high) == (least, most)
 
 
 def test_a_page_fails_until_balancer_and_endpoints_have_dropped_the_node() -> None:
-    """Of two targets half of the questions fail at the balancer, half of the rest behind it; the slower one counts.
-
-    Of what is left a third may wait for a resolver that is gone.
-    """
+    """Half of the requests fail at the load balancer, half of the rest at the Service, then a third at DNS."""
     found = predict(settings(snapshot()), PAGE, Failure(NODE_DOWN, "k3s-w1"))
     assert bounds(found) == (40, 57)
     assert (found.share, found.lasting) == (0.833, False)
@@ -158,7 +149,6 @@ def test_a_page_fails_until_balancer_and_endpoints_have_dropped_the_node() -> No
 
 
 def test_nothing_fails_for_longer_than_its_node_is_away() -> None:
-    """A node that is back before its loss is noticed ends the window by coming back."""
     found = predict(settings(snapshot()), PAGE, Failure(NODE_DOWN, "k3s-w1", lasts=10))
     assert bounds(found) == (15, 50)
     assert found.parts == (("detection", 32.5),)
@@ -167,7 +157,6 @@ def test_nothing_fails_for_longer_than_its_node_is_away() -> None:
 
 
 def test_a_tuned_balancer_alone_does_not_make_a_page_quick() -> None:
-    """Who tunes the check and not the grace period is told what goes on failing."""
     tuned = what_if(settings(snapshot()), "lb.interval=3s,lb.timeout=1s")
     assert bounds(predict(tuned, PAGE, Failure(NODE_DOWN, "k3s-w1"))) == (40, 57)
     both = what_if(settings(snapshot()), "lb.interval=3s,lb.timeout=1s,node.grace=10s")
@@ -175,23 +164,21 @@ def test_a_tuned_balancer_alone_does_not_make_a_page_quick() -> None:
 
 
 def names_elsewhere(listed: Objects) -> None:
-    """CoreDNS on workers alone."""
     listed["pods"] = [
-        each
-        for each in listed["pods"]
-        if each["metadata"]["labels"].get("app") != "coredns" or each["spec"]["nodeName"] != "k3s-mgr"
+        pod
+        for pod in listed["pods"]
+        if pod["metadata"]["labels"].get("app") != "coredns" or pod["spec"]["nodeName"] != "k3s-mgr"
     ]
 
 
 def test_a_control_plane_that_serves_no_page_takes_none_away() -> None:
-    """Pages do not depend on a node that is no target and has none of their pods, nor of those that resolve names."""
     found = predict(settings(snapshot(names_elsewhere)), PAGE, Failure(NODE_DOWN, "k3s-mgr"))
     assert (found.seconds, found.error, found.parts) == (0, 0, ())
 
 
 @pytest.mark.parametrize("asked", [PAGE, dataclasses.replace(WRITE, route="pooler")])
 def test_a_control_plane_with_a_resolver_may_take_pages_away(asked: Target) -> None:
-    """Nobody takes the dead CoreDNS from its service: who connects by name may fail until it is back, or not at all."""
+    """No controller is left to remove the dead CoreDNS pod from its Service."""
     found = predict(settings(snapshot(plain)), asked, Failure(NODE_DOWN, "k3s-mgr", lasts=90))
     assert (*bounds(found), found.share, found.lasting) == (0, 130, 0.333, True)
     assert predict(settings(snapshot(plain)), WRITE, Failure(NODE_DOWN, "k3s-mgr")).seconds == 0
@@ -200,7 +187,7 @@ def test_a_control_plane_with_a_resolver_may_take_pages_away(asked: Target) -> N
 
 
 def test_one_of_three_servers_may_take_pages_away_by_its_resolver() -> None:
-    """As it was measured, 59 to 70 s: no pod of the page's was there, and its application asked for names in vain."""
+    """Measured: 59 to 70 s of failed lookups, although no application pod ran on that server."""
 
     def three(listed: Objects) -> None:
         names = ("k3s-mgr", "k3s-w1", "k3s-w2")
@@ -222,23 +209,20 @@ def test_one_of_three_servers_may_take_pages_away_by_its_resolver() -> None:
 def test_what_is_told_beforehand_costs_a_page_next_to_nothing(
     failure: Failure, low: float, high: float, share: float
 ) -> None:
-    """A deletion, a drain and a removed target are known at once."""
     found = predict(settings(snapshot()), PAGE, failure)
     assert (*bounds(found), found.share) == (low, high, share)
 
 
 def alone(listed: Objects) -> None:
-    """The application has one pod."""
     app = workload("Deployment", "docfast", "docfast", 1)
     listed["deployments.apps"][0] = app
     listed["pods"] = [*pods(app, "k3s-w1"), *listed["pods"][2:]]
 
 
 def test_a_single_pod_is_gone_until_it_runs_elsewhere() -> None:
-    """Grace period, toleration, start and readiness add up; tolerated for longer, it is away as long as its node."""
     found = predict(settings(snapshot(alone)), PAGE, Failure(NODE_DOWN, "k3s-w1", lasts=120))
     assert bounds(found) == (40 + 10 + 1, 55 + 10 + 15 + 5)
-    # Toleration, start and readiness, as the judge of a drill calls them.
+    # Drill verdicts count toleration, startup and readiness as rescheduling.
     assert dict(found.parts)["rescheduling"] == 10 + 8 + 2.5
     default = what_if(settings(snapshot(alone)), "toleration=300s")
     waits = predict(default, PAGE, Failure(NODE_DOWN, "k3s-w1", lasts=120))
@@ -247,7 +231,7 @@ def test_a_single_pod_is_gone_until_it_runs_elsewhere() -> None:
 
 
 def test_an_isolated_node_answers_for_others_until_it_is_let_out() -> None:
-    """Its checks go on to succeed, while what it forwards goes lost: nothing but the undo ends that."""
+    """The node still passes its health checks, but the requests that it forwards are lost."""
     found = predict(settings(snapshot()), PAGE, Failure(NODE_ISOLATED, "k3s-w1", lasts=90))
     assert found.lasting
     assert found.seconds >= 90
@@ -255,14 +239,14 @@ def test_an_isolated_node_answers_for_others_until_it_is_let_out() -> None:
 
 @pytest.mark.parametrize(("grace", "measured"), [("10s", 19.4), ("50s", 29.0)])
 def test_a_write_is_predicted_as_it_was_measured(grace: str, measured: float) -> None:
-    """What the real operator 1.25.1 took on Kubernetes 1.34.4 lies within the bounds, for both grace periods."""
+    """Measured with CloudNativePG 1.25.1 on Kubernetes 1.34.4."""
     found = what_if(settings(snapshot(plain)), f"node.grace={grace}")
     low, high = bounds(predict(found, WRITE, Failure(NODE_DOWN, "k3s-w2")))
     assert low <= measured <= high
 
 
 def led_by(where: str) -> Callable[[Objects], None]:
-    """The operator's leader is on this node."""
+    """Use asynchronous replication and place the operator's leader on this node."""
 
     def change(listed: Objects) -> None:
         plain(listed)
@@ -280,15 +264,14 @@ def led_by(where: str) -> Callable[[Objects], None]:
 
 
 def test_where_the_operator_works_decides_who_notices() -> None:
-    """A leader beside the primary dies with it, and the next looks at once; another waits for the node controller."""
-    beside = predict(settings(snapshot(led_by("k3s-w2"))), WRITE, Failure(NODE_DOWN, "k3s-w2"))
+    """A newly elected leader checks the primary at once; a surviving one waits for the node controller."""
+    colocated = predict(settings(snapshot(led_by("k3s-w2"))), WRITE, Failure(NODE_DOWN, "k3s-w2"))
     elsewhere = predict(settings(snapshot(led_by("k3s-w1"))), WRITE, Failure(NODE_DOWN, "k3s-w2"))
-    assert bounds(beside)[1] < 31
+    assert bounds(colocated)[1] < 31
     assert bounds(elsewhere)[0] > 40
 
 
 def test_commits_that_wait_for_a_replica_wait_until_its_node_counts_as_lost() -> None:
-    """With two instances the other one's node is what a write waits for, whichever of the two is lost."""
     for lost in ("k3s-w1", "k3s-w2"):
         found = predict(settings(snapshot()), WRITE, Failure(NODE_DOWN, lost))
         assert bounds(found)[0] >= 40
@@ -299,10 +282,9 @@ def test_commits_that_wait_for_a_replica_wait_until_its_node_counts_as_lost() ->
 
 
 def test_a_pooler_on_the_lost_node_and_its_way_back_count() -> None:
-    """Through a pooler half of the questions go lost with its node, and it takes PgBouncer's time to come back."""
     pooled = Target("sql-write", database="postgres/main-db", route="pooler")
     found = settings(snapshot(led_by("k3s-w2")))
-    direct, through = (predict(found, each, Failure(NODE_DOWN, "k3s-w2")) for each in (WRITE, pooled))
+    direct, through = (predict(found, target, Failure(NODE_DOWN, "k3s-w2")) for target in (WRITE, pooled))
     assert bounds(through)[0] >= 40
     assert through.seconds > direct.seconds
     tuned = what_if(found, "pooler.login-retry=1s,pooler.connect-timeout=3s,node.grace=10s")
@@ -310,7 +292,6 @@ def test_a_pooler_on_the_lost_node_and_its_way_back_count() -> None:
 
 
 def test_one_server_is_gone_until_it_is_back_and_one_of_three_is_not() -> None:
-    """The API of a single server lasts as long as its node is down; of three, another leader is found in seconds."""
     one = predict(settings(snapshot()), Target("kube-api"), Failure(NODE_DOWN, "k3s-mgr", lasts=60))
     assert one.lasting
     assert one.seconds > 60
@@ -331,14 +312,12 @@ def test_one_server_is_gone_until_it_is_back_and_one_of_three_is_not() -> None:
 
 
 def test_nobody_notices_a_loss_that_takes_the_control_plane_along() -> None:
-    """What was on the only server goes on being asked until it is back: no controller is left to see it."""
     found = predict(settings(snapshot()), Target("dns"), Failure(NODE_DOWN, "k3s-mgr", lasts=90))
     assert found.lasting
     assert (found.seconds > 90, found.share) == (True, 0.333)
 
 
 def test_another_controller_counts_from_its_own_begin() -> None:
-    """Where one of three servers is lost its controller may be the one that worked: that takes a lease longer."""
 
     def three(listed: Objects) -> None:
         listed["nodes"] += [node(f"k3s-s{n}", f"10.0.0.{n}", server=True, etcd=True) for n in (5, 6)]
@@ -349,13 +328,11 @@ def test_another_controller_counts_from_its_own_begin() -> None:
 
 
 def test_names_fail_for_a_third_until_the_node_is_noticed() -> None:
-    """CoreDNS on three nodes loses a third of the questions with one of them."""
     found = predict(settings(snapshot()), Target("dns"), Failure(NODE_DOWN, "k3s-w1"))
     assert (*bounds(found), found.share) == (40, 57, 0.333)
 
 
 def test_the_stand_in_promotes_by_its_own_lease() -> None:
-    """Of the lab's stand-in Patroni's times are predicted, not those of the real operator."""
 
     def stand_in(listed: Objects) -> None:
         listed["deployments.apps"][2]["metadata"] |= {"name": "cnpg-stand-in", "labels": {}}
@@ -372,11 +349,10 @@ def test_the_stand_in_promotes_by_its_own_lease() -> None:
 @pytest.mark.parametrize("kind", ["http", "tcp", "dns", "kube-api", "sql-read", "sql-write"])
 @pytest.mark.parametrize("route", [paths.POOLER, paths.RW, paths.RO, paths.R])
 def test_every_probe_and_failure_has_a_prediction_whose_parts_add_up(kind: str, route: str, failure: str) -> None:
-    """The parts are the verdict's own, are all longer than nothing, and make up the whole."""
     target = Target(kind, workload="docfast/docfast", port=443, database="postgres/main-db", route=route)
-    for where in ("k3s-mgr", "k3s-w1", "k3s-w2"):
-        of = "docfast/docfast" if kind in {"http", "tcp"} else "postgres/main-db"
-        found = predict(settings(snapshot()), target, Failure(failure, where, of if failure == POD_DELETED else ""))
+    for node_name in ("k3s-mgr", "k3s-w1", "k3s-w2"):
+        owner = "docfast/docfast" if kind in {"http", "tcp"} else "postgres/main-db"
+        found = predict(settings(snapshot()), target, Failure(failure, node_name, owner if failure == POD_DELETED else ""))
         assert found.seconds == pytest.approx(sum(spent for _, spent in found.parts))
         assert {name for name, _ in found.parts} <= set(PARTS)
         assert all(spent > 0 for _, spent in found.parts)
@@ -385,12 +361,10 @@ def test_every_probe_and_failure_has_a_prediction_whose_parts_add_up(kind: str, 
 
 
 def asked(kind: str, **options: str) -> Probe:
-    """A probe."""
     return Probe(kind, kind, "", 0.2, 2.0, 15.0, options=options)
 
 
 def test_a_drill_gets_a_prediction_for_each_of_its_probes() -> None:
-    """Probes are led to what answers them: by the Ingress of a host, the service of a database, a server's address."""
     found = settings(snapshot())
     page = asked("http", url="https://docfast.example/health", address="127.0.0.1:8443")
     write = asked("sql-write", cluster="postgres/main-db", service="postgres/main-db-pooler")
@@ -411,8 +385,8 @@ def test_a_drill_gets_a_prediction_for_each_of_its_probes() -> None:
         settle_seconds=300.0,
     )
     assert set(for_drill(found, drill)) == {"http", "sql-write"}
-    asking = paths.Asking(0.2, 5)
-    assert for_drill(found, drill)["http"] == predict(found, PAGE, Failure(NODE_DOWN, "k3s-w1"), asking).as_json()
+    timing = paths.Asking(0.2, 5)
+    assert for_drill(found, drill)["http"] == predict(found, PAGE, Failure(NODE_DOWN, "k3s-w1"), timing).as_json()
     unknown = dataclasses.replace(drill, injections=(Injection("slow-network", "k3s-w1", 5.0, 60.0),))
     assert for_drill(found, unknown) == {}
     deleted = Injection("delete-pod", "docfast/docfast-6f9c-x2", 5.0, 60.0)
@@ -420,9 +394,8 @@ def test_a_drill_gets_a_prediction_for_each_of_its_probes() -> None:
 
 
 def test_what_if_refuses_what_cannot_be() -> None:
-    """Unknown keys, words that are no durations, and checks that Hetzner refuses are said, with what there is."""
     found = settings(snapshot())
-    for wished in (
+    for override in (
         "lb.intervall=3s",
         "lb.interval=soon",
         "lb.interval",
@@ -431,20 +404,18 @@ def test_what_if_refuses_what_cannot_be() -> None:
         "cnpg.lease=3s",
     ):
         with pytest.raises(UsageError):
-            what_if(found, wished)
+            what_if(found, override)
     assert what_if(found, "") == found
 
 
 @pytest.mark.parametrize("key", sorted(set(KEYS) - {"cnpg.lease"}))
 def test_every_key_of_what_if_changes_something(key: str) -> None:
-    """No key is listed that has no effect on a cluster that has all of it, and the change says what it is."""
     changed = what_if(settings(snapshot()), f"{key}=7s")
     assert f"--what-if {key}=7s" in str(changed)
 
 
 def test_the_labs_balancer_is_read_like_any_other() -> None:
-    """A lab has no topology at a provider: its balancer says its targets and checks itself."""
     listed = lab_checks(LabSetting(INGRESS, {"k3s-w1": "10.0.0.3", "k3s-w2": "10.0.0.4"}), "lb")
     found = settings(snapshot(around=lambda project: project["load_balancers"].clear()), listed)
-    assert [each.port for each in found.checks] == [80, 443]
+    assert [check.port for check in found.checks] == [80, 443]
     assert bounds(predict(found, PAGE, Failure(NODE_DOWN, "k3s-w1"))) == (40, 57)

@@ -73,11 +73,11 @@ def test_prediction_covers_what_the_real_operator_did() -> None:
 )
 def test_writes_wait_if_too_few_standbys_survive(spec: dict[str, Any], third: str, expected: str) -> None:
     """Rules and prediction count the standbys that survive a node, not the instances."""
-    seen = cluster(spec, third)
-    prediction = writes(seen, REPLICA_NODE)
+    state = cluster(spec, third)
+    prediction = writes(state, REPLICA_NODE)
     assert (prediction.seconds > 0, prediction.lasting) == (bool(expected), expected == "block")
-    assert writes(seen, REPLICA_NODE, DRAINED).lasting == (expected == "block")
-    assert "".join(rule for rule in ("stall", "block") if found(seen, f"postgres-writes-{rule}")) == expected
+    assert writes(state, REPLICA_NODE, DRAINED).lasting == (expected == "block")
+    assert "".join(rule for rule in ("stall", "block") if found(state, f"postgres-writes-{rule}")) == expected
 
 
 def test_each_choice_has_its_window_and_its_price() -> None:

@@ -1,4 +1,4 @@
-"""Each rule of the audit finds what it is about, and finds nothing in a cluster that keeps all of them."""
+"""Every audit rule reports its violations and stays silent on a compliant cluster."""
 
 from __future__ import annotations
 
@@ -24,64 +24,59 @@ if TYPE_CHECKING:
     from tests.unit.posture_changes import Case
     from tests.unit.posture_cluster import Objects
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 FREE = {
-    "disruption-budget-idle": "what it was to protect is not known",
-    "etcd-fragmented": "it takes room, and nothing fails by it",
-    "network-nearly-full": "it is in the way of a rebuild, whose time is the restore's own",
-    "node-grace-too-short": "how often a healthy node is late, no setting says",
+    "disruption-budget-idle": "the intended workload is unknown",
+    "etcd-fragmented": "wastes space but causes no failure",
+    "network-nearly-full": "affects only a rebuild",
+    "node-grace-too-short": "the rate of late heartbeats is unknown",
     "patches-drifted": "that depends on what the patch was for",
     "patches-refused": "that depends on what the patch was for",
     "prediction-off": "what it costs is in the drill's own verdict",
-    "server-takes-workloads": "how much they take, nobody knows before",
-    "version-skew": "what of it does not work together is not known before",
+    "server-takes-workloads": "the load cannot be predicted",
+    "version-skew": "incompatibilities cannot be predicted",
 }
-"""Rules whose findings cost nothing that can be told, and why."""
+"""Rules whose findings have no quantifiable cost, with the reason."""
 
 
 def found(broken: Snapshot) -> dict[str, list[Finding]]:
-    """The findings by rule; rules without one lack."""
+    """Return the findings by rule id, omitting rules that have none."""
     checked = check(broken, settings(broken))
-    return {each.rule.id: list(each.findings) for each in checked if each.findings}
+    return {result.rule.id: list(result.findings) for result in checked if result.findings}
 
 
 def test_a_cluster_that_keeps_all_rules_has_no_finding() -> None:
-    """Every rule is silent where nothing is wrong, and none because it was not checked."""
     checked = check(hardened(), settings(hardened()))
-    assert [each.rule.id for each in checked if each.findings or each.unchecked] == []
+    assert [result.rule.id for result in checked if result.findings or result.unchecked] == []
     assert len(checked) == len(RULES)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.rule)
 def test_a_rule_finds_what_breaks_it(case: Case) -> None:
-    """It names whom it is about, says what is the matter in a sentence, and how to mend it."""
     broken = case.known(hardened(case.objects, case.project))
     findings = found(broken)[case.rule]
-    assert tuple(each.what for each in findings) == case.named
-    for each in findings:
-        assert each.said
-        assert each.fix.how
-        assert each.seconds is None or each.seconds > 0
-        json.dumps(each.as_json())
+    assert tuple(finding.what for finding in findings) == case.named
+    for finding in findings:
+        assert finding.said
+        assert finding.fix.how
+        assert finding.seconds is None or finding.seconds > 0
+        json.dumps(finding.as_json())
 
 
 def test_every_rule_is_broken_by_a_case() -> None:
-    """No rule is without a test."""
     assert {case.rule for case in CASES} == {rule.id for rule in RULES}
     assert len(RULES) >= 30
 
 
 def test_a_finding_says_what_it_costs() -> None:
-    """Time or data, but for the rules that argue why not."""
     priced = set()
     for case in CASES:
         broken = case.known(hardened(case.objects, case.project))
-        priced |= {case.rule for each in found(broken)[case.rule] if each.seconds or each.data or each.lasting}
+        priced |= {case.rule for finding in found(broken)[case.rule] if finding.seconds or finding.data or finding.lasting}
     assert {rule.id for rule in RULES} - priced == set(FREE)
 
 
 def test_rules_are_well_formed() -> None:
-    """Ids are unique and stable in form, severities are known, and every runbook is a page of this repository."""
     assert len({rule.id for rule in RULES}) == len(RULES)
     for rule in RULES:
         assert re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", rule.id)
@@ -91,34 +86,30 @@ def test_rules_are_well_formed() -> None:
 
 
 def test_a_patch_names_its_object() -> None:
-    """What server-side apply is to take says its version, kind and name."""
     for case in CASES:
-        for each in found(case.known(hardened(case.objects, case.project)))[case.rule]:
-            if each.fix.by == "apply":
-                assert {"apiVersion", "kind", "metadata"} <= set(each.fix.patch)
-                assert each.fix.patch["metadata"]["name"]
-            assert bool(each.fix.patch) == bool(each.fix.by)
+        for finding in found(case.known(hardened(case.objects, case.project)))[case.rule]:
+            if finding.fix.by == "apply":
+                assert {"apiVersion", "kind", "metadata"} <= set(finding.fix.patch)
+                assert finding.fix.patch["metadata"]["name"]
+            assert bool(finding.fix.patch) == bool(finding.fix.by)
 
 
 def test_what_is_not_known_is_not_an_all_clear() -> None:
-    """A rule whose facts could not be found out is listed as unchecked, with the reason, and finds nothing."""
-    blind = replace(hardened(), backups=None, unknown={BACKUPS: "the vault did not answer"})
-    checked = {each.rule.id: each for each in check(blind, settings(blind))}
+    without_backups = replace(hardened(), backups=None, unknown={BACKUPS: "the vault did not answer"})
+    checked = {result.rule.id: result for result in check(without_backups, settings(without_backups))}
     assert checked["no-backup"].unchecked == "the vault did not answer"
     assert not checked["no-backup"].findings
     assert checked["one-server"].unchecked == ""
 
 
 def test_no_finding_holds_the_secret_that_it_is_about() -> None:
-    """A password that stands in a config map does not go on into reports."""
     broken = hardened(put("configmaps", config_map("a", password="correct horse", uri="https://u:battery@host/")))
-    told_of = json.dumps([each.as_json() for each in found(broken)["secret-in-configmap"]])
-    assert "correct horse" not in told_of
-    assert "battery" not in told_of
+    output = json.dumps([finding.as_json() for finding in found(broken)["secret-in-configmap"]])
+    assert "correct horse" not in output
+    assert "battery" not in output
 
 
 def test_references_to_secrets_are_none() -> None:
-    """A variable, a path, or an empty value beside a secret's name gives nothing away."""
     harmless = config_map(
         "a", password="$(PASSWORD)", token="/run/token", secret="", api_key="${KEY}", passphrase="file:x"
     )
@@ -126,17 +117,15 @@ def test_references_to_secrets_are_none() -> None:
 
 
 def test_a_workload_that_nobody_asks_needs_no_readiness() -> None:
-    """Readiness decides whom a Service asks: a workload without a Service, such as an operator, is let be."""
 
-    def unasked(listed: Objects) -> None:
+    def remove_service(listed: Objects) -> None:
         container("docfast", readinessProbe=None)(listed)
-        listed["services"] = [each for each in listed["services"] if each["metadata"]["name"] != "docfast"]
+        listed["services"] = [service for service in listed["services"] if service["metadata"]["name"] != "docfast"]
 
-    assert "no-readiness-probe" not in found(hardened(unasked))
+    assert "no-readiness-probe" not in found(hardened(remove_service))
 
 
 def test_a_vault_that_holds_nothing_is_not_told_to_be_read_back() -> None:
-    """Where there is no backup that alone is said: verifying nothing would mend nothing."""
     empty = kept(verified=None, sources=(Kept("datastore", None, 3600.0, None),))
     ids = found(empty(hardened()))
     assert "no-backup" in ids
@@ -163,25 +152,25 @@ ODD: tuple[Any, ...] = (
 
 
 def places(thing: Any) -> list[tuple[Any, Any]]:
-    """Everywhere in a document: what holds it, and its key or number there."""
+    """Return the container and the key or index of every value in a document."""
     pairs = thing.items() if isinstance(thing, dict) else enumerate(thing) if isinstance(thing, list) else ()
     return [place for key, value in pairs for place in ((thing, key), *places(value))]
 
 
 def test_whatever_stands_where_something_else_should_the_audit_goes_on() -> None:
-    """What comes out of a vault may be of any shape: no rule, and no reader of settings, ends in an error."""
-    spoilt = hardened(put("configmaps", config_map("a", password="correct horse")))
-    everywhere = [place for kind in spoilt.listed.values() for each in kind for place in places(each)]
-    everywhere += places(spoilt.topology["hetzner"])
-    chosen = random.Random(7)  # noqa: S311 - the same ones each time
+    """Objects read from a vault can have any shape."""
+    cluster = hardened(put("configmaps", config_map("a", password="correct horse")))
+    locations = [place for kind in cluster.listed.values() for item in kind for place in places(item)]
+    locations += places(cluster.topology["hetzner"])
+    rng = random.Random(7)  # noqa: S311 - seeded for reproducibility
     for _ in range(200):
-        holder, key = chosen.choice(everywhere)
+        holder, key = rng.choice(locations)
         before = holder[key]
-        holder[key] = chosen.choice(ODD)
+        holder[key] = rng.choice(ODD)
         try:
-            for each in check(spoilt, settings(spoilt)):
-                json.dumps([finding.as_json() for finding in each.findings])
-        except Exception as error:  # noqa: BLE001 - any is one too many
+            for result in check(cluster, settings(cluster)):
+                json.dumps([finding.as_json() for finding in result.findings])
+        except Exception as error:  # noqa: BLE001 - any exception fails the test
             pytest.fail(f"{key} = {holder[key]!r} instead of {before!r}: {error!r}")
         finally:
             holder[key] = before

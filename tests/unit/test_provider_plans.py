@@ -1,4 +1,4 @@
-"""The pure half of the providers: names, labels, what is wanted, and what may be taken instead."""
+"""Provider planning: names, labels, desired resources and fallback server types."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ json_values = st.recursive(
 
 @given(st.sets(hosts | renamed, max_size=12), ids)
 def test_new_names_are_hosts_and_no_two_alike(old: set[str], restore_id: str) -> None:
-    """Whatever the nodes are called, the new names are valid hosts' names, distinct, and always the same."""
     new = naming.new_names(old, restore_id, replace=False)
     assert set(new) == old
     assert len(set(new.values())) == len(old)
@@ -44,7 +43,6 @@ def test_new_names_are_hosts_and_no_two_alike(old: set[str], restore_id: str) ->
 
 
 def test_names_do_not_grow_with_each_restore() -> None:
-    """A node that was restored before loses the earlier restore's ending."""
     first = naming.new_names(["k3s-w1"], "restore-1", replace=False)["k3s-w1"]
     second = naming.new_names([first], "restore-2", replace=False)[first]
     assert first == f"k3s-w1-r{naming.short('restore-1')}"
@@ -53,15 +51,13 @@ def test_names_do_not_grow_with_each_restore() -> None:
 
 @given(hosts, ids)
 def test_what_is_put_aside_has_a_hosts_name(name: str, restore_id: str) -> None:
-    """The name of an old server that was put aside is a valid one, and another than it had."""
-    aside = naming.put_aside(name, restore_id)
-    assert _HOST.fullmatch(aside)
-    assert aside != name
+    new_name = naming.put_aside(name, restore_id)
+    assert _HOST.fullmatch(new_name)
+    assert new_name != name
 
 
 @given(json_values, ids, ids)
 def test_what_was_there_before_comes_back_from_labels(before: Any, first: str, second: str) -> None:
-    """Any JSON goes into labels of the documented form and comes back; others' labels stay, later changes replace."""
     labels = {"cluster": "docfast", naming.MADE_BY: "earlier"}
     marked = naming.changed(first, labels, before)
     assert see_labels(marked) == marked
@@ -74,8 +70,7 @@ def test_what_was_there_before_comes_back_from_labels(before: Any, first: str, s
 
 @pytest.mark.parametrize("restore_id", ["", "A", "a_b", "-a", "a" * 64])
 def test_an_id_that_no_label_takes_is_refused(restore_id: str) -> None:
-    """What everything carries must fit into a label."""
-    with pytest.raises(ValueError, match="no id of a restore"):
+    with pytest.raises(ValueError, match="not a valid restore id"):
         Wanted(restore_id, ())
 
 
@@ -95,38 +90,35 @@ alternatives = st.lists(
 
 
 def server(kind: str = "cax11", location: str = "nbg1") -> WantedServer:
-    """One that is wanted."""
     return WantedServer("new", "old", SERVER, kind, "debian-13", location)
 
 
 @given(st.sampled_from(sorted(CATALOGUE.architectures)), alternatives)
 def test_no_choice_has_another_architecture(kind: str, others: list[Alternative]) -> None:
-    """Either all choices have the architecture of the first, which was asked for, or none is returned."""
     try:
         found = choices(server(kind), others, CATALOGUE)
     except ConfigurationError as error:
         assert "architecture" in error.message  # noqa: PT017 - either outcome is right, for different inputs
         assert any(
-            CATALOGUE.architectures[each.server_type or kind] != CATALOGUE.architectures[kind] for each in others
+            CATALOGUE.architectures[other.server_type or kind] != CATALOGUE.architectures[kind] for other in others
         )
         return
     assert found[0] == Choice(kind, "nbg1")
-    assert {CATALOGUE.architectures[each.server_type] for each in found} == {CATALOGUE.architectures[kind]}
+    assert {CATALOGUE.architectures[choice.server_type] for choice in found} == {CATALOGUE.architectures[kind]}
     assert len(set(found)) == len(found)
 
 
 def test_a_location_outside_the_networks_zones_is_refused() -> None:
-    """A server that could not be in the network is refused before it is made, with the zones that there are."""
     with pytest.raises(ConfigurationError, match="eu-central"):
         choices(server(), [Alternative(location="ash")], CATALOGUE, {"eu-central"})
-    with pytest.raises(ConfigurationError, match="no server type"):
+    with pytest.raises(ConfigurationError, match="unknown server type"):
         choices(server("cax99"), [], CATALOGUE)
-    with pytest.raises(ConfigurationError, match="no location"):
+    with pytest.raises(ConfigurationError, match="unknown location"):
         choices(server(location="nowhere"), [], CATALOGUE)
 
 
 def raw_server(number: int, name: str, **more: Any) -> dict[str, Any]:
-    """A server as a backup knows it."""
+    """Return a server as stored in a backup."""
     return {
         "id": number,
         "name": name,
@@ -141,12 +133,12 @@ def raw_server(number: int, name: str, **more: Any) -> dict[str, Any]:
 
 
 def node(name: str, address: str, **labels: str) -> dict[str, Any]:
-    """A node as a backup knows it."""
+    """Return a node as stored in a backup."""
     return {"name": name, "labels": labels, "addresses": [{"type": "InternalIP", "address": address}]}
 
 
 def document(**hetzner: Any) -> dict[str, Any]:
-    """A topology of one server and one agent, whose servers are called otherwise than the nodes."""
+    """Return a topology with one server and one agent whose Hetzner names differ from the node names."""
     control = {"node-role.kubernetes.io/control-plane": "true"}
     nodes = [node("k3s-w1", "10.0.0.2"), node("k3s-mgr", "10.0.0.1", **control)]
     servers = [raw_server(1, "alpha"), raw_server(2, "beta")]
@@ -154,27 +146,26 @@ def document(**hetzner: Any) -> dict[str, Any]:
 
 
 def of(topology: dict[str, Any], **target: Any) -> Wanted:
-    """What is wanted of it."""
-    settled = Target.model_validate({"provider": "hetzner", **target})
-    return wanted(topology, settled, "restore-1", [], section="clusters.new")
+    """Return the desired resources for restoring a topology to a Hetzner target."""
+    validated = Target.model_validate({"provider": "hetzner", **target})
+    return wanted(topology, validated, "restore-1", [], section="clusters.new")
 
 
 def test_without_a_word_all_nodes_come_back_as_they_were() -> None:
-    """Nothing but the provider in the target: servers first, each with its own server's type, place and labels."""
     found = of(document())
-    assert [(each.was, each.role) for each in found.servers] == [("k3s-mgr", SERVER), ("k3s-w1", AGENT)]
-    assert {each.server_type for each in found.servers} == {"cax11"}
-    assert {each.location for each in found.servers} == {"nbg1"}
-    # Servers that are called otherwise are known by the word of their nodes alone: nobody switches them off for that.
-    assert {(each.name, each.id) for each in found.old} == {("k3s-mgr", None), ("k3s-w1", None)}
-    # A mark of an earlier restore is not taken over.
+    assert [(machine.was, machine.role) for machine in found.servers] == [("k3s-mgr", SERVER), ("k3s-w1", AGENT)]
+    assert {machine.server_type for machine in found.servers} == {"cax11"}
+    assert {machine.location for machine in found.servers} == {"nbg1"}
+    # A server matched only by its node's self-reported address gets no id, so it is never powered off.
+    assert {(machine.name, machine.id) for machine in found.old} == {("k3s-mgr", None), ("k3s-w1", None)}
+    # The label of an earlier restore is not copied.
     assert naming.MADE_BY not in found.servers[0].labels
     assert found.servers[0].labels["cluster"] == "docfast"
 
 
 @pytest.mark.parametrize(("mode", "volumes"), [(ETCD, (7,)), (MANIFESTS, ())])
 def test_only_the_old_objects_go_on_to_use_the_old_volumes(mode: str, volumes: tuple[int, ...]) -> None:
-    """Objects that are applied anew ask for new ones; a rehearsal leaves the living cluster what it has."""
+    """Reapplied objects claim new volumes, and a rehearsal leaves the live cluster's volumes alone."""
     plan = Plan("new", rebuild_plan.steps(reference(mode)), (), mode=mode)
     target = Target.model_validate({"provider": "hetzner", "server_type": "cax11", "image": "x", "location": "nbg1"})
     found = wanted_by(plan, target, {"hetzner": {"volumes": [{"id": 7, "name": "pvc-1"}]}}, "restore-1", [])
@@ -183,23 +174,21 @@ def test_only_the_old_objects_go_on_to_use_the_old_volumes(mode: str, volumes: t
 
 
 def test_what_the_user_says_goes_first() -> None:
-    """Type, location and image of the target are those of all servers."""
     found = of(
         document(), server_type="cax21", location="hel1", image="debian-12", agents=["k3s-w1"], servers=["k3s-mgr"]
     )
-    assert {(each.server_type, each.location, each.image) for each in found.servers} == {("cax21", "hel1", "debian-12")}
+    assert {(machine.server_type, machine.location, machine.image) for machine in found.servers} == {("cax21", "hel1", "debian-12")}
 
 
 def test_a_location_of_before_2025_is_read_too() -> None:
-    """Points that were sealed while a server's location stood in its data centre are as good."""
     old = document()
-    for each in old["hetzner"]["servers"]:
-        each["datacenter"] = {"location": each.pop("location")}
-    assert {each.location for each in of(old).servers} == {"nbg1"}
+    for machine in old["hetzner"]["servers"]:
+        machine["datacenter"] = {"location": machine.pop("location")}
+    assert {machine.location for machine in of(old).servers} == {"nbg1"}
 
 
 def test_servers_without_public_addresses_stay_private() -> None:
-    """A private server gets no public address, and no firewall, which only public ones can have."""
+    """Hetzner firewalls apply to public interfaces only."""
     private = document(
         servers=[raw_server(1, "alpha", public_net={"ipv4": None, "ipv6": None}), raw_server(2, "beta")],
         firewalls=[
@@ -216,7 +205,6 @@ def test_servers_without_public_addresses_stay_private() -> None:
 
 
 def test_a_snapshot_is_called_by_its_number() -> None:
-    """An image without a name is asked for by its number."""
     snapshot = document(servers=[raw_server(1, "alpha", image={"name": None, "id": 77}), raw_server(2, "beta")])
     assert of(snapshot).servers[0].image == "77"
 
@@ -233,14 +221,12 @@ def test_a_snapshot_is_called_by_its_number() -> None:
     ],
 )
 def test_what_is_not_known_is_asked_for(topology: dict[str, Any], target: dict[str, Any], says: str) -> None:
-    """Where neither the backup nor the target says it, the key to add is named."""
     with pytest.raises(ConfigurationError, match=says) as caught:
         of(topology, **target)
     assert caught.value.message.startswith("clusters.new.")
 
 
 def test_a_backup_without_servers_needs_the_target_alone() -> None:
-    """Without a token at backup time the target says all: what is named is adopted, and must be there."""
     found = of(
         {},
         servers=["a"],
@@ -258,9 +244,8 @@ def test_a_backup_without_servers_needs_the_target_alone() -> None:
 
 
 def test_elsewhere_nothing_of_hetzners_is_wanted() -> None:
-    """A cluster from Hetzner, restored onto other hosts, asks there for no network, firewall or load balancer."""
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1", "address": "192.0.2.1"}]})
     found = wanted(document(networks=[{"name": "a"}]), target, "restore-1", [], section="clusters.spare")
     assert (found.network, found.firewalls, found.placement_groups, found.balancer) == (None, (), (), None)
-    assert [each.name for each in found.servers] == ["s1"]
-    assert [each.name for each in found.old] == ["k3s-w1", "k3s-mgr"]
+    assert [machine.name for machine in found.servers] == ["s1"]
+    assert [machine.name for machine in found.old] == ["k3s-w1", "k3s-mgr"]

@@ -1,4 +1,4 @@
-"""What of a cluster's objects comes into a rehearsal of it, and when a rehearsal's namespaces are over."""
+"""Which objects a rehearsal admits, and when its namespaces expire."""
 
 from __future__ import annotations
 
@@ -19,20 +19,19 @@ ADMIT = Quarantine()
 
 
 def obj(api_version: str, kind: str, spec: dict[str, Any] | None = None, **metadata: Any) -> dict[str, Any]:
-    """An object of the namespace ``docfast``."""
-    made = {"apiVersion": api_version, "kind": kind, "metadata": {"name": "it", "namespace": "docfast", **metadata}}
-    return made if spec is None else {**made, "spec": spec}
+    """Return an object in the namespace ``docfast``."""
+    manifest = {"apiVersion": api_version, "kind": kind, "metadata": {"name": "it", "namespace": "docfast", **metadata}}
+    return manifest if spec is None else {**manifest, "spec": spec}
 
 
 CRON_JOB = obj("batch/v1", "CronJob", {"schedule": "0 3 * * *", "jobTemplate": {}})
 
 
 def test_no_cron_job_runs() -> None:
-    """A CronJob comes suspended, and is so still after all that was held is given back."""
     assert ADMIT(CRON_JOB) == obj("batch/v1", "CronJob", {**CRON_JOB["spec"], "suspend": True})
-    held = Held(frozenset({holds.identity(CRON_JOB)}), ADMIT)(CRON_JOB)
-    assert held is not None
-    assert holds.release(held)["spec"]["suspend"] is True
+    suspended = Held(frozenset({holds.identity(CRON_JOB)}), ADMIT)(CRON_JOB)
+    assert suspended is not None
+    assert holds.release(suspended)["spec"]["suspend"] is True
 
 
 @pytest.mark.parametrize(
@@ -46,10 +45,10 @@ def test_no_cron_job_runs() -> None:
         obj("postgresql.cnpg.io/v1", "Backup", {}),
         obj("helm.cattle.io/v1", "HelmChartConfig", {"valuesContent": "a: [unclosed"}),
     ],
-    ids=lambda each: each["kind"],
+    ids=lambda manifest: manifest["kind"],
 )
 def test_what_speaks_for_the_living_cluster_stays_out(stays_out: dict[str, Any]) -> None:
-    """Nothing asks an ACME server, and nothing writes backups; a chart whose values cannot be read might."""
+    """A rehearsal must not contact an ACME server or write backups. An unreadable chart might do either."""
     assert ADMIT(stays_out) is None
 
 
@@ -61,10 +60,10 @@ def test_what_speaks_for_the_living_cluster_stays_out(stays_out: dict[str, Any])
         ({"local": {"path": "/mnt/data"}}, True),
         ({"hostPath": {"path": "/srv/data"}}, True),
     ],
-    ids=lambda each: next(iter(each)) if isinstance(each, dict) else "",
+    ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
 def test_no_volume_of_the_living_cluster_is_attached(spec: dict[str, Any], *, comes: bool) -> None:
-    """A volume that was made by hand leads to the same storage from everywhere, but for one on a node's own disk."""
+    """Unless it is node-local, a static volume refers to the same storage from any cluster."""
     volume = obj("v1", "PersistentVolume", {"capacity": {"storage": "10Gi"}, **spec})
     assert (ADMIT(volume) == volume) is comes
     assert Quarantine(beside=True)(volume) is None
@@ -72,14 +71,13 @@ def test_no_volume_of_the_living_cluster_is_attached(spec: dict[str, Any], *, co
 
 @pytest.mark.parametrize("kind", ["Ingress", "IngressRoute", "HTTPRoute"])
 def test_a_copy_beside_the_living_one_takes_no_users(kind: str) -> None:
-    """In the living cluster nobody else claims an application's name; a cluster of its own has all of it."""
-    leading = obj("networking.k8s.io/v1", kind, {"rules": [{"host": "docfast.example"}]})
-    assert Quarantine(beside=True)(leading) is None
-    assert ADMIT(leading) == leading
+    route = obj("networking.k8s.io/v1", kind, {"rules": [{"host": "docfast.example"}]})
+    assert Quarantine(beside=True)(route) is None
+    assert ADMIT(route) == route
 
 
 def test_a_copy_beside_the_living_one_shares_no_load_balancer() -> None:
-    """Hetzner's cloud controller would give both Services the one that their annotation names."""
+    """Hetzner's cloud controller would attach both Services to the annotated load balancer."""
     balancer = {"load-balancer.hetzner.cloud/name": "k3s-lb"}
     spec = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"app": "it"}}
     ports = [{"port": 80, "nodePort": 30080}]
@@ -100,17 +98,15 @@ def test_a_copy_beside_the_living_one_shares_no_load_balancer() -> None:
         obj("helm.cattle.io/v1", "HelmChartConfig", {"valuesContent": "service:\n  type: LoadBalancer # kept\n"}),
         obj("postgresql.cnpg.io/v1", "Cluster", {"instances": 2}),
     ],
-    ids=lambda each: each["kind"],
+    ids=lambda manifest: manifest["kind"],
 )
 def test_all_else_comes_as_it_was(comes: dict[str, Any]) -> None:
-    """What does none of that is the same in a rehearsal; and nothing that was sealed is changed in place."""
     before = copy.deepcopy(comes)
     assert ADMIT(comes) == before
     assert comes == before
 
 
 def test_a_postgresql_cluster_archives_nowhere() -> None:
-    """The rehearsal's write-ahead log does not get among that of the living cluster."""
     plugin = {"name": "barman-cloud.cloudnative-pg.io", "isWALArchiver": True}
     spec = {"instances": 2, "backup": {"barmanObjectStore": {}}, "plugins": [plugin]}
     assert ADMIT(obj("postgresql.cnpg.io/v1", "Cluster", spec)) == obj(
@@ -119,7 +115,6 @@ def test_a_postgresql_cluster_archives_nowhere() -> None:
 
 
 def test_traefik_has_no_certificate_resolver() -> None:
-    """Neither by its arguments nor by its chart's values, however they are spelt."""
     resolvers = ["--certificatesresolvers.le.acme.email=a@b", "--certificatesResolvers.x"]
     arguments = ["--entrypoints.web.address=:80", *resolvers]
     pods = {"template": {"spec": {"containers": [{"name": "traefik", "args": arguments}]}}}
@@ -141,18 +136,17 @@ def test_traefik_has_no_certificate_resolver() -> None:
 
 
 def pods_of(image: str, *env: dict[str, str]) -> dict[str, Any]:
-    """The spec of a Deployment with one container."""
     return {"template": {"spec": {"containers": [{"name": "it", "image": image, "env": list(env)}]}}}
 
 
 def test_hetzners_cloud_controller_takes_no_load_balancer_from_the_living_cluster() -> None:
-    """It would find that by its name, and make the rehearsal's nodes its targets; nodes are still looked after."""
-    token, wished = {"name": "HCLOUD_TOKEN", "value": "t"}, {"name": "HCLOUD_LOAD_BALANCERS_ENABLED", "value": "true"}
-    pods = pods_of("docker.io/hetznercloud/hcloud-cloud-controller-manager:v1.26.0", token, wished)
+    """The controller would otherwise point the live load balancer at the rehearsal's nodes."""
+    token, enabled = {"name": "HCLOUD_TOKEN", "value": "t"}, {"name": "HCLOUD_LOAD_BALANCERS_ENABLED", "value": "true"}
+    pods = pods_of("docker.io/hetznercloud/hcloud-cloud-controller-manager:v1.26.0", token, enabled)
     admitted = ADMIT(obj("apps/v1", "Deployment", pods))
     assert admitted is not None
     env = admitted["spec"]["template"]["spec"]["containers"][0]["env"]
-    assert {each["name"]: each["value"] for each in env} == {
+    assert {variable["name"]: variable["value"] for variable in env} == {
         "HCLOUD_TOKEN": "t",
         "HCLOUD_LOAD_BALANCERS_ENABLED": "false",
         "HCLOUD_NETWORK_ROUTES_ENABLED": "false",
@@ -161,7 +155,7 @@ def test_hetzners_cloud_controller_takes_no_load_balancer_from_the_living_cluste
 
 
 def test_hetzners_driver_labels_the_volumes_that_it_makes() -> None:
-    """By them the rehearsal's are known when its time is over; a chart would install the driver anew, without them."""
+    """The labels identify expired volumes. A chart would reinstall the driver without them."""
     admit = Quarantine(marks=(("drkit-restore", "first"), ("drkit-expires", "1772366400")))
     pods = pods_of(
         "docker.io/hetznercloud/hcloud-csi-driver:v2.21.0", {"name": "HCLOUD_VOLUME_EXTRA_LABELS", "value": "a=b"}
@@ -176,14 +170,12 @@ def test_hetzners_driver_labels_the_volumes_that_it_makes() -> None:
 
 @pytest.mark.parametrize("program", ["external-dns", "cluster-autoscaler"])
 def test_nothing_changes_names_or_servers_outside(program: str) -> None:
-    """Neither from its own manifests nor from a chart; what only has a similar name comes."""
     assert ADMIT(obj("apps/v1", "Deployment", pods_of(f"registry.k8s.io/x/{program}:v1"))) is None
     assert ADMIT(obj("helm.cattle.io/v1", "HelmChart", {"chart": f"https://a.example/{program}-1.2.3.tgz"})) is None
     assert ADMIT(obj("apps/v1", "Deployment", pods_of(f"{program}.example/web:v1"))) is not None
 
 
 def test_the_vaults_keys_stay_out() -> None:
-    """Secrets that drkit's own jobs use stay out, however they use them; those of others come."""
     volumes = [
         {"name": "a", "secret": {"secretName": "mounted"}},
         {"name": "b", "projected": {"sources": [{"secret": {"name": "projected"}}]}},
@@ -202,7 +194,6 @@ def test_the_vaults_keys_stay_out() -> None:
 
 
 def test_a_namespace_says_whose_it_is_and_when_it_is_over() -> None:
-    """The label of a namespace's name and others stay beside it."""
     marks = labels("restore-1", NOW)
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "copy", "labels": {"team": "a"}}}
     labelled = Labelled(marks, ADMIT)(namespace)
@@ -212,20 +203,18 @@ def test_a_namespace_says_whose_it_is_and_when_it_is_over() -> None:
 
 
 def test_only_what_has_outlived_its_time_is_over() -> None:
-    """At its time and after, never before; what another hand has labelled, or is going already, is left alone."""
     ages = {"over": -1, "now": 0, "not-yet": 1}
-    there = [
+    namespaces = [
         {"metadata": {"name": name, "labels": labels("r", NOW + timedelta(seconds=age))}} for name, age in ages.items()
     ]
-    strange: list[dict[str, str]] = [{}, {EXPIRES: "0"}, {RESTORE: "r"}, {RESTORE: "r", EXPIRES: "-1"}]
-    strange += [{RESTORE: "r", EXPIRES: each} for each in ("", "soon", "²", "1e3")]
-    there += [{"metadata": {"name": "strange", "labels": each}} for each in strange]
-    there += [{"metadata": {"name": "bare"}}]
-    there += [{"metadata": {"name": "going", "labels": labels("r", NOW), "deletionTimestamp": "2026-03-01T12:00:00Z"}}]
-    assert [each["metadata"]["name"] for each in outlived(there, NOW)] == ["over", "now"]
+    malformed: list[dict[str, str]] = [{}, {EXPIRES: "0"}, {RESTORE: "r"}, {RESTORE: "r", EXPIRES: "-1"}]
+    malformed += [{RESTORE: "r", EXPIRES: value} for value in ("", "soon", "²", "1e3")]
+    namespaces += [{"metadata": {"name": "strange", "labels": value}} for value in malformed]
+    namespaces += [{"metadata": {"name": "bare"}}]
+    namespaces += [{"metadata": {"name": "going", "labels": labels("r", NOW), "deletionTimestamp": "2026-03-01T12:00:00Z"}}]
+    assert [namespace["metadata"]["name"] for namespace in outlived(namespaces, NOW)] == ["over", "now"]
 
 
 def test_a_step_says_whether_it_is_of_a_rehearsal() -> None:
-    """Without the time of its end it is none."""
     assert expiry({"expires": "2026-03-01T12:00:00Z"}) == NOW
     assert expiry({}) is None

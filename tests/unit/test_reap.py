@@ -1,4 +1,4 @@
-"""What this machine knows of rehearsals whose time is over."""
+"""Removal of expired rehearsals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.builders import NOON
 
 
 def test_a_rehearsal_that_cannot_be_removed_is_a_failure_whatever_its_target_is_called() -> None:
-    """Journals are kept under a target's name in safe characters, and are found there again."""
+    """Journals are stored under a slug of the target's name."""
     target = "spare.example, Nürnberg"
     step = Step("server k3s-1", MAKE, "make it", (), {"expires": to_text(NOON)})
     journal.begin(slug(target), "20260301t110000z-abc123", Plan(target, (step,), ()).as_json())

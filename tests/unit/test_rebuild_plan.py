@@ -1,4 +1,4 @@
-"""The plan of a cluster's rebuild: what must come before what, in both modes and for parts."""
+"""Step order of a cluster restore, in both modes and for partial restores."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ FILES = Archive("server-files/k3s-mgr", 5000)
 
 
 def _cluster(name: str, *databases: str) -> PostgresCluster:
-    filled = tuple(Database(each, Archive(f"database/{name}/{each}", 1000)) for each in databases)
+    filled = tuple(Database(database, Archive(f"database/{name}/{database}", 1000)) for database in databases)
     return PostgresCluster(name, filled, Archive(f"globals/{name}", 10))
 
 
 def reference(mode: str = ETCD) -> Wanted:
-    """The reference cluster: one server, two agents, two databases in one CloudNativePG cluster."""
+    """Return the reference cluster: one server, two agents, one CloudNativePG cluster with two databases."""
     return Wanted(
         target="new-cluster",
         mode=mode,
@@ -58,7 +58,7 @@ def reference(mode: str = ETCD) -> Wanted:
 
 @st.composite
 def wishes(draw: st.DrawFn) -> Wanted:
-    """Anything that can be wanted."""
+    """Generate any valid restore specification."""
     mode = draw(st.sampled_from([ETCD, MANIFESTS, PARTS]))
     names = draw(st.lists(st.sampled_from([f"n{number}" for number in range(8)]), min_size=1, unique=True))
     count = draw(st.integers(1, len(names)))
@@ -69,7 +69,7 @@ def wishes(draw: st.DrawFn) -> Wanted:
             st.lists(st.sampled_from(["docfast", "x/y", "postgres"]), unique=True),
         )
     )
-    own = draw(st.lists(st.sampled_from(["billing", "crm"]), unique=True))
+    dsn_databases = draw(st.lists(st.sampled_from(["billing", "crm"]), unique=True))
     manifests = Archive("manifests", 7)
     return Wanted(
         target="new-cluster",
@@ -81,8 +81,8 @@ def wishes(draw: st.DrawFn) -> Wanted:
         manifests=manifests if mode == MANIFESTS else draw(st.sampled_from([None, manifests])),
         parts=("docfast/Deployment/web",) if mode == PARTS else (),
         clusters=tuple(_cluster(name, *databases) for name, databases in clusters.items()),
-        databases=tuple(Database(name, Archive(f"database/{name}", 3)) for name in own),
-        dsn_roles=("globals/billing",) if own else (),
+        databases=tuple(Database(name, Archive(f"database/{name}", 3)) for name in dsn_databases),
+        dsn_roles=("globals/billing",) if dsn_databases else (),
         volumes=()
         if mode == PARTS
         else tuple(
@@ -99,7 +99,7 @@ def wishes(draw: st.DrawFn) -> Wanted:
 
 
 def before(steps: tuple[Step, ...]) -> dict[str, set[str]]:
-    """For each step all that has been done when it is begun."""
+    """Return the transitive dependencies of each step."""
     found: dict[str, set[str]] = {}
     for step in ordered(steps):
         found[step.id] = set(step.needs).union(*(found[need] for need in step.needs))
@@ -107,13 +107,12 @@ def before(steps: tuple[Step, ...]) -> dict[str, set[str]]:
 
 
 def of(steps: tuple[Step, ...], action: str) -> list[str]:
-    """The ids of the steps with this action, in the plan's order."""
+    """Return the ids of the steps with this action, in plan order."""
     return [step.id for step in steps if step.action == action]
 
 
 @given(wishes())
 def test_the_same_wish_makes_the_same_plan(wanted: Wanted) -> None:
-    """Steps are a function of what is wanted, and can be carried out in the order in which they are read."""
     steps = rebuild_plan.steps(wanted)
     assert steps == rebuild_plan.steps(wanted)
     Plan("new-cluster", steps, ())
@@ -126,11 +125,10 @@ def test_the_same_wish_makes_the_same_plan(wanted: Wanted) -> None:
 
 @given(wishes())
 def test_nothing_wakes_before_every_proof(wanted: Wanted) -> None:
-    """Applications are released after every database is proven and named, and after the old cluster is known dead."""
     steps = rebuild_plan.steps(wanted)
     done = before(steps)
     for released in of(steps, rebuild_plan.RELEASE):
-        data = {step.id for step in steps if step.action.rpartition("-")[2] in {"prove", "publish", "settings"}}
+        data = {step.id for step in steps if step.action.removeprefix("pod-") in {"verify", "rename-database", "settings"}}
         assert data <= done[released]
         assert set(of(steps, rebuild_plan.FENCE)) <= done[released]
         assert set(of(steps, rebuild_plan.POSTGRES)) <= done[released]
@@ -141,7 +139,6 @@ def test_nothing_wakes_before_every_proof(wanted: Wanted) -> None:
 
 @given(wishes())
 def test_names_are_changed_last(wanted: Wanted) -> None:
-    """DNS records are changed after all else is done, health through the load balancer included."""
     steps = rebuild_plan.steps(wanted)
     for last in of(steps, rebuild_plan.DNS):
         assert before(steps)[last] == {step.id for step in steps} - {last}
@@ -149,19 +146,18 @@ def test_names_are_changed_last(wanted: Wanted) -> None:
 
 @given(wishes())
 def test_k3s_starts_on_a_machine_that_is_ready_for_it(wanted: Wanted) -> None:
-    """A machine is there, marked, has k3s and its files, before anything is started or joined on it."""
     steps = rebuild_plan.steps(wanted)
     done = before(steps)
     for _, machine in wanted.machines:
-        wakes = [
+        starts = [
             step.id
             for step in steps
             if step.action in {"datastore", "start", "join"} and step.details["name"] == machine.name
         ]
-        assert wakes
-        for step in wakes:
+        assert starts
+        for step in starts:
             assert {f"{action} {machine.name}" for action in ("server", "mark", "k3s", "files")} <= done[step]
-        # k3s's installer writes a unit and an environment of its own: what was told to the old node stands there too.
+        # The k3s installer overwrites the unit and environment files, which hold the old node's settings.
         assert f"k3s {machine.name}" in done[f"files {machine.name}"]
     if wanted.provider == "ssh":
         assert not of(steps, rebuild_plan.NETWORK)
@@ -169,12 +165,12 @@ def test_k3s_starts_on_a_machine_that_is_ready_for_it(wanted: Wanted) -> None:
 
 @given(wishes())
 def test_members_of_an_etcd_join_one_after_another(wanted: Wanted) -> None:
-    """Two servers never join an etcd at a time; agents wait for all servers and for nothing of each other."""
+    """Agents wait for all servers, but not for each other."""
     steps = rebuild_plan.steps(wanted)
     done = before(steps)
     joins = of(steps, rebuild_plan.JOIN)
-    servers = [f"join {each.name}" for each in wanted.servers[1:]]
-    agents = [f"join {each.name}" for each in wanted.agents]
+    servers = [f"join {machine.name}" for machine in wanted.servers[1:]]
+    agents = [f"join {machine.name}" for machine in wanted.agents]
     assert joins == servers + agents
     with_etcd = wanted.datastore is None or wanted.datastore.kind is Kind.EMBEDDED_ETCD
     for earlier, later in pairwise(servers):
@@ -186,40 +182,36 @@ def test_members_of_an_etcd_join_one_after_another(wanted: Wanted) -> None:
 
 @given(wishes())
 def test_a_database_waits_for_its_primary_alone(wanted: Wanted) -> None:
-    """What is in a pod comes after its cluster's primary; what has a connection string waits for no machine."""
     steps = rebuild_plan.steps(wanted)
     done = before(steps)
     for step in steps:
         if step.action.startswith(rebuild_plan.IN_POD):
-            primary = f"postgres {step.details['cluster']}" if wanted.mode != PARTS else "reach"
+            primary = f"postgres {step.details['cluster']}" if wanted.mode != PARTS else "check-api"
             assert primary in done[step.id]
         elif step.action == "create":
-            assert not {each for each in done[step.id] if each.startswith(("server", "start", "postgres"))}
+            assert not {step_id for step_id in done[step.id] if step_id.startswith(("server", "start", "postgres"))}
 
 
 @given(wishes())
 def test_what_takes_over_a_name_waits_until_it_is_free(wanted: Wanted) -> None:
-    """With --replace the old cluster is fenced before anything is made; otherwise only before anything wakes."""
     steps = rebuild_plan.steps(wanted)
     done = before(steps)
     fences = of(steps, rebuild_plan.FENCE)
-    made = of(steps, rebuild_plan.MAKE)
-    assert all((set(fences) <= done[step]) is bool(wanted.replace) for step in made) or not made
+    creations = of(steps, rebuild_plan.MAKE)
+    assert all((set(fences) <= done[step]) is bool(wanted.replace) for step in creations) or not creations
     assert all(step.details["vouched"] is wanted.old_is_dead for step in steps if step.id in fences)
 
 
 def test_who_vouched_once_need_not_again() -> None:
-    """A restore that is resumed believes what was said when it was begun; what it has seen may have changed since."""
-    vouched, looking = (
-        from_json(Plan("new-cluster", rebuild_plan.steps(replace(reference(), old_is_dead=said)), ()).as_json())
-        for said in (True, False)
+    confirmed, unconfirmed = (
+        from_json(Plan("new-cluster", rebuild_plan.steps(replace(reference(), old_is_dead=flag)), ()).as_json())
+        for flag in (True, False)
     )
-    assert is_vouched(vouched)
-    assert not is_vouched(looking)
+    assert is_vouched(confirmed)
+    assert not is_vouched(unconfirmed)
 
 
 def test_the_reference_cluster_with_its_old_identity() -> None:
-    """The steps of mode etcd as people read them."""
     assert [step.id for step in rebuild_plan.steps(reference())] == [
         "network",
         *(
@@ -228,8 +220,8 @@ def test_the_reference_cluster_with_its_old_identity() -> None:
             for name in ("k3s-mgr", "k3s-w1", "k3s-w2")
         ),
         "datastore k3s-mgr",
-        "wake k3s-mgr",
-        "scrub",
+        "first-start k3s-mgr",
+        "remove-stale-objects",
         "start k3s-mgr",
         "join k3s-w1",
         "join k3s-w2",
@@ -239,11 +231,11 @@ def test_the_reference_cluster_with_its_old_identity() -> None:
         *(
             f"{action} postgres/main-db/{name}"
             for name in ("docfast", "docfast_staging")
-            for action in ("create", "load", "analyze", "prove", "publish", "settings")
+            for action in ("create", "load", "analyze", "verify", "rename-database", "settings")
         ),
         "owners",
         "fence",
-        "release",
+        "resume-workloads",
         "objects",
         "balancer",
         "health",
@@ -252,10 +244,9 @@ def test_the_reference_cluster_with_its_old_identity() -> None:
 
 
 def test_the_reference_cluster_with_a_fresh_identity() -> None:
-    """Mode manifests starts an empty cluster and applies the objects, held, before any database is made."""
     steps = rebuild_plan.steps(reference(MANIFESTS))
     ids = [step.id for step in steps]
-    assert not {"datastore k3s-mgr", "wake k3s-mgr", "scrub"} & set(ids)
+    assert not {"datastore k3s-mgr", "first-start k3s-mgr", "remove-stale-objects"} & set(ids)
     done = before(steps)
     assert "labels" in done["objects apply"]
     assert "objects apply" in done["postgres postgres/main-db"]
@@ -266,38 +257,35 @@ def test_the_reference_cluster_with_a_fresh_identity() -> None:
 def test_owners_are_restored_between_load_and_release(mode: str) -> None:
     """Operator 1.25 writes into every database once it owns the pooler's Secret; released poolers need that done."""
     done = before(rebuild_plan.steps(reference(mode)))
-    assert {"publish postgres/main-db/docfast", "publish postgres/main-db/docfast_staging"} <= done["owners"]
-    assert "owners" in done["release"]
+    assert {"rename-database postgres/main-db/docfast", "rename-database postgres/main-db/docfast_staging"} <= done["owners"]
+    assert "owners" in done["resume-workloads"]
 
 
 def test_parts_touch_no_machine() -> None:
-    """Parts go into a cluster that is there: no machine, no DNS, no database's cluster is made."""
-    wanted = Wanted(
+    spec = Wanted(
         target="new-cluster",
         mode=PARTS,
         manifests=Archive("manifests"),
         parts=("docfast/Deployment/web",),
         clusters=(_cluster("postgres/main-db", "docfast"),),
     )
-    ids = [step.id for step in rebuild_plan.steps(wanted)]
-    assert ids[:3] == ["reach", "objects apply", "roles postgres/main-db"]
-    assert not [each for each in ids if each.startswith(("server", "postgres", "release", "dns", "fence"))]
+    ids = [step.id for step in rebuild_plan.steps(spec)]
+    assert ids[:3] == ["check-api", "objects apply", "roles postgres/main-db"]
+    assert not [step_id for step_id in ids if step_id.startswith(("server", "postgres", "resume-workloads", "dns", "fence"))]
 
 
 def test_mode_etcd_has_a_datastore() -> None:
-    """A wish that contradicts itself is no plan."""
     with pytest.raises(ValueError, match="without a datastore"):
         rebuild_plan.steps(Wanted("x", ETCD, servers=(Machine("a"),)))
 
 
 def test_a_rehearsal_fences_nobody_and_says_when_it_is_over() -> None:
-    """The living cluster is not looked for; whoever makes, applies, wakes or compares knows that it is a rehearsal."""
-    over = "2026-03-02T12:00:00Z"
-    wanted = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, expires=over)
-    steps = rebuild_plan.steps(wanted)
+    expires = "2026-03-02T12:00:00Z"
+    spec = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, expires=expires)
+    steps = rebuild_plan.steps(spec)
     assert rebuild_plan.FENCE not in {step.action for step in steps}
-    told = {step.action for step in steps if step.details.get("expires") == over}
-    assert told == {
+    with_expiry = {step.action for step in steps if step.details.get("expires") == expires}
+    assert with_expiry == {
         *(rebuild_plan.MAKE, rebuild_plan.APPLY, rebuild_plan.POSTGRES, rebuild_plan.RELEASE, rebuild_plan.OBJECTS)
     }
     assert all("expires" not in step.details for step in rebuild_plan.steps(reference(MANIFESTS)))

@@ -1,4 +1,4 @@
-"""Which of several restores to one target is meant."""
+"""Choosing among several previous restores to the same target."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from drkit.restore.engine.journal import DESTROYED, DONE, FINISHED, REMOVED, STA
 
 
 def begun(name: str, *words: str, builds: bool = True, expires: str = "") -> tuple[Journal, History]:
-    """A restore, with the words of its journal: of its first step, and then of itself."""
+    """Return a restore whose journal has these statuses, first of its step and then of the restore."""
     details = {"expires": expires} if expires else {}
     steps = [{"id": "server a" if builds else "load a", "action": "server" if builds else "load", "details": details}]
     records: list[dict[str, Any]] = [
-        {"step": steps[0]["id"], "status": word} if word in {STARTED, DONE} else {"status": word} for word in words
+        {"step": steps[0]["id"], "status": status} if status in {STARTED, DONE} else {"status": status} for status in words
     ]
     return Journal(Path(f"{name}.jsonl")), History({"steps": steps, "draws_on": []}, tuple(records))
 
 
 def name(found: tuple[Journal, History] | None) -> str:
-    """Of the one that is meant."""
+    """Return the id of the selected restore, or an empty string."""
     return "" if found is None else found[0].restore
 
 
@@ -57,7 +57,7 @@ REHEARSED = begun("rehearsed", DONE, FINISHED, REMOVED, expires="2026-03-01T12:0
 def test_which_is_meant(
     newest_first: list[tuple[Journal, History]], resumed: str, removed: str, in_the_way: str
 ) -> None:
-    """A small restore hides no half cluster, and saying `--destroy` twice never means one that is whole."""
+    """A database restore hides no unfinished cluster, and a repeated ``--destroy`` spares a complete one."""
     assert name(earlier.interrupted(newest_first)) == resumed
     assert name(earlier.to_remove(newest_first)) == removed
     assert name(earlier.in_the_way(newest_first)) == in_the_way

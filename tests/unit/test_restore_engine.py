@@ -1,4 +1,4 @@
-"""The engine: plans are checked, steps run side by side and in order, and what was cut short goes on."""
+"""The restore engine: plan validation, concurrent steps, retries and resuming."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.usefixtures("own_programs")
 
 _SECONDS = 20.0
-"""A bound for what must happen at once: reached only where the test fails."""
+"""Seconds to wait for something that should happen at once; only a failing test reaches this limit."""
 
 
 def _step(name: str, *needs: str, **details: Any) -> Step:
@@ -62,10 +62,10 @@ def _plan(*steps: Step) -> Plan:
 
 
 class _Work:
-    """Functions by the names of actions; says whether it was asked to begin."""
+    """A fake restore that provides the given actions, or fails its preflight with ``refuse``."""
 
     def __init__(self, actions: Mapping[str, Action | Run], refuse: DrkitError | None = None) -> None:
-        self.actions = {name: each if isinstance(each, Action) else Action(each) for name, each in actions.items()}
+        self.actions = {name: action if isinstance(action, Action) else Action(action) for name, action in actions.items()}
         self.refuse = refuse
 
     @contextmanager
@@ -94,13 +94,12 @@ def _history() -> journal.History:
     ("steps", "says"),
     [
         ([_step("a"), _step("a")], "the same id: a"),
-        ([_step("a", "b")], "not there: b"),
-        ([_step("a", "b"), _step("b", "a"), _step("c")], "need each other: a, b"),
-        ([_step("a", "a")], "need each other: a"),
+        ([_step("a", "b")], "unknown dependencies: b"),
+        ([_step("a", "b"), _step("b", "a"), _step("c")], "dependency cycle: a, b"),
+        ([_step("a", "a")], "dependency cycle: a"),
     ],
 )
 def test_a_plan_that_cannot_be_carried_out_is_none(steps: list[Step], says: str) -> None:
-    """Doubled ids, needs that are not there and circles are found where the plan is made."""
     with pytest.raises(ValueError, match=says):
         _plan(*steps)
 
@@ -117,7 +116,6 @@ def _plans(draw: st.DrawFn) -> tuple[Step, ...]:
 
 @given(_plans())
 def test_whatever_the_plan_every_step_runs_once_after_its_needs(steps: tuple[Step, ...]) -> None:
-    """Each step is called exactly once, and not before all that it needs have ended."""
     lock = threading.Lock()
     ended: list[str] = []
 
@@ -135,43 +133,38 @@ def test_whatever_the_plan_every_step_runs_once_after_its_needs(steps: tuple[Ste
 
 @given(_plans())
 def test_a_plan_comes_back_out_of_a_journal(steps: tuple[Step, ...]) -> None:
-    """A restore is resumed with the plan that it was begun with."""
-    made = _plan(*steps)
-    assert plans.from_json(json.loads(json.dumps(made.as_json()))) == made
+    plan = _plan(*steps)
+    assert plans.from_json(json.loads(json.dumps(plan.as_json()))) == plan
 
 
 @pytest.mark.parametrize("document", [{}, {"target": "x", "steps": [{"id": "a", "database": "b", "needs": []}]}])
 def test_a_journal_of_another_version_is_refused(document: dict[str, Any]) -> None:
-    """What the journal's plan does not say as this version does is said so, and not guessed at."""
     with pytest.raises(PreflightFailed, match="another version"):
         plans.from_json(document)
 
 
 def test_steps_that_do_not_need_each_other_run_side_by_side() -> None:
-    """Two steps that wait for each other both end."""
-    meeting = threading.Barrier(2)
+    barrier = threading.Barrier(2)
 
     def meet(_: Call) -> None:
-        meeting.wait(_SECONDS)
+        barrier.wait(_SECONDS)
 
     assert len(_run(_plan(_step("meet a"), _step("meet b")), {"meet": meet}).steps) == 2
 
 
 def test_a_group_is_bounded_and_the_first_of_the_plan_comes_first() -> None:
-    """Of a bounded group only so many are started, in the plan's order; others are not held up by it."""
     groups = {"load": Group("databases", 2)}
     steps = [_step("load a"), _step("load b"), _step("load c"), _step("boot d"), _step("boot e", "boot d")]
 
-    def now(done: set[str], begun: set[str]) -> list[str]:
+    def next_steps(done: set[str], begun: set[str]) -> list[str]:
         return [step.id for step in startable(steps, done, begun, groups)]
 
-    assert now(set(), set()) == ["load a", "load b", "boot d"]
-    assert now({"load a"}, {"load b"}) == ["load c", "boot d"]
-    assert now({"boot d"}, {"load a", "load b"}) == ["boot e"]
+    assert next_steps(set(), set()) == ["load a", "load b", "boot d"]
+    assert next_steps({"load a"}, {"load b"}) == ["load c", "boot d"]
+    assert next_steps({"boot d"}, {"load a", "load b"}) == ["boot e"]
 
 
 def test_results_are_handed_on() -> None:
-    """What a step leaves is there for those that come after it, in the same attempt and in a resumed one."""
     seen: list[Mapping[str, Any]] = []
     broken = [True]
 
@@ -180,15 +173,15 @@ def test_results_are_handed_on() -> None:
         if broken.pop() if broken else False:
             raise RestoreFailed("not yet")
 
-    made = _plan(_step("first"), _step("second", "first"))
+    plan = _plan(_step("first"), _step("second", "first"))
     with pytest.raises(RestoreFailed):
-        _run(made, {"first": lambda _: {"address": "192.0.2.1"}, "second": second})
-    _run(made, {"first": _never, "second": second}, resume=True)
+        _run(plan, {"first": lambda _: {"address": "192.0.2.1"}, "second": second})
+    _run(plan, {"first": _never, "second": second}, resume=True)
     assert seen == [{"address": "192.0.2.1"}] * 2
 
 
 class _Listener(PlainReporter):
-    """Lets a test wait until something was warned of."""
+    """A reporter that lets a test wait for a warning."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -200,7 +193,6 @@ class _Listener(PlainReporter):
 
 
 def test_when_a_step_fails_the_others_end_and_none_is_started(capsys: pytest.CaptureFixture[str]) -> None:
-    """What runs is let end and counts as done; the failure is said at once; the error tells how to go on."""
     listener = _Listener()
     ended: list[str] = []
 
@@ -211,23 +203,22 @@ def test_when_a_step_fails_the_others_end_and_none_is_started(capsys: pytest.Cap
         assert listener.warned.wait(_SECONDS)
         ended.append(call.step.id)
 
-    made = _plan(_step("fail"), _step("work a"), _step("work b", "work a"), _step("work c", "fail"))
+    plan = _plan(_step("fail"), _step("work a"), _step("work b", "work a"), _step("work c", "fail"))
     actions = _Work({"fail": fail, "work": work})
     with pytest.raises(VerificationFailed, match="fail: not the same") as raised:
-        execute(made, actions, None, SystemClock(), listener, keep)
+        execute(plan, actions, None, SystemClock(), listener, keep)
     assert ended == ["work a"]
-    assert "fail: not the same; nothing new is started, and what runs is let end: work a" in capsys.readouterr().err
+    assert "fail: not the same; waiting for the running steps to finish: work a" in capsys.readouterr().err
     assert "look at it" in raised.value.hint
     assert "drkit restore --to spare --resume" in raised.value.hint
     assert _history().steps == {"fail": "failed", "work a": "done"}
 
 
 def test_all_that_failed_is_told_together() -> None:
-    """Two steps that fail at once are both named, whatever their errors carry beside a message."""
-    meeting = threading.Barrier(2)
+    barrier = threading.Barrier(2)
 
     def refused(_: Call) -> None:
-        meeting.wait(_SECONDS)
+        barrier.wait(_SECONDS)
         raise KubeRefused(409, "a conflict", "change it")
 
     with pytest.raises(KubeRefused) as raised:
@@ -237,7 +228,6 @@ def test_all_that_failed_is_told_together() -> None:
 
 
 def test_what_nobody_foresaw_ends_the_restore_too() -> None:
-    """An error that is no one of drkit's own is not swallowed, and the journal can be resumed."""
     with pytest.raises(ZeroDivisionError):
         _run(_plan(_step("divide")), {"divide": lambda _: {"never": 1 // 0}})
     assert _history().steps == {"divide": "failed"}
@@ -245,7 +235,6 @@ def test_what_nobody_foresaw_ends_the_restore_too() -> None:
 
 
 def test_a_resumed_restore_skips_what_is_done_and_tells_what_was_begun() -> None:
-    """Steps that are done are not called again; those that were begun are, and are told so."""
     calls: list[tuple[str, bool]] = []
 
     def work(call: Call) -> None:
@@ -253,10 +242,10 @@ def test_a_resumed_restore_skips_what_is_done_and_tells_what_was_begun() -> None
         if call.step.id == "work b" and not call.begun_before:
             raise RestoreFailed("cut")
 
-    made = _plan(_step("work a"), _step("work b", "work a"), _step("work c", "work b"))
+    plan = _plan(_step("work a"), _step("work b", "work a"), _step("work c", "work b"))
     with pytest.raises(RestoreFailed):
-        _run(made, {"work": work})
-    report = _run(made, {"work": work}, resume=True)
+        _run(plan, {"work": work})
+    report = _run(plan, {"work": work}, resume=True)
     assert calls == [("work a", False), ("work b", False), ("work b", True), ("work c", False)]
     assert [attempt.status for attempt in report.attempts] == ["failed", "finished"]
     assert [(run.id, run.attempt, run.error) for run in report.cut_short] == [("work b", 1, "cut")]
@@ -264,16 +253,15 @@ def test_a_resumed_restore_skips_what_is_done_and_tells_what_was_begun() -> None
 
 
 def test_a_restore_can_be_killed_after_any_line_of_its_journal() -> None:
-    """Wherever the journal ends, torn line or not, the resumed restore ends with every step done and in order."""
-    made = _plan(_step("do a"), _step("do b"), _step("do c", "do a", "do b"), _step("do d", "do c"))
-    _run(made, {"do": lambda _: {"left": 1}})
+    plan = _plan(_step("do a"), _step("do b"), _step("do c", "do a", "do b"), _step("do d", "do c"))
+    _run(plan, {"do": lambda _: {"left": 1}})
     newest = journal.newest("spare")
     assert newest is not None
     lines = newest.path.read_bytes().splitlines(keepends=True)[:-1]
     for count in range(1, len(lines) + 1):
         for torn in (b"", b'{"step": "do a", "sta'):
             newest.path.write_bytes(b"".join(lines[:count]) + torn)
-            before = {step for step, word in _history().steps.items() if word == "done"}
+            before = {step for step, status in _history().steps.items() if status == "done"}
             called: list[str] = []
 
             def do(call: Call, called: list[str] = called) -> dict[str, int]:
@@ -281,42 +269,38 @@ def test_a_restore_can_be_killed_after_any_line_of_its_journal() -> None:
                 called.append(call.step.id)
                 return {"left": 1}
 
-            report = _run(made, {"do": do}, resume=True)
-            assert set(called) == {step.id for step in made.steps} - before
-            assert {run.id for run in report.steps} == {step.id for step in made.steps}
+            report = _run(plan, {"do": do}, resume=True)
+            assert set(called) == {step.id for step in plan.steps} - before
+            assert {run.id for run in report.steps} == {step.id for step in plan.steps}
 
 
 def test_a_finished_restore_is_not_resumed() -> None:
-    """Whoever waits for the target and then finds the restore finished does not do it again."""
     _run(_plan(_step("a")), {"a": lambda _: None})
-    with pytest.raises(PreflightFailed, match="finished meanwhile"):
+    with pytest.raises(PreflightFailed, match="already finished"):
         _run(_plan(_step("a")), {"a": _never}, resume=True)
 
 
 def test_two_restores_to_one_target_do_not_meet() -> None:
-    """While one restore is at work, another one to the same target is refused and touches nothing; a drill can tell."""
     refused: list[str] = []
 
     def work(_: Call) -> None:
-        (told,) = at_work(["elsewhere", "spare"])
-        assert told.startswith("target spare, by process")
+        (holder,) = at_work(["elsewhere", "spare"])
+        assert holder.startswith("target spare, by process")
         with pytest.raises(TargetNotEmpty, match="is being restored by process") as raised:
             _run(_plan(_step("fail")), {"fail": _never})
         refused.append(raised.value.hint)
 
     _run(_plan(_step("work")), {"work": work})
-    assert refused == ["wait for it to end"]
+    assert refused == ["wait for it to finish"]
 
 
 def test_an_action_that_nobody_wrote_is_said_before_anything_is_touched() -> None:
-    """A plan with a step that cannot be carried out is refused whole, and leaves no journal."""
-    with pytest.raises(PreflightFailed, match="cannot carry them out yet: fly"):
+    with pytest.raises(PreflightFailed, match="cannot execute these planned steps: fly"):
         _run(_plan(_step("walk"), _step("fly")), {"walk": _never})
     assert journal.newest("spare") is None
 
 
 def test_a_preflight_that_fails_leaves_no_journal() -> None:
-    """Nothing was begun, so there is nothing to resume."""
     work = _Work({}, TargetNotEmpty("alive"))
     with pytest.raises(TargetNotEmpty):
         execute(_plan(_step("a")), work, None, SystemClock(), PlainReporter(), keep)
@@ -324,7 +308,6 @@ def test_a_preflight_that_fails_leaves_no_journal() -> None:
 
 
 def test_a_signal_ends_what_runs_and_can_be_resumed() -> None:
-    """Programs that steps started are ended, their steps are called again by --resume, and nothing else is started."""
     started = threading.Event()
 
     def sleep(call: Call) -> None:
@@ -337,18 +320,17 @@ def test_a_signal_ends_what_runs_and_can_be_resumed() -> None:
         assert started.wait(_SECONDS)
         process.note_interrupt()
 
-    made = _plan(_step("sleep"), _step("interrupt"), _step("after", "sleep"))
+    plan = _plan(_step("sleep"), _step("interrupt"), _step("after", "sleep"))
     with pytest.raises(Interrupted) as raised:
-        _run(made, {"sleep": sleep, "interrupt": interrupt, "after": _never})
+        _run(plan, {"sleep": sleep, "interrupt": interrupt, "after": _never})
     assert "drkit restore --to spare --resume" in raised.value.hint
     assert _history().steps == {"sleep": "interrupted", "interrupt": "done"}
     process.start_again()
-    report = _run(made, {"sleep": sleep, "interrupt": _never, "after": lambda _: None}, resume=True)
+    report = _run(plan, {"sleep": sleep, "interrupt": _never, "after": lambda _: None}, resume=True)
     assert [attempt.status for attempt in report.attempts] == ["interrupted", "finished"]
 
 
 def test_what_steps_tell_outlives_them() -> None:
-    """Warnings, notes, what has to be reissued and old DNS records are in the report, each once."""
     values = ["192.0.2.1"]
 
     def work(call: Call) -> None:
@@ -366,13 +348,13 @@ def test_what_steps_tell_outlives_them() -> None:
     assert report.warnings == ("not as it was",)
     assert report.notes == ("worth knowing",)
     assert report.reissue == ("the kubeconfig of the CI",)
-    assert [(each.name, each.type, each.values) for each in report.old_records] == [
+    assert [(record.name, record.type, record.values) for record in report.old_records] == [
         ("docfast.dev", "A", ("192.0.2.1",))
     ]
 
 
 def test_machines_keep_their_names_in_the_journal() -> None:
-    """A server may be called as somebody's password is, and a resumed restore finds it by its name."""
+    """A name may contain a password, and a resumed restore finds the server by name."""
     masking.register("docfast")
     _run(_plan(_step("make")), {"make": lambda _: {"provider_name": "docfast-w1-r617454", "address": "docfast"}})
     newest = journal.newest("spare")
@@ -384,7 +366,6 @@ def test_machines_keep_their_names_in_the_journal() -> None:
 
 @pytest.mark.parametrize("full_at", ["plan", "attempt", "step"])
 def test_a_full_disk_is_said(monkeypatch: pytest.MonkeyPatch, full_at: str) -> None:
-    """What was done cannot be written down: that is no bug to report, and --resume goes on when there is room."""
     write = journal.Journal.write
 
     def full(self: journal.Journal, **record: Any) -> None:
@@ -399,7 +380,6 @@ def test_a_full_disk_is_said(monkeypatch: pytest.MonkeyPatch, full_at: str) -> N
 
 
 def test_no_secret_reaches_the_journal() -> None:
-    """A step that leaves or says a secret by mistake leaves a mask."""
     masking.register("correct horse")
 
     def leak(call: Call) -> dict[str, str]:
@@ -413,7 +393,6 @@ def test_no_secret_reaches_the_journal() -> None:
 
 
 def test_the_last_restore_is_the_last_where_the_clock_went_back_too() -> None:
-    """By its id the one is found that is gone on with, or whose servers are removed: never an earlier one."""
     journal.begin("spare", "20991231t235959z-abc123", _plan().as_json())
     _run(_plan(_step("do")), {"do": lambda _: None})
     newest = journal.newest("spare")
@@ -422,21 +401,19 @@ def test_the_last_restore_is_the_last_where_the_clock_went_back_too() -> None:
 
 
 def test_a_database_may_be_called_as_its_password_is() -> None:
-    """A secret that is a name too keeps no restore from being resumed."""
     masking.register("billing")
-    made = _plan(_step("load billing", database="billing"))
+    plan = _plan(_step("load billing", database="billing"))
 
     def refuse(_: Call) -> None:
         raise RestoreFailed("not now")
 
     with pytest.raises(RestoreFailed, match="not now"):
-        _run(made, {"load": refuse})
-    assert plans.from_json(_history().plan) == made
+        _run(plan, {"load": refuse})
+    assert plans.from_json(_history().plan) == plan
     assert _history().steps == {"load billing": journal.FAILED}
 
 
 def test_the_critical_path_is_the_longest_chain() -> None:
-    """Of all chains of steps that need each other, the one that takes longest in all."""
     steps = [_step("a"), _step("b", "a"), _step("c", "a"), _step("d", "b", "c")]
     assert path(steps, {"a": 1, "b": 5, "c": 2, "d": 1}).steps == ("a", "b", "d")
     assert path(steps, {"a": 1, "b": 5, "c": 7, "d": 1}).steps == ("a", "c", "d")
@@ -446,7 +423,6 @@ def test_the_critical_path_is_the_longest_chain() -> None:
 
 @given(_plans(), st.lists(st.floats(0, 100), min_size=12, max_size=12))
 def test_no_restore_is_over_before_its_critical_path(steps: tuple[Step, ...], times: list[float]) -> None:
-    """The path is a chain of needs, and with room for all steps at once the whole takes exactly as long."""
     seconds = {f"s{number}": time for number, time in enumerate(times)}
     found = path(steps, seconds)
     by_id = {step.id: step for step in steps}
@@ -459,14 +435,13 @@ def test_no_restore_is_over_before_its_critical_path(steps: tuple[Step, ...], ti
 
 @pytest.fixture
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Steps are tried again at once."""
+    """Retry steps without delay."""
     monkeypatch.setattr(execution, "WAITS", (0.0, 0.0, 0.0))
 
 
 @pytest.mark.usefixtures("hasty")
 @pytest.mark.parametrize("error", [ConnectionCut("cut"), NodeUnreachable("gone")])
 def test_what_passes_is_tried_again(error: DrkitError) -> None:
-    """A step that a network cut off goes on, knowing that it had begun; the report says so, and the step is done."""
     begun: list[bool] = []
 
     def do(call: Call) -> None:
@@ -484,7 +459,6 @@ def test_what_passes_is_tried_again(error: DrkitError) -> None:
 @pytest.mark.usefixtures("hasty")
 @pytest.mark.parametrize(("error", "times"), [(ConnectionCut("cut"), 4), (HostKeyError("other"), 1)])
 def test_trying_again_has_an_end(error: DrkitError, times: int) -> None:
-    """What does not pass, and what is of a kind that does not, ends the restore with its own error."""
     called = []
 
     def do(call: Call) -> None:
@@ -498,7 +472,6 @@ def test_trying_again_has_an_end(error: DrkitError, times: int) -> None:
 
 @pytest.mark.usefixtures("hasty")
 def test_nothing_is_tried_again_where_another_step_failed() -> None:
-    """Where the restore has failed anyway, it ends soon."""
     called = []
     failed = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Retention, against Borg's own."""
+"""Retention rules, compared with those of ``borg prune``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _KEEP = st.fixed_dictionaries({rule: st.integers(0, 6) for rule in RULES}).filte
 
 @dataclass(frozen=True)
 class _BorgArchive:
-    """What ``borg prune`` looks at."""
+    """The archive fields that ``borg prune`` reads."""
 
     id: str
     ts: datetime
@@ -37,7 +37,7 @@ class _BorgArchive:
 
 @pytest.fixture(autouse=True)
 def _utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Borg judges in local time."""
+    """Set the time zone to UTC, because Borg prunes by local time."""
     monkeypatch.setenv("TZ", "UTC")
     time.tzset()
     yield
@@ -50,17 +50,16 @@ def _points(hours_ago: list[int]) -> list[Point]:
 
 
 def _borg_keeps(points: list[Point], keep: dict[str, int]) -> dict[str, Any]:
-    """What ``borg prune`` does with its rules one after the other."""
-    archives = [_BorgArchive(each.id, each.created) for each in points]
-    because: dict[str, Any] = {}
+    """Return the rule and number by which ``borg prune`` keeps each archive."""
+    archives = [_BorgArchive(backup.id, backup.created) for backup in points]
+    reasons: dict[str, Any] = {}
     for rule in RULES:
-        prune_split(archives, rule, keep[rule], because)
-    return because
+        prune_split(archives, rule, keep[rule], reasons)
+    return reasons
 
 
 @given(_AGES, _KEEP)
 def test_nothing_that_borg_keeps_is_removed(ages: list[int], keep: dict[str, int]) -> None:
-    """Every point that a rule of ``borg prune`` keeps is kept, by the same rule and with the same number."""
     points = _points(ages)
     kept = retention.keep(points, Keep(**keep), "databases")
     for archive, (rule, number) in _borg_keeps(points, keep).items():
@@ -70,7 +69,6 @@ def test_nothing_that_borg_keeps_is_removed(ages: list[int], keep: dict[str, int
 
 @given(_AGES, _KEEP)
 def test_more_is_kept_only_to_protect_the_last_good_copy(ages: list[int], keep: dict[str, int]) -> None:
-    """What is kept beyond Borg's rules is kept for one of three reasons, which are named."""
     points = _points(ages)
     for name, reason in retention.keep(points, Keep(**keep), "databases").items():
         if name not in _borg_keeps(points, keep):
@@ -85,7 +83,7 @@ _FATES = st.lists(
     ),
     min_size=1,
     max_size=20,
-    unique_by=lambda each: each[0],
+    unique_by=lambda run: run[0],
 )
 
 
@@ -93,28 +91,27 @@ _FATES = st.lists(
 def test_the_last_good_copy_survives_every_rule(
     fates: list[tuple[int, dict[str, bool], bool]], keep: dict[str, int]
 ) -> None:
-    """Whatever fails for however long: the newest complete and verified points and each source's last copy stay."""
+    """The newest complete point, the newest verified point and the last copy of each source are kept."""
     points = [
         point(
             NOON - timedelta(hours=age),
-            [source(name) if whole else failed(name) for name, whole in sources.items()],
+            [source(name) if succeeded else failed(name) for name, succeeded in sources.items()],
             verified="restored" if verified else None,
             tail=f"{age:06x}",
         )
-        for age, sources, verified in sorted(fates, key=lambda each: each[0])
+        for age, sources, verified in sorted(fates, key=lambda run: run[0])
     ]
     kept = retention.keep(points, Keep(**keep), "databases")
     for good in (
-        [each for each in points if each.complete],
-        [each for each in points if each.verified],
-        *([each for each in points if name in {one.name for one in each.whole_sources}]
+        [backup for backup in points if backup.complete],
+        [backup for backup in points if backup.verified],
+        *([backup for backup in points if name in {one.name for one in backup.whole_sources}]
           for name in ("database/a", "database/b", "globals/a")),
     ):  # fmt: skip
         assert not good or good[0].id in kept
 
 
 def test_a_point_that_was_verified_in_part_is_not_the_newest_verified() -> None:
-    """The older one, all of which was, stays; in another vault the newer one does, all of whose part there was."""
     both = [source("database/a"), source("database/b"), source("datastore", vault="cluster")]
     old = point(NOON - timedelta(days=3), both, verified="restored", tail="aaaaaa")
     partly = point(NOON - timedelta(days=2), both, verified="restored", taken=(0, 2), tail="bbbbbb")
@@ -125,28 +122,26 @@ def test_a_point_that_was_verified_in_part_is_not_the_newest_verified() -> None:
 
 
 def test_databases_do_not_take_the_place_of_a_cluster() -> None:
-    """In a vault with both, seven days of each are kept, though each day's newest point has databases alone."""
     points = [
         point(NOON - timedelta(days=day, hours=hours), [source(name, vault="offsite")], tail=f"{day:03x}{hours:03x}")
         for day in range(10)
         for hours, name in ((1, "database/billing"), (7, "database/billing"), (9, "manifests"))
     ]
     rules = Keep(daily=7, weekly=0)
-    kept = [each for each in points if each.id in retention.keep(points, rules, "offsite")]
-    assert [each.summary.sources[0].kind for each in kept] == ["database", "manifests"] * 7
+    kept = [backup for backup in points if backup.id in retention.keep(points, rules, "offsite")]
+    assert [backup.summary.sources[0].kind for backup in kept] == ["database", "manifests"] * 7
     assert list(retention.keep(points, rules, "elsewhere")) == [points[0].id]
 
 
 def _kept_of(points: list[Point], name: str, rules: Keep) -> list[str]:
-    """The days of which a source is had whole after retention."""
+    """Return the days for which retention keeps a complete copy of the source."""
     kept = retention.keep(points, rules, "databases")
     return [
-        f"{each.created:%m-%d}" for each in points if each.id in kept and name in {s.name for s in each.whole_sources}
+        f"{backup.created:%m-%d}" for backup in points if backup.id in kept and name in {s.name for s in backup.whole_sources}
     ]
 
 
 def test_a_backup_of_one_source_takes_no_other_ones_place() -> None:
-    """Made by hand each noon, it is each day's newest: the whole one of the night stays beside it."""
     night = [source("datastore"), source("manifests")]
     points = [
         point(NOON - timedelta(days=day, hours=hours), sources, tail=f"{day:03x}{hours:03x}")
@@ -157,7 +152,6 @@ def test_a_backup_of_one_source_takes_no_other_ones_place() -> None:
 
 
 def test_a_source_that_fails_in_each_days_last_run_has_its_days() -> None:
-    """The day's newest whole copy is kept, whatever became of it later that day."""
     both = [source("database/a"), source("database/b")]
     points = [
         point(NOON - timedelta(days=day, hours=hours), sources, tail=f"{day:03x}{hours:03x}")
@@ -170,7 +164,6 @@ def test_a_source_that_fails_in_each_days_last_run_has_its_days() -> None:
 
 
 def test_a_database_that_was_dropped_goes_with_its_days() -> None:
-    """Its last copy alone stays, until nobody has missed it for half a year."""
     points = [
         point(NOON - timedelta(days=day), [source("database/a"), *([source("database/old")] if day > 20 else [])],
               tail=f"{day:06x}")
@@ -183,32 +176,29 @@ def test_a_database_that_was_dropped_goes_with_its_days() -> None:
 
 
 def test_a_source_that_nobody_backs_up_any_more_keeps_its_last_copy() -> None:
-    """Databases that were seen say nothing of the cluster's own sources: those may just have been forgotten."""
+    """The user may simply have forgotten the cluster backup."""
     old = point(NOON, [source("datastore")], tail="aaaaaa")
     new = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"{day:06x}") for day in range(400, 0, -1)]
     assert len(_kept_of([*new, old], "datastore", Keep(daily=7, weekly=0))) == 1
 
 
 def test_what_is_dated_ahead_of_the_clock_is_kept() -> None:
-    """After a run with a wrong clock every later one is dated right behind it: a month of them looks like one day's."""
-    points = [point(NOON + timedelta(days=30, seconds=each), tail=f"{each:06x}") for each in range(9, 0, -1)]
-    assert list(ahead(points, NOON)) == [each.id for each in points]
+    """After a run with a wrong clock, later points are dated just after it, so a month looks like a day."""
+    points = [point(NOON + timedelta(days=30, seconds=offset), tail=f"{offset:06x}") for offset in range(9, 0, -1)]
+    assert list(ahead(points, NOON)) == [backup.id for backup in points]
     assert ahead(points, NOON + timedelta(days=31)) == {}
 
 
 def test_retention_never_removes_everything() -> None:
-    """One point alone is kept under any rule."""
     for rule in RULES:
         assert retention.keep(_points([5]), Keep(**{**dict.fromkeys(RULES, 0), rule: 1}), "databases")
 
 
 def test_no_points_are_no_trouble() -> None:
-    """An empty vault has nothing to keep."""
     assert retention.keep([], Keep(), "databases") == {}
 
 
 def test_a_point_does_not_stay_for_what_it_has_in_another_vault() -> None:
-    """One run over both vaults between runs over one each leaves in neither vault a part that only the other needs."""
     mixed = [source("database/a"), source("datastore", vault="cluster")]
     old = point(NOON - timedelta(days=40), mixed, tail="aaaaaa")
     for vault, own in (("databases", mixed[0]), ("cluster", mixed[1])):
@@ -217,7 +207,6 @@ def test_a_point_does_not_stay_for_what_it_has_in_another_vault() -> None:
 
 
 def test_seven_days_and_four_weeks_are_kept_by_default() -> None:
-    """Left out, ``keep`` is the newest point of each of 7 days, and of each of 4 weeks before those."""
     points = [point(NOON - timedelta(hours=6 * number), tail=f"{number:06x}") for number in range(4 * 60)]
     kept = retention.keep(points, Keep(), "databases")
     assert list(kept.values()) == [f"daily {number}" for number in range(1, 8)] + [

@@ -1,4 +1,4 @@
-"""What the record of an accepted rollback excuses, and who can make one."""
+"""Which missing archives an accepted rollback explains, and how its record is authenticated."""
 
 from __future__ import annotations
 

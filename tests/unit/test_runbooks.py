@@ -1,4 +1,4 @@
-"""The runbooks' pages are of one shape, are all to be found, and their commands are ones that drkit has."""
+"""Runbooks have the standard structure, are indexed, and use valid commands and settings."""
 
 from __future__ import annotations
 
@@ -17,41 +17,36 @@ PAGES = pages()
 
 @pytest.fixture(params=PAGES)
 def page(request: pytest.FixtureRequest) -> Page:
-    """Each of them."""
     return PAGES[request.param]
 
 
 def test_a_page_says_how_to_recognise_decide_do_check_and_go_back(page: Page) -> None:
-    """Whoever opens a page in trouble sees first whether it is the right one, and last how to be rid of it all."""
     assert page.headings == SECTIONS
     assert page.text.startswith("# ")
     assert page.blocks
 
 
 def test_every_page_is_in_the_index_and_links_lead_somewhere(page: Page) -> None:
-    """No page is hidden, and no link is broken."""
     assert f"{page.name}.md" in index().links
     for link in (*page.links, *index().links):
         assert (DIRECTORY / link).is_file(), link
 
 
 def parse(command: Any, words: list[str]) -> None:
-    """Have a command take its words, those of the commands under it too. Raises what the command line raises."""
-    below = getattr(command, "commands", {})
-    if len(words) > 1 and words[1] in below:
-        parse(below[words[1]], words[1:])
-    elif len(words) > 1 or not below:  # a group of commands may be named by itself
+    """Parse a command line, descending into subcommands. Usage errors propagate."""
+    subcommands = getattr(command, "commands", {})
+    if len(words) > 1 and words[1] in subcommands:
+        parse(subcommands[words[1]], words[1:])
+    elif len(words) > 1 or not subcommands:  # a group may be mentioned without a subcommand
         command.make_context(words[0], words[1:])
 
 
 def test_every_command_of_drkit_is_one(page: Page) -> None:
-    """Commands and options are spelt as the program has them."""
     for words in page.commands:
         parse(typer.main.get_command(app), words)
 
 
 def test_every_setting_is_one(page: Page) -> None:
-    """What a page says to write under ``clusters`` is what the configuration takes there."""
     for text in page.settings:
         document = YAML(typ="safe").load(text)
         assert set(document) == {"clusters"}
@@ -60,8 +55,7 @@ def test_every_setting_is_one(page: Page) -> None:
 
 
 def test_every_page_is_tried_in_the_lab(page: Page) -> None:
-    """A test names it that gives its commands: one of those of the runbooks, of the scheduler, or of another's box."""
     names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only")
     tests = [DIRECTORY.parent / f"tests/lab/test_{name}.py" for name in names]
     tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
-    assert any(f'"{page.name}"' in each.read_text(encoding="utf-8") for each in tests)
+    assert any(f'"{page.name}"' in path.read_text(encoding="utf-8") for path in tests)

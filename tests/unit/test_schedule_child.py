@@ -1,4 +1,4 @@
-"""Runs of jobs as processes: whatever they do, the scheduler learns how they ended."""
+"""Running a job as a child process and reporting how it ended."""
 
 from __future__ import annotations
 
@@ -33,45 +33,40 @@ def _run(*arguments: str, limit: float = 60.0, ending: threading.Event | None = 
     ],
 )
 def test_how_a_run_ended_is_known(arguments: tuple[str, ...], outcome: Outcome, status: int) -> None:
-    """By its exit code, or the signal that killed it."""
-    done = _run(*arguments)
-    assert (done.outcome, done.status) == (outcome, status)
+    result = _run(*arguments)
+    assert (result.outcome, result.status) == (outcome, status)
 
 
 def test_a_run_that_never_ends_is_ended(tmp_path: Path) -> None:
-    """After its limit it is asked to, and undoes what it began."""
-    done = _run("undo", str(tmp_path / "ready"), str(tmp_path / "undone"), limit=2.0)
-    assert (done.outcome, done.status) == (Outcome.TIMED_OUT, 130)
+    result = _run("undo", str(tmp_path / "ready"), str(tmp_path / "undone"), limit=2.0)
+    assert (result.outcome, result.status) == (Outcome.TIMED_OUT, 130)
     assert (tmp_path / "undone").exists()
 
 
 def test_a_run_that_does_not_listen_is_killed(tmp_path: Path) -> None:
-    """Where asking does not help, force does, and nothing is left of it."""
-    ready, ending = tmp_path / "ready", threading.Event()
-    found: list[Result] = []
-    thread = threading.Thread(target=lambda: found.append(_run("deaf", str(ready), ending=ending, patience=0.3)))
+    ready, shutdown = tmp_path / "ready", threading.Event()
+    results: list[Result] = []
+    thread = threading.Thread(target=lambda: results.append(_run("deaf", str(ready), ending=shutdown, patience=0.3)))
     thread.start()
     until(ready.exists)
-    ending.set()
+    shutdown.set()
     thread.join(30)
-    assert [(each.outcome, each.status) for each in found] == [(Outcome.INTERRUPTED, -signal.SIGKILL)]
+    assert [(result.outcome, result.status) for result in results] == [(Outcome.INTERRUPTED, -signal.SIGKILL)]
 
 
 def test_a_run_is_interrupted_and_undoes(tmp_path: Path) -> None:
-    """When the scheduler ends, the run hears of it once, and has the time that it needs."""
-    ready, undone, ending = tmp_path / "ready", tmp_path / "undone", threading.Event()
-    found: list[Result] = []
-    thread = threading.Thread(target=lambda: found.append(_run("undo", str(ready), str(undone), ending=ending)))
+    ready, undone, shutdown = tmp_path / "ready", tmp_path / "undone", threading.Event()
+    results: list[Result] = []
+    thread = threading.Thread(target=lambda: results.append(_run("undo", str(ready), str(undone), ending=shutdown)))
     thread.start()
     until(ready.exists)
-    ending.set()
+    shutdown.set()
     thread.join(30)
-    assert [(each.outcome, each.status) for each in found] == [(Outcome.INTERRUPTED, 130)]
+    assert [(result.outcome, result.status) for result in results] == [(Outcome.INTERRUPTED, 130)]
     assert undone.exists()
 
 
 def test_the_kernel_takes_a_run_before_the_scheduler(tmp_path: Path) -> None:
-    """Where a job takes all memory, it is the one that is killed for it."""
     ready, go = tmp_path / "ready", tmp_path / "go"
     thread = threading.Thread(target=_run, args=("wait", str(ready), str(go)))
     thread.start()
@@ -84,26 +79,24 @@ def test_the_kernel_takes_a_run_before_the_scheduler(tmp_path: Path) -> None:
 
 
 def test_a_run_that_floods_its_outputs_fills_no_memory() -> None:
-    """Of 128 MB that a broken job says without an end of line, no more is kept than an answer may need."""
+    """The job writes 128 MiB without a newline."""
     tracemalloc.start()
     try:
-        done = _run("flood")
+        result = _run("flood")
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert done.outcome is Outcome.DONE
-    assert len(done.printed) <= 8 * 1024 * 1024
+    assert result.outcome is Outcome.DONE
+    assert len(result.printed) <= 8 * 1024 * 1024
     assert peak < 40 * 1024 * 1024
 
 
 def test_a_program_that_is_not_there_is_an_error_not_an_end() -> None:
-    """The scheduler is told, as of any other failure."""
-    with pytest.raises(FileNotFoundError, match="no program"):
+    with pytest.raises(FileNotFoundError, match="program not found"):
         run(("/nonexistent/drkit",), 1.0, threading.Event(), print)
 
 
 def test_nothing_is_left_of_runs() -> None:
-    """Twenty runs leave no process, no open file and no thread; what earlier tests left may end meanwhile."""
     _run("exit", "0")
     files, threads = _files(), set(threading.enumerate())
     for _ in range(20):
@@ -115,11 +108,11 @@ def test_nothing_is_left_of_runs() -> None:
 
 
 def _files() -> set[tuple[str, str]]:
-    """This process's open files: number, and what it leads to."""
+    """Return the descriptor number and target of every file that this process has open."""
     found = set()
-    for each in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # the one that lists them is closed by now
-            found.add((each.name, str(each.readlink())))
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # the descriptor used for the listing is closed by now
+            found.add((link.name, str(link.readlink())))
     return found
 
 

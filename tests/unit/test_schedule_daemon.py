@@ -1,4 +1,4 @@
-"""The scheduler at work: real children, a clock that the test owns."""
+"""The scheduler daemon, with real child processes and a controlled clock."""
 
 from __future__ import annotations
 
@@ -36,28 +36,28 @@ HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 @pytest.fixture
 def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scene:
-    """A scheduler's surroundings. APScheduler, which has no port for the time, is given the same clock."""
+    """Return a scheduler environment. APScheduler accepts no clock, so its ``datetime`` is patched."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    made = Scene(tmp_path)
+    environment = Scene(tmp_path)
 
-    class Set(dt.datetime):
+    class FakeDatetime(dt.datetime):
         @classmethod
         def now(cls, tz: dt.tzinfo | None = None) -> Any:
-            return made.clock.now().astimezone(tz)
+            return environment.clock.now().astimezone(tz)
 
-    monkeypatch.setattr("apscheduler.schedulers.base.datetime", Set)
-    monkeypatch.setattr("apscheduler.executors.base.datetime", Set)
-    return made
+    monkeypatch.setattr("apscheduler.schedulers.base.datetime", FakeDatetime)
+    monkeypatch.setattr("apscheduler.executors.base.datetime", FakeDatetime)
+    return environment
 
 
 def _at(scene: Scene, daemon: Daemon, moment: datetime) -> None:
-    """The clock shows this, and the scheduler looks at it."""
+    """Set the clock and let the scheduler check for due jobs."""
     scene.clock.set(moment)
     daemon.look()
 
 
 def _settle(scene: Scene, daemon: Daemon, runs: int, name: str = "runs") -> None:
-    """See that it came to so many runs, and that looking again makes no more of them."""
+    """Wait for this many runs, and assert that further checks start no more."""
     until(lambda: scene.runs(name) == runs == sum(event.outcome is not None for event in scene.events))
     for _ in range(3):
         daemon.look()
@@ -66,7 +66,6 @@ def _settle(scene: Scene, daemon: Daemon, runs: int, name: str = "runs") -> None
 
 
 def test_a_job_runs_at_its_times(scene: Scene) -> None:
-    """Not before, then once, and once more on the next day."""
     daemon = scene.daemon(scene.noting())
     with daemon.running():
         _at(scene, daemon, BEGIN + 2 * HOUR - timedelta(seconds=1))
@@ -79,7 +78,6 @@ def test_a_job_runs_at_its_times(scene: Scene) -> None:
 
 
 def test_runs_that_were_missed_are_made_up_for_by_one(scene: Scene) -> None:
-    """After days in which the machine was off: one run at once, with the news of how many did not come."""
     with scene.daemon(scene.noting()).running():
         pass
     scene.clock.set(BEGIN + 5 * DAY)
@@ -94,7 +92,6 @@ def test_runs_that_were_missed_are_made_up_for_by_one(scene: Scene) -> None:
 
 
 def test_a_clock_set_forward_is_noticed(scene: Scene) -> None:
-    """An hour that was skipped takes nothing with it: what was due in it runs at once, and once."""
     daemon = scene.daemon(scene.noting("30 * * * *"))
     with daemon.running():
         _at(scene, daemon, BEGIN + HOUR)
@@ -104,7 +101,6 @@ def test_a_clock_set_forward_is_noticed(scene: Scene) -> None:
 
 
 def test_a_clock_set_back_by_an_hour_repeats_nothing(scene: Scene) -> None:
-    """What ran at 03:00 does not run when the clock shows 03:00 again."""
     daemon = scene.daemon(scene.noting())
     with daemon.running():
         _at(scene, daemon, BEGIN + 2 * HOUR + HOUR / 2)
@@ -118,7 +114,6 @@ def test_a_clock_set_back_by_an_hour_repeats_nothing(scene: Scene) -> None:
 
 
 def test_a_clock_that_was_years_ahead_stops_nothing(scene: Scene) -> None:
-    """As on a machine that boots with a wrong clock: when it is put right, the next night is the next night."""
     daemon = scene.daemon(scene.noting())
     with daemon.running():
         _at(scene, daemon, BEGIN + 1000 * DAY)
@@ -131,7 +126,7 @@ def test_a_clock_that_was_years_ahead_stops_nothing(scene: Scene) -> None:
 
 @pytest.mark.parametrize("night", [datetime(2026, 3, 28, tzinfo=UTC), datetime(2026, 10, 24, tzinfo=UTC)])
 def test_a_night_of_daylight_saving_has_one_backup(scene: Scene, night: datetime) -> None:
-    """02:30 in Berlin, minute by minute through the night where it does not exist, and where it exists twice."""
+    """02:30 in Berlin is skipped in March and occurs twice in October."""
     scene.clock.set(night + 20 * HOUR)
     daemon = scene.daemon(scene.noting("30 2 * * *", "Europe/Berlin"))
     with daemon.running():
@@ -142,12 +137,11 @@ def test_a_night_of_daylight_saving_has_one_backup(scene: Scene, night: datetime
 
 
 def _first(night: datetime) -> datetime:
-    there = night.astimezone(ZoneInfo("Europe/Berlin")).replace(hour=2, minute=30) + DAY
-    return datetime(2026, 3, 29, 1, tzinfo=UTC) if night.month == 3 else there.replace(fold=0).astimezone(UTC)
+    local = night.astimezone(ZoneInfo("Europe/Berlin")).replace(hour=2, minute=30) + DAY
+    return datetime(2026, 3, 29, 1, tzinfo=UTC) if night.month == 3 else local.replace(fold=0).astimezone(UTC)
 
 
 def test_a_job_that_is_due_while_it_runs_runs_once_more_afterwards(scene: Scene) -> None:
-    """Three times that pass during a long run are one run after it, never one beside it."""
     ready, go = scene.path / "ready", scene.path / "go"
     daemon = scene.daemon(job("wait", str(ready), str(go), cron="0 * * * *"))
     with daemon.running():
@@ -164,7 +158,6 @@ def test_a_job_that_is_due_while_it_runs_runs_once_more_afterwards(scene: Scene)
 
 
 def test_jobs_that_share_a_vault_wait_for_each_other(scene: Scene) -> None:
-    """In the order in which they came; one that uses another vault does not wait."""
     ready, go, a, b = scene.path / "ready", scene.path / "go", frozenset({"a"}), frozenset({"b"})
     daemon = scene.daemon(
         job("wait", str(ready), str(go), name="first", cron="0 3 * * *", vaults=a),
@@ -183,11 +176,10 @@ def test_jobs_that_share_a_vault_wait_for_each_other(scene: Scene) -> None:
 
 
 def _waits(scene: Scene) -> int:
-    return sum("waits for" in message for _, message, _ in scene.log.lines)
+    return sum("waiting for" in message for _, message, _ in scene.log.lines)
 
 
 def test_a_broken_job_disturbs_no_other(scene: Scene) -> None:
-    """Beside jobs that crash, hang, and flood their outputs, and listeners that fail, the last one runs as ever."""
 
     def fail(event: Event) -> None:
         raise ValueError(event.job)
@@ -208,7 +200,7 @@ def test_a_broken_job_disturbs_no_other(scene: Scene) -> None:
             os.kill(pid, 9)
     crash = next(event for event in scene.events if event.job == "crash")
     assert (crash.outcome, crash.exit_code, crash.now) == (Outcome.FAILED, -11, Health.FAILING)
-    assert any("could not be passed on: ValueError" in message for _, message, _ in scene.log.lines)
+    assert any("notification failed: ValueError" in message for _, message, _ in scene.log.lines)
 
 
 def _children(word: str) -> list[int]:
@@ -218,7 +210,6 @@ def _children(word: str) -> list[int]:
 
 
 def test_a_vault_that_is_down_is_told_once_and_its_return_too(scene: Scene) -> None:
-    """A day of failures is one failure, then still failing; the first good run is the recovery, and there is one."""
     status = scene.path / "status"
     status.write_text("10")
     daemon = scene.daemon(job("exit-as", str(status), cron="0 */6 * * *"))
@@ -237,7 +228,6 @@ def test_a_vault_that_is_down_is_told_once_and_its_return_too(scene: Scene) -> N
 
 
 def test_a_job_goes_on_after_the_scheduler_was_told_to_end(scene: Scene) -> None:
-    """What is interrupted undoes, is no failure, and is the first thing that the next scheduler does."""
     ready, undone = scene.path / "ready", scene.path / "undone"
     daemon = scene.daemon(job("undo", str(ready), str(undone)))
     with daemon.running():
@@ -252,7 +242,6 @@ def test_a_job_goes_on_after_the_scheduler_was_told_to_end(scene: Scene) -> None
 
 
 def test_a_job_that_waits_in_line_ends_with_the_scheduler(scene: Scene) -> None:
-    """It never began: nothing is said of it, and it is due when the next scheduler comes."""
     ready, a = scene.path / "ready", frozenset({"a"})
     jobs = (
         job("undo", str(ready), str(scene.path / "undone"), name="first", vaults=a),
@@ -270,9 +259,8 @@ def test_a_job_that_waits_in_line_ends_with_the_scheduler(scene: Scene) -> None:
 
 
 def test_two_schedulers_do_not_run_the_same_jobs(scene: Scene) -> None:
-    """The second one is told which process has them, and starts none."""
     holder = subprocess.Popen(
-        [sys.executable, "-c", _HOLDER], stdin=-1, stdout=-1, env={**os.environ}, cwd=Path(__file__).parents[2]
+        [sys.executable, "-c", _HOLDER], stdin=-1, stdout=-1, env={**os.environ}, cwd=Path(__file__).parents[3]
     )
     assert holder.stdout is not None
     assert holder.stdout.readline() == b"holding\n"
@@ -299,7 +287,7 @@ with state.exclusive(lock_name("shop"), "drkit schedule run", 0, RuntimeError, p
 
 
 def test_a_job_that_another_process_runs_is_not_taken_for_dead(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pod that is started by hand while the CronJob's own runs tells nobody of a failure; what did die is told of."""
+    """This happens when a pod is started manually while the CronJob's pod is running."""
     monkeypatch.setattr("drkit.schedule.runner._LOCK_SECONDS", 0.0)
     ready, go = scene.path / "ready", scene.path / "go"
     with ThreadPoolExecutor(1) as pool:
@@ -314,7 +302,6 @@ def test_a_job_that_another_process_runs_is_not_taken_for_dead(scene: Scene, mon
 
 
 def test_a_job_that_the_scheduler_runs_is_not_taken_for_dead(scene: Scene) -> None:
-    """Who runs it by hand meanwhile wakes nobody up."""
     ready, go = scene.path / "ready", scene.path / "go"
     daemon = scene.daemon(job("wait", str(ready), str(go)))
     with daemon.running():
@@ -327,7 +314,7 @@ def test_a_job_that_the_scheduler_runs_is_not_taken_for_dead(scene: Scene) -> No
 
 
 class _Passing(threading.Event):
-    """Waiting for it takes no time, but the clock goes on, and what is to happen meanwhile does."""
+    """An event whose ``wait`` advances the test clock instead of blocking, and runs optional callbacks."""
 
     def __init__(self, scene: Scene) -> None:
         super().__init__()
@@ -336,7 +323,6 @@ class _Passing(threading.Event):
         self.meanwhile: dict[int, Callable[[], object]] = {}
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Whether it is set after that time."""
         self.waited.append(timeout)
         self._scene.clock.passes(seconds=timeout or 0)
         self.meanwhile.get(len(self.waited), lambda: None)()
@@ -344,25 +330,23 @@ class _Passing(threading.Event):
 
 
 def test_a_job_of_its_own_waits_for_a_vault_that_is_down(scene: Scene) -> None:
-    """Where the next time is tomorrow, it is tried again as by a scheduler, for a while, if what is wrong may pass."""
     status = scene.path / "status"
 
-    def ran(code: int, ending: _Passing) -> int | None:
+    def run_job(code: int, ending: _Passing) -> int | None:
         status.write_text(str(code))
         return Runner(job("exit-as", str(status)), replace(scene.shared(), ending=ending)).run_now(3 * 3600).exit_code
 
-    back, away, wrong, ended = (_Passing(scene) for _ in range(4))
-    back.meanwhile[2] = lambda: status.write_text("0")
-    assert (ran(10, back), back.waited) == (0, [600, 1200])
+    recovers, stays_down, permanent, stopped = (_Passing(scene) for _ in range(4))
+    recovers.meanwhile[2] = lambda: status.write_text("0")
+    assert (run_job(10, recovers), recovers.waited) == (0, [600, 1200])
     assert scene.changes() == ["failure", "still-failing", "recovery"]
-    assert (ran(10, away), away.waited) == (10, [600, 1200, 2400, 3600])
-    assert (ran(12, wrong), wrong.waited) == (12, [])
-    ended.meanwhile[1] = ended.set
-    assert (ran(10, ended), len(ended.waited)) == (10, 1)
+    assert (run_job(10, stays_down), stays_down.waited) == (10, [600, 1200, 2400, 3600])
+    assert (run_job(12, permanent), permanent.waited) == (12, [])
+    stopped.meanwhile[1] = stopped.set
+    assert (run_job(10, stopped), len(stopped.waited)) == (10, 1)
 
 
 def test_a_disk_that_is_full_does_not_stop_jobs(scene: Scene) -> None:
-    """A record that cannot be written is complained of, and remembered as long as the scheduler lives."""
     daemon = scene.daemon(scene.noting())
     (scene.path / "state/drkit/schedule").write_text("in the way")
     with daemon.running():
@@ -370,11 +354,10 @@ def test_a_disk_that_is_full_does_not_stop_jobs(scene: Scene) -> None:
         _settle(scene, daemon, 1)
         _at(scene, daemon, BEGIN + 26 * HOUR)
         _settle(scene, daemon, 2)
-    assert any("the record cannot be kept" in message for _, message, _ in scene.log.lines)
+    assert any("cannot save the job record" in message for _, message, _ in scene.log.lines)
 
 
 def test_a_record_that_cannot_be_read_is_a_new_one(scene: Scene) -> None:
-    """A file that a crash has spoilt stops nothing."""
     daemon = scene.daemon(scene.noting())
     with daemon.running():
         _at(scene, daemon, BEGIN + 2 * HOUR)
@@ -391,10 +374,10 @@ RUNS, SECONDS, WARM = 1000, 60.0, 100
 
 
 def test_a_thousand_runs_leave_nothing_behind(scene: Scene) -> None:
-    """Memory, open files, threads and processes are after a thousand runs (or a minute of them) as after a hundred."""
+    """Usage after 1000 runs (or one minute) is compared with usage after 100."""
     shared = replace(scene.shared(), program=("true",), listeners=())
     daemon = Daemon((job(cron="* * * * *"),), shared)
-    begin, held, warm = time.monotonic(), (0, 0, 0), (0, 0, 0)
+    begin, usage, baseline = time.monotonic(), (0, 0, 0), (0, 0, 0)
     number = 0
     with daemon.running():
         while number < RUNS and (number <= WARM or time.monotonic() < begin + SECONDS):
@@ -402,17 +385,17 @@ def test_a_thousand_runs_leave_nothing_behind(scene: Scene) -> None:
             scene.clock.passes(minutes=1)
             until(lambda: _served(daemon, shared) == scene.clock.now(), every=0.001)
             scene.log.lines.clear()
-            held = holding()
-            warm = held if number == WARM else warm
-        # The last run's pipes may not be closed yet where this machine is busy.
-        until(lambda: all(now <= then for now, then in zip(holding()[1:], warm[1:], strict=True)), every=0.01)
-    assert held[0] - warm[0] < 2 * 1024 * 1024
+            usage = holding()
+            baseline = usage if number == WARM else baseline
+        # On a busy machine the last run's pipes may still be open.
+        until(lambda: all(now <= then for now, then in zip(holding()[1:], baseline[1:], strict=True)), every=0.01)
+    assert usage[0] - baseline[0] < 2 * 1024 * 1024
     assert not _children("true")
     assert [file.name for file in (scene.path / "state/drkit/schedule/shop").iterdir()] == ["job.json"]
 
 
 def _served(daemon: Daemon, shared: Shared) -> datetime | None:
-    """Until when the job's times are taken care of; None while it runs."""
+    """Return the last due time that was handled, or None while the job runs."""
     daemon.look()
     found = shared.store.get("job")
     return None if found is None or found.running is not None else found.served

@@ -1,4 +1,4 @@
-"""From ``drkit.yaml`` to jobs: which there are, and the command that each of them is."""
+"""Deriving scheduled jobs and their commands from ``drkit.yaml``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ vaults:
 """
 BOTH = frozenset({"cluster", "databases"})
 CHANGING = frozenset({THE_CLUSTER})
-"""What patches the cluster every quarter of an hour, or removes something of it, keeps no backup waiting."""
+"""Jobs that modify the cluster lock no vault, so they never delay a backup."""
 
 
 def _jobs(directory: Path, text: str) -> dict[str, Job]:
@@ -32,7 +32,6 @@ def _jobs(directory: Path, text: str) -> dict[str, Job]:
 
 
 def test_without_the_key_there_are_backups_retention_and_proofs(tmp_path: Path) -> None:
-    """A vault's schedule is enough: old points go, and what is kept is verified daily, and deeply on Sundays."""
     found = _jobs(tmp_path, VAULTS)
     assert {name: job.times.cron for name, job in found.items()} == {
         "backup/cluster": "0 3 * * *",
@@ -51,7 +50,6 @@ def test_without_the_key_there_are_backups_retention_and_proofs(tmp_path: Path) 
 
 
 def test_a_backup_uses_all_vaults_that_its_sources_go_to(tmp_path: Path) -> None:
-    """What is backed up into a second vault keeps other jobs from that one as long as it runs."""
     offsite = "  offsite: {url: three, passphrase: {env: A}}\ncluster: {vaults: [cluster, offsite]}\n"
     found = _jobs(tmp_path, VAULTS + offsite)
     assert found["backup/cluster"].uses == {"cluster", "offsite"}
@@ -59,7 +57,6 @@ def test_a_backup_uses_all_vaults_that_its_sources_go_to(tmp_path: Path) -> None
 
 
 def test_everything_can_be_set(tmp_path: Path) -> None:
-    """Times as a text or with a limit, one time zone for all, null for never, drills and rehearsals on demand."""
     more = """\
 schedule:
   time_zone: Europe/Berlin
@@ -89,19 +86,18 @@ schedule:
 
 
 def test_the_newest_point_is_rehearsed_on_a_target(tmp_path: Path) -> None:
-    """The user's own backup on servers of its own, which ``reap`` removes; a target that is none is refused."""
     target = "clusters: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
-    wanted = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
-    found = _jobs(tmp_path, VAULTS + target + wanted.format("scratch"))
-    asked = "restore --to scratch --mode manifests --rehearsal 7200s"
-    assert found["rehearsal"].arguments[:7] == tuple(asked.split())
+    template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
+    found = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
+    command = "restore --to scratch --mode manifests --rehearsal 7200s"
+    assert found["rehearsal"].arguments[:7] == tuple(command.split())
     assert found["rehearsal"].uses == BOTH
     assert "reap" in found
     with pytest.raises(ConfigurationError, match="etcd is rehearsed in a lab"):
-        _jobs(tmp_path, VAULTS + target + wanted.format("scratch, mode: etcd"))
+        _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
     for other in ("old", "nowhere"):
         with pytest.raises(ConfigurationError, match="expected a target under clusters that has servers"):
-            _jobs(tmp_path, VAULTS + target + wanted.format(other))
+            _jobs(tmp_path, VAULTS + target + template.format(other))
 
 
 PATCHES = """\
@@ -111,13 +107,12 @@ patches:
 
 
 def test_declared_patches_are_kept_several_times_an_hour(tmp_path: Path) -> None:
-    """Where patches are declared they are applied again by themselves, or only told of; never beside a drill."""
     found = _jobs(tmp_path, VAULTS + PATCHES)["harden"]
     assert found.arguments == ("harden", "--config", str(tmp_path / "drkit.yaml"), "--json")
     assert found.times.cron == "*/15 * * * *"
     assert found.uses == CHANGING
-    told = _jobs(tmp_path, f'{VAULTS}{PATCHES}schedule: {{harden: {{cron: "0 4 * * *", plan: true}}}}\n')["harden"]
-    assert told.arguments[:2] == ("harden", "--plan")
+    dry_run = _jobs(tmp_path, f'{VAULTS}{PATCHES}schedule: {{harden: {{cron: "0 4 * * *", plan: true}}}}\n')["harden"]
+    assert dry_run.arguments[:2] == ("harden", "--plan")
     assert "harden" not in _jobs(tmp_path, f"{VAULTS}{PATCHES}schedule: {{harden: null}}\n")
 
 
@@ -130,7 +125,6 @@ def test_declared_patches_are_kept_several_times_an_hour(tmp_path: Path) -> None
     ],
 )
 def test_rehearsals_are_reaped_where_a_target_can_hold_one(tmp_path: Path, target: str, is_reaped: bool) -> None:
-    """Every hour, without being asked for, on all targets; never beside a drill; and not where it is null."""
     found = _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\n")
     assert ("reap" in found) is is_reaped
     if is_reaped:
@@ -155,7 +149,6 @@ def test_rehearsals_are_reaped_where_a_target_can_hold_one(tmp_path: Path, targe
     ],
 )
 def test_what_is_wrong_is_named_with_its_place(tmp_path: Path, text: str, place: str, says: str) -> None:
-    """A schedule that is none is found when the file is read, not when it should have come."""
     with pytest.raises(ConfigurationError) as error:
         _jobs(tmp_path, VAULTS + text)
     assert f"drkit.yaml:{place}" in error.value.message
@@ -163,16 +156,14 @@ def test_what_is_wrong_is_named_with_its_place(tmp_path: Path, text: str, place:
 
 
 def test_a_vault_whose_schedule_is_none_is_named_with_its_place(tmp_path: Path) -> None:
-    """The schedule of a vault is checked as the others are."""
     with pytest.raises(ConfigurationError, match=r"drkit.yaml:3:47: vaults.databases.schedule: expected minute"):
         _jobs(tmp_path, VAULTS.replace("0 */6 * * *", "@daily"))
 
 
 def test_a_scheduler_without_anything_to_do_says_so(tmp_path: Path) -> None:
-    """Where all is switched off it does not wait forever for nothing."""
     file = tmp_path / "drkit.yaml"
-    never = "vaults: {cluster: {url: one, passphrase: {env: A}}}\n"
-    file.write_text(never + "schedule: {prune: null, verify: null, verify_deep: null}\n")
-    ended = CliRunner().invoke(app, ["schedule", "run", "--config", str(file)])
-    assert ended.exit_code == 4
-    assert "nothing is scheduled" in ended.output
+    unscheduled = "vaults: {cluster: {url: one, passphrase: {env: A}}}\n"
+    file.write_text(unscheduled + "schedule: {prune: null, verify: null, verify_deep: null}\n")
+    result = CliRunner().invoke(app, ["schedule", "run", "--config", str(file)])
+    assert result.exit_code == 4
+    assert "nothing is scheduled" in result.output

@@ -1,4 +1,4 @@
-"""What becomes of a job's record, and the news of it."""
+"""Job records: state transitions, events and summaries."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def _known(before: datetime = MONDAY - DAY) -> Record:
 
 
 def _ran(known: Record, outcome: Outcome, status: int | None, at: datetime = MONDAY, job: Job = JOB) -> Record:
-    found = record.wanted(known, at)
-    assert found is not None
-    running = record.begun(known, found, at)
-    return record.ended(running, job, _ended(found.at, at, outcome, status))
+    due = record.wanted(known, at)
+    assert due is not None
+    running = record.begun(known, due, at)
+    return record.ended(running, job, _ended(due.at, at, outcome, status))
 
 
 def _ended(due: datetime, at: datetime, outcome: Outcome, status: int | None) -> Ended:
@@ -39,33 +39,30 @@ def _ended(due: datetime, at: datetime, outcome: Outcome, status: int | None) ->
 
 
 def test_a_job_that_is_new_waits_for_its_time() -> None:
-    """The first start of a scheduler makes up for nothing."""
-    known = record.new(NIGHTLY, MONDAY + MINUTE)
-    assert record.wanted(known, MONDAY + 2 * MINUTE) is None
-    assert record.upcoming(known) == MONDAY + DAY
+    state = record.new(NIGHTLY, MONDAY + MINUTE)
+    assert record.wanted(state, MONDAY + 2 * MINUTE) is None
+    assert record.upcoming(state) == MONDAY + DAY
 
 
 def test_a_run_that_ended_well_is_served() -> None:
-    """After it the next one is the next one, and nothing is due until then."""
-    known = _ran(_known(), Outcome.DONE, 0)
-    assert record.wanted(known, MONDAY + DAY - MINUTE) is None
-    assert record.upcoming(known) == MONDAY + DAY
-    assert (known.health, known.failures, known.last_success) == (Health.OK, 0, MONDAY + MINUTE)
+    state = _ran(_known(), Outcome.DONE, 0)
+    assert record.wanted(state, MONDAY + DAY - MINUTE) is None
+    assert record.upcoming(state) == MONDAY + DAY
+    assert (state.health, state.failures, state.last_success) == (Health.OK, 0, MONDAY + MINUTE)
 
 
 def test_a_vault_that_cannot_be_reached_is_tried_again_until_it_can() -> None:
-    """A box that is down for a day is asked with growing pauses, at its time once, and one good run ends it."""
-    known, at, tries = _ran(_known(), Outcome.FAILED, 10), MONDAY, 1
+    state, at, tries = _ran(_known(), Outcome.FAILED, 10), MONDAY, 1
     pauses = []
-    while (at := record.upcoming(known)) < MONDAY + 2 * DAY:
-        pauses.append((at - known.last.ended).total_seconds() / 60 if known.last else 0)
-        known, tries = _ran(known, Outcome.FAILED, 10, at), tries + 1
+    while (at := record.upcoming(state)) < MONDAY + 2 * DAY:
+        pauses.append((at - state.last.ended).total_seconds() / 60 if state.last else 0)
+        state, tries = _ran(state, Outcome.FAILED, 10, at), tries + 1
     assert pauses[:4] == [10, 20, 40, 60]
-    assert known.failures == tries
-    known = _ran(known, Outcome.DONE, 0, at)
-    assert record.wanted(known, at + MINUTE) is None
-    assert record.upcoming(known) == MONDAY + 3 * DAY
-    assert known.failures == 0
+    assert state.failures == tries
+    state = _ran(state, Outcome.DONE, 0, at)
+    assert record.wanted(state, at + MINUTE) is None
+    assert record.upcoming(state) == MONDAY + 3 * DAY
+    assert state.failures == 0
 
 
 @pytest.mark.parametrize(
@@ -81,63 +78,59 @@ def test_a_vault_that_cannot_be_reached_is_tried_again_until_it_can() -> None:
     ],
 )
 def test_only_what_passes_by_itself_is_tried_again(status: int, job: Job, again: bool) -> None:
-    """A wrong passphrase is no better ten minutes later, and a drill is not begun at another hour than its own."""
-    known = _ran(_known(), Outcome.FAILED, status, job=job)
-    assert (known.retry_at is not None) is again
-    assert record.upcoming(known) == (MONDAY + 11 * MINUTE if again else MONDAY + DAY)
+    """Drills are never retried, because they must run only at their scheduled time."""
+    state = _ran(_known(), Outcome.FAILED, status, job=job)
+    assert (state.retry_at is not None) is again
+    assert record.upcoming(state) == (MONDAY + 11 * MINUTE if again else MONDAY + DAY)
 
 
 def test_what_an_error_says_of_itself_counts() -> None:
-    """A connection that was cut in mid-backup ends with 3, as a wrong password does: the error tells them apart."""
-    for passes in (True, False):
-        ending = _ended(MONDAY, MONDAY, Outcome.FAILED, 3).model_copy(update={"passes": passes})
-        known = record.ended(record.begun(_known(), Due(MONDAY, 1), MONDAY), JOB, ending)
-        assert (known.retry_at is not None) is passes
+    """A dropped connection and a wrong password both exit with 3."""
+    for transient in (True, False):
+        result = _ended(MONDAY, MONDAY, Outcome.FAILED, 3).model_copy(update={"passes": transient})
+        state = record.ended(record.begun(_known(), Due(MONDAY, 1), MONDAY), JOB, result)
+        assert (state.retry_at is not None) is transient
 
 
 def test_an_interrupted_run_stays_due_and_is_no_failure() -> None:
-    """A restart of the machine in mid-backup does not leave out the backup, nor count as its failure."""
-    known = _ran(_known(), Outcome.INTERRUPTED, 130)
-    assert record.wanted(known, MONDAY + 10 * MINUTE) == Due(MONDAY, 1)
-    assert not record.missed(known, Due(MONDAY, 1), MONDAY + 10 * MINUTE)
-    assert (known.health, known.failures) == (Health.UNKNOWN, 0)
+    state = _ran(_known(), Outcome.INTERRUPTED, 130)
+    assert record.wanted(state, MONDAY + 10 * MINUTE) == Due(MONDAY, 1)
+    assert not record.missed(state, Due(MONDAY, 1), MONDAY + 10 * MINUTE)
+    assert (state.health, state.failures) == (Health.UNKNOWN, 0)
 
 
 def test_a_run_that_the_machine_died_with_is_made_up_for_once() -> None:
-    """The first time it comes again at once; the second time it may be what kills the machine, and waits."""
-    known = _known()
-    for cut, due in ((1, True), (0, False)):
-        running = record.begun(known, Due(MONDAY, 1), MONDAY)
+    """After a second crash the job itself may be the cause."""
+    state = _known()
+    for crashes, due in ((1, True), (0, False)):
+        running = record.begun(state, Due(MONDAY, 1), MONDAY)
         assert running.running is not None
-        known = record.ended(running, JOB, record.died(running.running, MONDAY + MINUTE))
-        assert (known.cut_short, record.wanted(known, MONDAY + 2 * MINUTE) is not None) == (cut, due)
-    assert known.failures == 2
-    assert known.last is not None
-    assert known.last.outcome is Outcome.CUT_SHORT
+        state = record.ended(running, JOB, record.died(running.running, MONDAY + MINUTE))
+        assert (state.cut_short, record.wanted(state, MONDAY + 2 * MINUTE) is not None) == (crashes, due)
+    assert state.failures == 2
+    assert state.last is not None
+    assert state.last.outcome is Outcome.CUT_SHORT
 
 
 def test_a_schedule_that_was_changed_begins_anew() -> None:
-    """New times are not held against the old ones: what they would have meant before was never due."""
-    known = record.settled(_ran(_known(), Outcome.FAILED, 10), Times("0 * * * *"), MONDAY + 5 * DAY)
-    assert record.wanted(known, MONDAY + 5 * DAY) is None
-    assert record.upcoming(known) == MONDAY + 5 * DAY + timedelta(hours=1)
-    assert known.health is Health.FAILING
+    state = record.settled(_ran(_known(), Outcome.FAILED, 10), Times("0 * * * *"), MONDAY + 5 * DAY)
+    assert record.wanted(state, MONDAY + 5 * DAY) is None
+    assert record.upcoming(state) == MONDAY + 5 * DAY + timedelta(hours=1)
+    assert state.health is Health.FAILING
 
 
 def test_a_clock_that_was_put_right_holds_nothing_up() -> None:
-    """What was noted by a clock years ahead, a further try included, is not waited for."""
     ahead = MONDAY + 365 * DAY
-    known = _ran(_known(ahead - DAY), Outcome.FAILED, 10, ahead)
+    state = _ran(_known(ahead - DAY), Outcome.FAILED, 10, ahead)
     now = MONDAY + MINUTE
-    known = record.settled(known, NIGHTLY, now)
-    assert record.upcoming(known) == now + timedelta(hours=1)
-    assert record.wanted(known, now + DAY) == Due(MONDAY + DAY, 1)
+    state = record.settled(state, NIGHTLY, now)
+    assert record.upcoming(state) == now + timedelta(hours=1)
+    assert record.wanted(state, now + DAY) == Due(MONDAY + DAY, 1)
 
 
 def test_a_record_survives_its_file() -> None:
-    """What is written is what is read."""
-    known = _ran(_known(), Outcome.FAILED, 10)
-    assert Record.model_validate_json(known.model_dump_json()) == known
+    state = _ran(_known(), Outcome.FAILED, 10)
+    assert Record.model_validate_json(state.model_dump_json()) == state
 
 
 @pytest.mark.parametrize(
@@ -155,17 +148,15 @@ def test_a_record_survives_its_file() -> None:
     ],
 )
 def test_news_say_what_was_and_what_is(was: Health, outcome: Outcome, change: Change, now: Health) -> None:
-    """A failure is told as new once, and its end as a recovery."""
     before = _known().model_copy(update={"health": was})
-    ending = _ended(MONDAY, MONDAY, outcome, 0 if outcome is Outcome.DONE else 3)
-    event = events.finished("shop", JOB, before, ending, record.ended(before, JOB, ending))
+    result = _ended(MONDAY, MONDAY, outcome, 0 if outcome is Outcome.DONE else 3)
+    event = events.finished("shop", JOB, before, result, record.ended(before, JOB, result))
     assert (event.change, event.was, event.now) == (change, was, now)
     assert event.bad is (change in {Change.FAILURE, Change.STILL_FAILING})
     assert json.loads(json.dumps(event.as_json()))["due"] == "2026-03-02T03:00:00Z"
 
 
 def test_runs_that_did_not_come_are_told_with_their_number() -> None:
-    """Three nights without the machine are one piece of news: three runs, the latest due when."""
     now = MONDAY + 2 * DAY + timedelta(hours=5)
     found = record.wanted(_known(), now)
     assert found == Due(MONDAY + 2 * DAY, 3)
@@ -182,28 +173,28 @@ def _verified(wrong: list[str]) -> bytes:
 @pytest.mark.parametrize(
     ("kind", "status", "printed", "said"),
     [
-        ("verify", 0, _verified([]), "2 looked at, all well"),
-        ("verify", 13, _verified(["changed"]), "verification failed: 1 of 2 wrong; p1: changed"),
+        ("verify", 0, _verified([]), "2 checked, all passed"),
+        ("verify", 13, _verified(["changed"]), "verification failed: 1 of 2 failed; p1: changed"),
         ("prune", 0, b'{"vaults": {"a": {"kept": {"x": ""}, "removed": []}}}', "a: 0 points removed, 1 kept"),
         (
             "harden",
             3,
             b'{"patches": [{"object": "a", "state": "kept"}, {"object": "b", "state": "conflict"}]}',
-            "done in part; what failed is named: 2 patches and files: 1 kept, 1 conflict; b conflict",
+            "partial failure: 2 patches and files: 1 kept, 1 conflict; b conflict",
         ),
-        ("reap", 0, b'{"reaped": {"new": []}, "failed": {}}', "nothing has outlived its time"),
+        ("reap", 0, b'{"reaped": {"new": []}, "failed": {}}', "nothing has expired"),
         (
             "reap",
             1,
             b'{"reaped": {}, "failed": {"new": "refused"}}',
-            "unexpected error: a rehearsal may have outlived its time on new: refused",
+            "unexpected error: an expired rehearsal may remain on new: refused",
         ),
         ("backup", 0, b'{"id": "p", "complete": true, "point": {"sources": []}}', "recovery point p, 0 sources"),
         (
             "backup",
             3,
             b'{"id": "p", "complete": false, "point": {"sources": [{"name": "database/a", "status": "failed"}]}}',
-            "done in part; what failed is named: recovery point p, 1 sources; not whole: database/a",
+            "partial failure: recovery point p, 1 sources; incomplete: database/a",
         ),
         ("backup", 10, b'{"error": {"code": 10, "message": "no answer"}}', "no answer"),
         ("drills", 22, b'{"suite": "nightly", "outcome": "invalid", "verdicts": [], "unrun": []}', "last words"),
@@ -214,7 +205,6 @@ def _verified(wrong: list[str]) -> bytes:
     ],
 )
 def test_a_run_is_summed_up_in_a_line(kind: str, status: int, printed: bytes, said: str) -> None:
-    """Whatever a command printed, whole, cut off or hostile, there is one line that can be shown."""
     if kind == "drills":
         assert "suite nightly: invalid, 0 drills" in summary(kind, status, printed, "last words")
     else:
@@ -222,25 +212,24 @@ def test_a_run_is_summed_up_in_a_line(kind: str, status: int, printed: bytes, sa
 
 
 def test_a_drill_that_did_not_go_well_says_why() -> None:
-    """The first reason of each, since the report of a pod's drill is where nobody looks soon."""
+    """The full report is hard to reach when the drill runs in a pod."""
     verdicts = [
         {"scenario": "a", "outcome": "kept", "reasons": []},
         {"scenario": "b", "outcome": "exceeded", "reasons": ["down for 9 s", "and more"]},
     ]
     unrun = [{"scenario": "c", "why": "not allowed"}]
     printed = json.dumps({"suite": "nightly", "outcome": "exceeded", "verdicts": verdicts, "unrun": unrun}).encode()
-    said = summary("drills", 20, printed, "")
-    assert said.endswith("suite nightly: exceeded, 3 drills; b exceeded: down for 9 s; c not run: not allowed")
+    line = summary("drills", 20, printed, "")
+    assert line.endswith("suite nightly: exceeded, 3 drills; b exceeded: down for 9 s; c not run: not allowed")
 
 
 def test_a_summary_is_short() -> None:
-    """An error of megabytes is not put into every alert."""
     printed = json.dumps({"error": {"message": "x" * 1_000_000}}).encode()
     assert len(summary("backup", 1, printed, "")) == LONGEST
 
 
 def test_show_tells_what_is_next_and_how_it_went() -> None:
-    """For people in the schedule's own time zone, for scripts in UTC."""
+    """The table uses the schedule's time zone, and JSON uses UTC."""
     berlin = Times("0 3 * * *", "Europe/Berlin")
     job = Job("backup/cluster", BACKUP, berlin, 60.0, ("backup", "cluster"), frozenset())
     begun = record.new(berlin, MONDAY - DAY)
@@ -265,10 +254,9 @@ def test_show_tells_what_is_next_and_how_it_went() -> None:
 
 
 def test_show_tells_of_a_run_only_while_somebody_runs_it() -> None:
-    """What a scheduler was at when it died is not shown as running."""
     running = record.begun(_known(), Due(MONDAY, 1), MONDAY)
     with_one = View("shop", "process 7", (JOB,), {JOB.name: running}, MONDAY + MINUTE)
-    assert with_one.rows()[0][2] == "runs since 2026-03-02 03:00"
+    assert with_one.rows()[0][2] == "running since 2026-03-02 03:00"
     assert with_one.as_json()["jobs"][0]["running_since"] == "2026-03-02T03:00:00Z"
     without = View("shop", None, (JOB,), {JOB.name: running}, MONDAY + MINUTE)
     assert without.as_json()["jobs"][0]["running_since"] is None

@@ -1,4 +1,4 @@
-"""Digests of data scripts, and proofs."""
+"""Table digests of SQL dumps, and comparison of database fingerprints."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ WHOLE = _digest([SCRIPT])
 
 
 def test_each_table_has_the_digest_of_its_lines() -> None:
-    """Rows that look like statements are rows; names may hold newlines and quotes; tables may be empty."""
+    """The script has rows that look like statements, names with newlines and quotes, and an empty table."""
     plain = b"1\tone\n2\tCOPY public.fake (a) FROM stdin;\n3\t\\\\.\n"
     odd = b"--\n\\N\nSELECT pg_catalog.setval('fake', 1, true);\n\n"
     assert WHOLE["public.plain"] == Digest(3, hashlib.sha256(plain).hexdigest())
@@ -72,13 +72,11 @@ def test_each_table_has_the_digest_of_its_lines() -> None:
 
 @given(st.lists(st.integers(0, len(SCRIPT)), max_size=30))
 def test_the_cut_of_the_blocks_does_not_count(cuts: list[int]) -> None:
-    """However the script arrives, its digests are the same."""
     ends = [0, *sorted(cuts), len(SCRIPT)]
     assert _digest([SCRIPT[begin:end] for begin, end in itertools.pairwise(ends)]) == WHOLE
 
 
 def test_byte_by_byte_is_the_same() -> None:
-    """The smallest blocks give the same digests."""
     assert _digest([SCRIPT[position : position + 1] for position in range(len(SCRIPT))]) == WHOLE
 
 
@@ -87,7 +85,6 @@ _ROWS = st.lists(st.binary(max_size=12).filter(lambda row: b"\n" not in row and 
 
 @given(_ROWS, _ROWS, st.integers(1, 40))
 def test_any_rows_are_told_apart(one: list[bytes], other: list[bytes], size: int) -> None:
-    """Whatever the rows hold, each table has the lines and the hash of its own rows."""
     tables = {b"a": b"".join(row + b"\n" for row in one), b"b": b"".join(row + b"\n" for row in other)}
     script = b"".join(
         b"COPY public." + name + b" (x) FROM stdin;\n" + rows + b"\\.\n\n" for name, rows in tables.items()
@@ -99,13 +96,11 @@ def test_any_rows_are_told_apart(one: list[bytes], other: list[bytes], size: int
 
 @pytest.mark.parametrize("end", [b"", b"1\n", b"1\n\\", b"1\n\\."])
 def test_data_without_an_end_are_an_error(end: bytes) -> None:
-    """A script that was cut off inside a table is never taken for a whole one."""
-    with pytest.raises(ValueError, match="does not end"):
+    with pytest.raises(ValueError, match="is truncated"):
         _digest([b"COPY public.t (x) FROM stdin;\n" + end])
 
 
 def test_differences_are_sentences() -> None:
-    """Each table that is missing, was not expected or has other contents is named."""
     one, other = Digest(1, "x"), Digest(2, "y")
     assert differences({"a": one}, {"a": one}) == []
     found = differences({"a": one, "b": one}, {"b": other, "c": one})
@@ -120,7 +115,7 @@ PROOF: proof.Proof = {
 
 
 def test_equal_proofs_have_no_differences() -> None:
-    """What is the same is the same; a checksum that one side lacks is not compared."""
+    """A checksum that is missing on one side is not compared."""
     assert proof.differences(PROOF, PROOF) == []
     assert proof.differences(PROOF, {**PROOF, "tables": {"t": {"rows": 3}, "u": {"rows": 0, "checksum": "x"}}}) == []
 
@@ -131,7 +126,7 @@ def test_equal_proofs_have_no_differences() -> None:
         ({"tables": {"t": PROOF["tables"]["t"]}}, "table u is missing (expected 0 rows)"),
         ({"tables": {**PROOF["tables"], "v": {"rows": 1}}}, "table v was not expected (1 rows)"),
         ({"tables": {**PROOF["tables"], "u": {"rows": 1}}}, "table u has 1 rows, expected 0"),
-        ({"tables": {**PROOF["tables"], "t": {"rows": 3, "checksum": "y"}}}, "table t has other contents"),
+        ({"tables": {**PROOF["tables"], "t": {"rows": 3, "checksum": "y"}}}, "table t has a different checksum"),
         ({"sequences": {"up": [5, True, 1]}}, "sequence down is missing"),
         ({"sequences": {**PROOF["sequences"], "up": [5, False, 1]}}, "sequence up is at 5, behind 5"),
         ({"sequences": {**PROOF["sequences"], "down": [-4, True, -1]}}, "sequence down is at -4, behind -5"),
@@ -139,12 +134,11 @@ def test_equal_proofs_have_no_differences() -> None:
     ],
 )
 def test_each_difference_is_a_sentence(changed: proof.Proof, says: str) -> None:
-    """What a restore lacks, has too much of, or has otherwise is named."""
     (sentence,) = proof.differences(PROOF, {**PROOF, **changed})
     assert says in sentence
 
 
 def test_a_sequence_may_be_further_on() -> None:
-    """Sequences obey no snapshot: what the dump holds may be later than the proof, in the sequence's direction."""
+    """Sequences ignore transaction snapshots, so the dump may contain a later value."""
     later = {**PROOF, "sequences": {"up": [6, True, 1], "down": [-6, False, -1]}}
     assert proof.differences(PROOF, later) == []

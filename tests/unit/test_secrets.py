@@ -1,4 +1,4 @@
-"""Secrets: where they come from, and that none gets out."""
+"""Fetching secrets and keeping them out of output and child processes."""
 
 from __future__ import annotations
 
@@ -21,25 +21,21 @@ PASSWORD = "s3cret:with\\odd @characters"
 
 
 def test_a_secret_comes_from_a_file(tmp_path: Path) -> None:
-    """The file's content counts without the newline that editors add."""
     (tmp_path / "secret").write_text("pass phrase \r\n")
     assert secrets.fetch(Secret(file=tmp_path / "secret"), "passphrase") == "pass phrase "
 
 
 def test_a_secret_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An environment variable can hold it."""
     monkeypatch.setenv("DRKIT_TEST", "from the environment")
     assert secrets.fetch(Secret(env="DRKIT_TEST"), "passphrase") == "from the environment"
 
 
 @pytest.mark.parametrize("command", ["printf 'from a command\\n'", ["printf", "from a command"]])
 def test_a_secret_comes_from_a_command(command: str | list[str]) -> None:
-    """A program can print it, given as one line or as a list."""
     assert secrets.fetch(Secret(command=command), "passphrase") == "from a command"
 
 
 def test_a_variable_goes_to_the_user_s_own_command_and_to_no_other_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What came in through the environment is seen by no program that drkit starts for itself."""
     monkeypatch.setenv("DRKIT_TEST", "from the environment")
     assert b"from the environment" not in process.run(["env"], deadline=30).stdout
     assert secrets.fetch(Secret(command=["printenv", "DRKIT_TEST"]), "passphrase") == "from the environment"
@@ -48,7 +44,7 @@ def test_a_variable_goes_to_the_user_s_own_command_and_to_no_other_program(monke
 @pytest.mark.parametrize(
     ("secret", "says"),
     [
-        (Secret(file=Path("/nonexistent/secret")), "/nonexistent/secret is not there"),
+        (Secret(file=Path("/nonexistent/secret")), "/nonexistent/secret does not exist"),
         (Secret(file=Path("/")), "cannot be read"),
         (Secret(file=Path("/dev/null")), "is empty"),
         (Secret(env="DRKIT_NOT_SET"), "DRKIT_NOT_SET is not set"),
@@ -59,7 +55,6 @@ def test_a_variable_goes_to_the_user_s_own_command_and_to_no_other_program(monke
     ],
 )
 def test_a_secret_that_is_not_there_is_named(secret: Secret, says: str) -> None:
-    """Which secret is missing, and where it was looked for, is in the message."""
     with pytest.raises(ConfigurationError) as missing:
         secrets.fetch(secret, "vaults.databases.passphrase")
     assert missing.value.message.startswith("vaults.databases.passphrase: ")
@@ -67,28 +62,26 @@ def test_a_secret_that_is_not_there_is_named(secret: Secret, says: str) -> None:
 
 
 def test_a_fetched_secret_is_masked_from_then_on(tmp_path: Path) -> None:
-    """Nobody has to remember to mask what was fetched."""
     (tmp_path / "secret").write_text("correct horse\n")
     secrets.fetch(Secret(file=tmp_path / "secret"), "passphrase")
     assert masking.mask("borg said: 'correct horse'?") == "borg said: '***'?"
 
 
 def test_a_secret_is_masked_as_it_stands_in_an_address() -> None:
-    """A program that repeats an address it was given shows no password in it, quoted as it may be."""
     masking.register(PASSWORD)
     for address in ("s3cret%3Awith%5Codd%20%40characters", "s3cret%3Awith%5Codd+%40characters"):
         assert masking.mask(f"postgresql://u:{address}@db/d") == "postgresql://u:***@db/d"
 
 
 def test_the_longest_secret_is_masked_first() -> None:
-    """A secret that contains another one leaves no rest of itself."""
+    """A secret that contains another one must not be left partly visible."""
     masking.register("horse")
     masking.register("correct horse battery")
     assert masking.mask("correct horse battery, horse") == "***, ***"
 
 
 def test_short_values_do_not_blank_out_words() -> None:
-    """A password of three letters would make every message unreadable."""
+    """Masking a three-letter password would make messages unreadable."""
     masking.register("abc")
     masking.register("")
     assert masking.mask("abc") == "abc"
@@ -96,7 +89,6 @@ def test_short_values_do_not_blank_out_words() -> None:
 
 @given(st.lists(st.text("abc", min_size=4, max_size=8), max_size=5), st.text("abcx ", max_size=60))
 def test_no_secret_is_left_in_masked_text(registered: list[str], text: str) -> None:
-    """Whatever is registered, none of it is in what comes out."""
     masking._secrets.clear()
     for secret in registered:
         masking.register(secret)
@@ -106,10 +98,9 @@ def test_no_secret_is_left_in_masked_text(registered: list[str], text: str) -> N
 
 
 def test_last_words_are_the_last_lines_without_secrets() -> None:
-    """An error shows the end of what a program said, no empty lines, no secret."""
     masking.register("correct horse")
-    words = "\n\n".join([*(f"line {number}" for number in range(50)), "pass correct horse"])
-    assert tail(words).splitlines() == [*(f"line {number}" for number in range(51 - TAIL_LINES, 50)), "pass ***"]
+    output = "\n\n".join([*(f"line {number}" for number in range(50)), "pass correct horse"])
+    assert tail(output).splitlines() == [*(f"line {number}" for number in range(51 - TAIL_LINES, 50)), "pass ***"]
     assert tail("") == ""
 
 
@@ -122,21 +113,19 @@ def test_last_words_are_the_last_lines_without_secrets() -> None:
     ],
 )
 def test_connection_strings_are_taken_apart(text: str) -> None:
-    """Addresses and keywords mean the same, and the password is kept apart and masked."""
     dsn = parse(text, "dsn")
     assert dsn.parameters == {"host": "db", "port": "6432", "user": "owner", "dbname": "billing"}
     assert dsn.password == PASSWORD
     assert dsn.database == "billing"
     assert masking.mask(PASSWORD) == "***"
-    for shown in (repr(dsn), str(dsn), dsn.shown, repr(dsn.with_database("other"))):
-        assert PASSWORD not in shown
+    for rendered in (repr(dsn), str(dsn), dsn.shown, repr(dsn.with_database("other"))):
+        assert PASSWORD not in rendered
     assert dsn.shown == "owner@db:6432/billing"
     assert dsn.with_database("other").database == "other"
 
 
 @pytest.mark.parametrize("text", ["postgresql://u:geheim@[::1/d", "password=geheim nonsense", "password='geheim"])
 def test_a_bad_connection_string_is_not_repeated(text: str) -> None:
-    """The error names the key and holds nothing of the string, password included."""
     with pytest.raises(ConfigurationError) as refused:
         parse(text, "databases.billing.dsn")
     assert refused.value.message.startswith("databases.billing.dsn: ")
@@ -145,7 +134,6 @@ def test_a_bad_connection_string_is_not_repeated(text: str) -> None:
 
 
 def test_the_password_is_in_a_file_that_is_nowhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PostgreSQL's programs read the password from a private file in memory; it is gone afterwards."""
     monkeypatch.setenv("PGPASSWORD", "from outside")
     escaped = PASSWORD.replace("\\", "\\\\")
     dsn = parse(f"host=db port=5 user=u dbname=d password='{escaped}'", "dsn")
@@ -166,7 +154,6 @@ def test_the_password_is_in_a_file_that_is_nowhere(monkeypatch: pytest.MonkeyPat
 
 
 def test_without_a_password_there_is_no_file() -> None:
-    """A local socket needs none."""
     with libpq_environment(parse("host=/run/postgresql dbname=d", "dsn")) as (environment, descriptors):
         assert "PGPASSFILE" not in environment
         assert descriptors == ()

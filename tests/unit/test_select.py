@@ -1,4 +1,4 @@
-"""Which archives a restore draws on."""
+"""Selecting the archives that a restore uses."""
 
 from __future__ import annotations
 
@@ -26,43 +26,39 @@ A, B = "database/a", "database/b"
 
 def _drawn(points: list[Point], hours_ago: int | None = None) -> dict[str, str]:
     at = None if hours_ago is None else NOON - hours_ago * HOUR
-    return {each.source.name: each.point.id for each in recovery_set(points, at=at).chosen}
+    return {choice.source.name: choice.point.id for choice in recovery_set(points, at=at).chosen}
 
 
 def test_each_source_comes_from_its_newest_whole_copy() -> None:
-    """A daily and a six-hourly backup combine into one recovery set."""
     newest, older = point(NOON, [source(A)]), point(NOON - HOUR, [source(A), source("manifests")])
     assert _drawn([newest, older]) == {A: newest.id, "manifests": older.id}
 
 
 def test_a_time_excludes_what_came_after_it() -> None:
-    """What was backed up after the asked time is not drawn on; what was backed up at that time is."""
     points = [point(NOON - number * HOUR, [source(A)]) for number in range(4)]
     assert _drawn(points, 2) == {A: points[2].id}
 
 
 def test_what_was_read_after_the_time_is_not_drawn_on() -> None:
-    """A run takes long: a dump that began after the time has what was to be undone; one that ended after it did not."""
-    begun = {"started": "2026-03-01T12:40:00Z", "ended": "2026-03-01T12:50:00Z"}
-    newest, older = point(NOON, [source(A, **begun), source("manifests", **begun)]), point(NOON - HOUR, [source(A)])
+    """A dump reflects the time at which it started; other sources count from the time they ended."""
+    times = {"started": "2026-03-01T12:40:00Z", "ended": "2026-03-01T12:50:00Z"}
+    newest, older = point(NOON, [source(A, **times), source("manifests", **times)]), point(NOON - HOUR, [source(A)])
 
-    def drawn(minutes: int) -> dict[str, str]:
+    def selected_at(minutes: int) -> dict[str, str]:
         found = recovery_set([newest, older], at=NOON + timedelta(minutes=minutes))
-        return {each.source.name: each.point.id for each in found.chosen}
+        return {choice.source.name: choice.point.id for choice in found.chosen}
 
-    assert drawn(20) == {A: older.id}
-    assert drawn(45) == {A: newest.id}
-    assert drawn(55) == {A: newest.id, "manifests": newest.id}
+    assert selected_at(20) == {A: older.id}
+    assert selected_at(45) == {A: newest.id}
+    assert selected_at(55) == {A: newest.id, "manifests": newest.id}
 
 
 def test_an_incomplete_point_is_named_where_it_is_drawn_on() -> None:
-    """What comes from a point that failed in part is never drawn on in silence."""
     chosen = recovery_set([point(NOON, [source(A), failed(B)])])
     assert any("incomplete" in warning and f"{B} failed" in warning for warning in chosen.warnings)
 
 
 def test_a_source_that_failed_lately_is_named() -> None:
-    """Where the newest point lacks a source, the warning says which older point it comes from."""
     newest, older = point(NOON, [source(A), failed(B)]), point(NOON - HOUR, [source(A), source(B)])
     chosen = recovery_set([newest, older])
     assert _drawn([newest, older]) == {A: newest.id, B: older.id}
@@ -70,53 +66,48 @@ def test_a_source_that_failed_lately_is_named() -> None:
 
 
 def test_an_archive_that_is_gone_is_not_drawn_on() -> None:
-    """A source whose archive was deleted comes from the point before, and the gap is named."""
     newest, older = point(NOON, [source(A), source(B)], missing=[B]), point(NOON - HOUR, [source(A), source(B)])
     assert _drawn([newest, older]) == {A: newest.id, B: older.id}
-    assert any("gone or changed" in warning for warning in recovery_set([newest, older]).warnings)
+    assert any("missing or changed" in warning for warning in recovery_set([newest, older]).warnings)
 
 
 def test_what_was_dropped_does_not_come_back_unasked() -> None:
-    """A database that was erased on purpose, or its whole server, stays erased; by name, or by time, it is there."""
     older, newest = point(NOON - HOUR, [source(A), source(B)]), point(NOON, [source(A)])
-    drawn = recovery_set([newest, older], known=Configured())
-    assert [each.source.name for each in drawn.chosen] == [A]
-    assert any(f"{B} is left out" in warning for warning in drawn.warnings)
+    selected = recovery_set([newest, older], known=Configured())
+    assert [choice.source.name for choice in selected.chosen] == [A]
+    assert any(f"{B} is skipped" in warning for warning in selected.warnings)
     assert _drawn([newest, older]) == {A: newest.id, B: older.id}
     named = recovery_set([newest, older], only=[B], known=Configured())
-    assert [each.source.name for each in named.chosen] == [B]
-    of_a_kind = recovery_set([newest, older], only=["databases"], known=Configured())
-    assert [each.source.name for each in of_a_kind.chosen] == [A]
-    assert any(f"--only {B}" in warning for warning in of_a_kind.warnings), "whoever meant it is told how"
+    assert [choice.source.name for choice in named.chosen] == [B]
+    by_kind = recovery_set([newest, older], only=["databases"], known=Configured())
+    assert [choice.source.name for choice in by_kind.chosen] == [A]
+    assert any(f"--only {B}" in warning for warning in by_kind.warnings), "whoever meant it is told how"
     earlier = recovery_set([newest, older], at=NOON - HOUR, known=Configured())
     assert len(earlier.chosen) == 2
 
 
 def test_a_server_that_could_not_be_asked_keeps_its_roles() -> None:
-    """Another server's roles in the newest point say nothing of those whose own server did not answer."""
-    mine, others = "globals/postgres/main-db", "globals/shop/shop-db"
-    older = point(NOON - HOUR, [source(mine), source(others)])
-    newest = point(NOON, [failed("database/postgres/main-db"), source(others)])
-    drawn = recovery_set([newest, older], known=Configured())
-    assert {each.source.name for each in drawn.chosen} == {mine, others}
+    unreachable, reachable = "globals/postgres/main-db", "globals/shop/shop-db"
+    older = point(NOON - HOUR, [source(unreachable), source(reachable)])
+    newest = point(NOON, [failed("database/postgres/main-db"), source(reachable)])
+    selected = recovery_set([newest, older], known=Configured())
+    assert {choice.source.name for choice in selected.chosen} == {unreachable, reachable}
 
 
 def test_a_configuration_that_names_no_sources_takes_none_for_gone() -> None:
-    """The pod that verifies has vaults alone, and each namespace's databases are in points of their own."""
+    """The verification pod configures only vaults, and each namespace has its own points."""
     vault = {"databases": VaultConfig(url="/srv/vault", passphrase=Secret(env="PASSPHRASE"))}
     assert known_by(Config(vaults=vault)) is None
     assert known_by(Config(vaults=vault, databases=[CnpgDatabase(cnpg="postgres/main-db")])) is not None
 
 
 def test_whole_points_give_no_warnings() -> None:
-    """A warning means something."""
     points = [point(NOON, [source(A)]), point(NOON - HOUR, [source(A), source("manifests")])]
     assert recovery_set(points).warnings == ()
 
 
 @pytest.mark.parametrize(("hours_ago", "says"), [(None, "yet"), (9, "by that time")])
 def test_nothing_backed_up_is_an_error(hours_ago: int | None, says: str) -> None:
-    """A restore from nothing says whether there is nothing at all, or nothing by that time."""
     points = [] if hours_ago is None else [point(NOON, [source(A)])]
     with pytest.raises(NoSuchPoint, match=says):
         _drawn(points, hours_ago)
@@ -129,7 +120,7 @@ _POINTS = st.lists(
     ),
     min_size=1,
     max_size=8,
-    unique_by=lambda each: each[0],
+    unique_by=lambda run: run[0],
 )
 
 
@@ -137,42 +128,41 @@ _POINTS = st.lists(
 def test_the_recovery_set_is_the_newest_whole_copy_by_then(
     made: list[tuple[int, dict[str, str]]], hours_ago: int
 ) -> None:
-    """For whatever failed and whenever: no source has a newer whole copy by that time than the one that is drawn on."""
     points = [
         point(
             NOON - hours * HOUR,
             [
-                failed(f"database/{name}") if how == "failed" else source(f"database/{name}")
-                for name, how in has.items()
+                failed(f"database/{name}") if status == "failed" else source(f"database/{name}")
+                for name, status in statuses.items()
             ],
-            missing=[f"database/{name}" for name, how in has.items() if how == "gone"],
+            missing=[f"database/{name}" for name, status in statuses.items() if status == "gone"],
         )
-        for hours, has in sorted(made, key=lambda each: each[0])
+        for hours, statuses in sorted(made, key=lambda run: run[0])
     ]
     expected: dict[str, int] = {}
-    for hours, has in made:
-        for name, how in has.items():
-            if how == "whole" and hours >= hours_ago:
+    for hours, statuses in made:
+        for name, status in statuses.items():
+            if status == "whole" and hours >= hours_ago:
                 expected[f"database/{name}"] = min(hours, expected.get(f"database/{name}", 99))
     if not expected:
         with pytest.raises(NoSuchPoint):
             _drawn(points, hours_ago)
     else:
-        drawn = {name: (NOON - hours * HOUR) for name, hours in expected.items()}
+        expected_times = {name: (NOON - hours * HOUR) for name, hours in expected.items()}
         chosen = recovery_set(points, at=NOON - hours_ago * HOUR).chosen
-        assert {each.source.name: each.point.created for each in chosen} == drawn
+        assert {choice.source.name: choice.point.created for choice in chosen} == expected_times
 
 
 def test_what_belongs_to_a_datastore_comes_from_its_point() -> None:
-    """A token and object counts are those of the snapshot's time, though newer ones were backed up; others stay new."""
-    files, gone = "server-files/mgr", "server-files/new"
-    newest = point(NOON, [failed("datastore"), source(files), source(gone), source("manifests"), source(A)])
+    """The token and object counts must match the snapshot, even if newer ones exist."""
+    files, new_files = "server-files/mgr", "server-files/new"
+    newest = point(NOON, [failed("datastore"), source(files), source(new_files), source("manifests"), source(A)])
     older = point(NOON - HOUR, [source("datastore"), source(files), source("manifests"), source(A)])
     chosen = aligned(recovery_set([newest, older]), "datastore", {"server-files", "manifests"})
-    assert {each.source.name: each.point.id for each in chosen.chosen} == {
+    assert {choice.source.name: choice.point.id for choice in chosen.chosen} == {
         "datastore": older.id,
         files: older.id,
-        gone: newest.id,
+        new_files: newest.id,
         "manifests": older.id,
         A: newest.id,
     }
@@ -181,38 +171,34 @@ def test_what_belongs_to_a_datastore_comes_from_its_point() -> None:
 
 
 def test_one_point_is_taken_alone() -> None:
-    """A point that was named gives its own sources and nothing of another point."""
     chosen = exactly(point(NOON, [source(A), source(B)]), accept_incomplete=False)
-    assert [each.source.name for each in chosen.chosen] == [A, B]
+    assert [choice.source.name for choice in chosen.chosen] == [A, B]
     assert chosen.warnings == ()
 
 
 def test_an_incomplete_point_has_to_be_accepted() -> None:
-    """A point that failed in part is refused, and with consent gives what it has, with a warning."""
-    half = point(NOON, [source(A), failed(B)])
+    incomplete = point(NOON, [source(A), failed(B)])
     with pytest.raises(PreflightFailed, match=f"{B} failed") as refused:
-        exactly(half, accept_incomplete=False)
+        exactly(incomplete, accept_incomplete=False)
     assert "--accept-incomplete" in refused.value.hint
-    chosen = exactly(half, accept_incomplete=True)
-    assert [each.source.name for each in chosen.chosen] == [A]
+    chosen = exactly(incomplete, accept_incomplete=True)
+    assert [choice.source.name for choice in chosen.chosen] == [A]
     assert len(chosen.warnings) == 1
 
 
 def test_what_is_asked_for_has_to_be_whole_and_nothing_else() -> None:
-    """A database that failed keeps nobody from the objects of the same point."""
-    half = point(NOON, [source("manifests"), failed(B)])
-    assert [each.source.name for each in exactly(half, only=["manifests"], accept_incomplete=False).chosen] == [
+    incomplete = point(NOON, [source("manifests"), failed(B)])
+    assert [choice.source.name for choice in exactly(incomplete, only=["manifests"], accept_incomplete=False).chosen] == [
         "manifests"
     ]
     with pytest.raises(PreflightFailed, match=f"{B} failed"):
-        exactly(half, only=["database"], accept_incomplete=False)
+        exactly(incomplete, only=["database"], accept_incomplete=False)
 
 
 def test_what_retention_removed_is_no_damage() -> None:
-    """A nightly point loses its databases to later ones of the same day: that is told as what it is."""
     sources = [source("manifests", vault="cluster"), source(A)]
     nightly = replace(point(NOON, sources, missing=[A]), thinned=frozenset({"databases"}))
-    assert (nightly.complete, nightly.removed, state(nightly)) == (False, (A,), "thinned out")
+    assert (nightly.complete, nightly.removed, state(nightly)) == (False, (A,), "partly pruned")
     with pytest.raises(PreflightFailed, match=f"{A} was removed by retention") as refused:
         exactly(nightly, accept_incomplete=False)
     assert "--at 2026-03-01T12:00:00Z" in refused.value.hint
@@ -221,18 +207,16 @@ def test_what_retention_removed_is_no_damage() -> None:
 
 
 def test_only_names_what_there_is_when_it_finds_nothing() -> None:
-    """Asking for a source that nothing holds says what there is instead."""
-    with pytest.raises(NoSuchPoint, match=f"no whole backup of database/x .*there is: {A}"):
+    with pytest.raises(NoSuchPoint, match=f"no complete backup of database/x .*available: {A}"):
         recovery_set([point(NOON, [source(A)])], only=["database/x"])
     with pytest.raises(NoSuchPoint, match=B):
         exactly(point(NOON, [source(A), failed(B)]), only=[B], accept_incomplete=True)
 
 
 def test_only_keeps_what_it_names() -> None:
-    """Several wishes add up, and nothing else is restored."""
     points = [point(NOON, [source(A), source(B), source("manifests")])]
     chosen = recovery_set(points, only=[A, "manifests"]).chosen
-    assert [each.source.name for each in chosen] == [A, "manifests"]
+    assert [choice.source.name for choice in chosen] == [A, "manifests"]
 
 
 @pytest.mark.parametrize(
@@ -260,5 +244,4 @@ def test_only_keeps_what_it_names() -> None:
     ],
 )
 def test_only_means_a_kind_or_a_name_or_its_end(name: str, wanted: str, *, meant: bool) -> None:
-    """``KIND``, ``KIND/NAME`` and ``KIND/END-OF-NAME`` mean a source; half a word of a name does not."""
     assert matches(source(name), wanted) is meant

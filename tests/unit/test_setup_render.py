@@ -1,4 +1,4 @@
-"""``drkit init``: whatever the names are, what is written is a configuration, and holds no secret."""
+"""``drkit init`` writes a valid configuration without secrets, whatever names it discovers."""
 
 from __future__ import annotations
 
@@ -81,14 +81,13 @@ REFERENCE = Found(
     Login(key=Path("/etc/drkit/ssh-key")),
     (Machine("k3s-mgr", "192.0.2.10", is_server=True), Machine("k3s-w1", "192.0.2.11", is_server=False)),
     (Postgres("postgres/main-db", ("docfast",)),),
-    (Page("https://docfast.example/", answers=True, said="it answered 200"),),
+    (Page("https://docfast.example/", answers=True, said="HTTP 200"),),
     Project("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
     "ssh://u1-sub1@box.example:23/./k3s",
 )
 
 
 def loaded(found: Found) -> Config:
-    """What the rendered file says."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "drkit.yaml"
         file.write_text(render(found), encoding="utf-8")
@@ -97,21 +96,19 @@ def loaded(found: Found) -> Config:
 
 @given(FOUND)
 def test_whatever_the_names_are_it_is_a_configuration(found: Found) -> None:
-    """A name from the cluster or the provider is a name in the file, and nothing else."""
     config = loaded(found)
     assert config.drills.allow == []
     assert set(config.vaults) == {"cluster", "databases"}
-    servers = [each for each in found.machines if each.is_server]
-    shown = [(each.name, each.address) for each in servers]
-    assert [(each.name, each.address) for each in config.cluster.servers] == [
-        (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in shown
+    servers = [machine for machine in found.machines if machine.is_server]
+    expected = [(server.name, server.address) for server in servers]
+    assert [(server.name, server.address) for server in config.cluster.servers] == [
+        (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in expected
     ]
-    assert len(config.health) == sum(each.answers for each in found.pages)
+    assert len(config.health) == sum(page.answers for page in found.pages)
     assert bool(config.clusters) == (found.project is not None and bool(servers))
 
 
 def test_what_was_found_is_what_the_configuration_says() -> None:
-    """The reference cluster comes out as somebody would have written it by hand."""
     config = loaded(REFERENCE)
     assert config.cluster.name == "docfast"
     assert config.cluster.kubeconfig == Path("/etc/drkit/kubeconfig")
@@ -130,14 +127,12 @@ def test_what_was_found_is_what_the_configuration_says() -> None:
 
 @pytest.mark.parametrize("found", [REFERENCE, Found("k3s")], ids=["reference", "nothing"])
 def test_every_key_says_what_it_is(found: Found) -> None:
-    """Who opens the file for the first time needs no manual: each key has a comment in its line."""
-    bare = [line for line in render(found).splitlines() if line.partition("#")[0].strip() and "  # " not in line]
-    assert bare == []
+    undocumented = [line for line in render(found).splitlines() if line.partition("#")[0].strip() and "  # " not in line]
+    assert undocumented == []
 
 
 @pytest.mark.parametrize("found", [REFERENCE, Found("k3s")], ids=["reference", "nothing"])
 def test_what_is_off_can_be_put_in_force(found: Found, tmp_path: Path) -> None:
-    """Each key that stands there as a comment is one that the file takes where somebody takes the # away."""
     lines = render(found).splitlines()
     block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
     file = tmp_path / "drkit.yaml"
@@ -155,7 +150,6 @@ def test_what_is_off_can_be_put_in_force(found: Found, tmp_path: Path) -> None:
 
 
 def test_a_target_is_put_in_force_as_the_file_says(tmp_path: Path) -> None:
-    """The lines below `clusters: {}` stand in place of the {} when each has lost its #."""
     before, below = render(Found("k3s")).split("clusters: {}")
     file = tmp_path / "drkit.yaml"
     file.write_text(
@@ -165,19 +159,18 @@ def test_a_target_is_put_in_force_as_the_file_says(tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_there_stays(tmp_path: Path) -> None:
-    """A configuration that somebody wrote is never lost; over it only where that is said."""
     file = tmp_path / "etc/drkit.yaml"
     write(file, "first", force=False)
-    with pytest.raises(UsageError, match="is there already"):
+    with pytest.raises(UsageError, match="already exists"):
         write(file, "second", force=False)
     assert file.read_text() == "first"
     write(file, "second", force=True)
     assert file.read_text() == "second"
-    assert [each.name for each in file.parent.iterdir()] == ["drkit.yaml"]
+    assert [path.name for path in file.parent.iterdir()] == ["drkit.yaml"]
 
 
 def test_a_passphrase_is_its_owners_alone_and_never_made_twice(tmp_path: Path) -> None:
-    """A second one would close what the first one opens."""
+    """A new passphrase would lock the user out of the vault."""
     file = tmp_path / "passphrase"
     assert make_passphrase(file)
     first = file.read_text()
@@ -188,7 +181,6 @@ def test_a_passphrase_is_its_owners_alone_and_never_made_twice(tmp_path: Path) -
 
 
 def test_a_project_is_the_clusters_by_its_servers() -> None:
-    """Of a project with other things in it, what belongs to the cluster's servers is taken; of several, nothing."""
     machines = [Machine("k3s-mgr", "192.0.2.10", is_server=True), Machine("other-name", "192.0.2.11", is_server=False)]
     ours = {"server_type": {"name": "cax11"}, "image": {"name": "debian-12"}, "private_net": [{"network": 5}]}
     project = {
@@ -204,13 +196,12 @@ def test_a_project_is_the_clusters_by_its_servers() -> None:
         ],
         "zones": [{"id": 9, "name": "docfast.example"}, "nonsense"],
     }
-    found = of_cluster(project, machines)  # type: ignore[arg-type]  # what an API may say
+    found = of_cluster(project, machines)  # type: ignore[arg-type]  # malformed API response
     assert found == Project("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", ("docfast.example",))
     assert of_cluster(project, machines[:0]) is None  # type: ignore[arg-type]
 
 
 def test_pages_are_guessed_from_hosts_alone() -> None:
-    """Wildcards and what is no host's name are not asked; who has a certificate is asked for it."""
     rules = [{"host": "a.example"}, {"host": "*.example"}, {"host": "b.example"}, {"host": "x/../y"}, {}, "nonsense"]
     ingress = {"spec": {"tls": [{"hosts": ["a.example"]}], "rules": rules}}
     assert urls([ingress]) == ("http://b.example/", "https://a.example/")

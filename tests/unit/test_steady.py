@@ -1,4 +1,4 @@
-"""Steps of a restore on a server that may leave in their middle."""
+"""Retrying a database restore step after a failover."""
 
 from __future__ import annotations
 
@@ -20,31 +20,29 @@ if TYPE_CHECKING:
 
 @dataclass
 class Leaving:
-    """A destination whose servers leave, or refuse, as they are told."""
+    """A fake destination whose errors count as failovers if ``fails_over`` is set."""
 
-    leaves: bool
+    fails_over: bool
     asked: int = 0
     shown: str = "postgres/main-db-1/shop"
     attempts: list[int] = field(default_factory=list)
 
     def server(self) -> Leaving:
-        """The server of now."""
         self.asked += 1
         return self
 
     def left(self, _: DrkitError) -> bool:
-        """Whether it has."""
-        return self.leaves
+        return self.fails_over
 
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits."""
+    """Retry without delay."""
     monkeypatch.setattr(process, "pause", lambda _: None)
 
 
 def take(at: Leaving, error: DrkitError, times: int) -> str:
-    """A step that fails so many times."""
+    """Run a step that raises ``error`` on its first ``times`` attempts."""
 
     def step(_: Server, attempt: int) -> str:
         at.attempts.append(attempt)
@@ -56,40 +54,36 @@ def take(at: Leaving, error: DrkitError, times: int) -> str:
 
 
 def test_a_server_that_left_is_followed() -> None:
-    """The step begins again on the server of that time, and is told so."""
-    at = Leaving(leaves=True)
-    assert take(at, RestoreFailed("gone"), 3) == "done"
-    assert (at.attempts, at.asked) == ([1, 2, 3, 4], 4)
+    destination = Leaving(fails_over=True)
+    assert take(destination, RestoreFailed("gone"), 3) == "done"
+    assert (destination.attempts, destination.asked) == ([1, 2, 3, 4], 4)
 
 
 def test_one_that_leaves_for_long_passes() -> None:
-    """A machine that takes longer to boot than the attempts do ends them with what can be tried again later."""
-    at = Leaving(leaves=True)
+    destination = Leaving(fails_over=True)
     with pytest.raises(PreflightFailed) as failed:
-        take(at, PreflightFailed("No such file or directory"), 9)
-    assert (failed.value.passes, at.attempts) == (True, [1, 2, 3, 4])
+        take(destination, PreflightFailed("No such file or directory"), 9)
+    assert (failed.value.passes, destination.attempts) == (True, [1, 2, 3, 4])
 
 
 def test_what_a_server_refuses_does_not_pass() -> None:
-    """A server that is still there has said what is wrong: once is enough."""
-    at = Leaving(leaves=False)
+    destination = Leaving(fails_over=False)
     with pytest.raises(RestoreFailed) as failed:
-        take(at, RestoreFailed("duplicate key value"), 1)
-    assert (failed.value.passes, at.attempts) == (False, [1])
+        take(destination, RestoreFailed("duplicate key value"), 1)
+    assert (failed.value.passes, destination.attempts) == (False, [1])
 
 
 @pytest.mark.parametrize("lost", [True, False])
 def test_a_session_that_was_lost_passes(lost: bool) -> None:
-    """A statement's failure tells whether the way to the server was cut, or the server refused it."""
 
     class Session:
         def close(self) -> None:
-            """Nothing is open."""
+            ...
 
-    class Here(Leaving):
+    class FakeServer(Leaving):
         def connect(self) -> Session:
             return Session()
 
-    with pytest.raises(RestoreFailed) as failed, target.connected(cast("Server", Here(leaves=False))):
-        raise StatementFailed("psql ended before it had answered", lost=lost)
+    with pytest.raises(RestoreFailed) as failed, target.connected(cast("Server", FakeServer(fails_over=False))):
+        raise StatementFailed("psql exited before returning a result", lost=lost)
     assert failed.value.passes is lost

@@ -1,4 +1,4 @@
-"""Archives on their way out of a vault."""
+"""Verifying an archive while it is read from a vault."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ def _drain(stream: Whole) -> bytes:
 
 
 def test_a_whole_stream_has_an_end() -> None:
-    """Bytes that are not what was sealed end in an error, however they differ."""
     content = b"abc" * 1000
     sealed = source(size=len(content), sha256=hashlib.sha256(content).hexdigest())
     assert _drain(Whole(io.BytesIO(content), sealed)) == content

@@ -1,4 +1,4 @@
-"""``tools/engine``, run by somebody who is not root: it changes nothing then, and says what is the matter."""
+"""Without root, ``tools/engine`` changes nothing and explains the problem."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOBODY = 65534
 
 
 def run(directory: Path, socket_name: str) -> subprocess.CompletedProcess[str]:
-    """Run it with the engine at this socket, without root's rights: a copy, for a checkout may be closed to others."""
+    """Run ``tools/engine`` unprivileged. A copy is used because the checkout may not be world-readable."""
     copy = directory / "tools/engine"
     copy.parent.mkdir(mode=0o755)
     shutil.copyfile(ENGINE, copy)
@@ -40,15 +40,15 @@ def run(directory: Path, socket_name: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """A directory that everybody may enter."""
-    with tempfile.TemporaryDirectory(prefix="drkit-engine-") as made:
-        Path(made).chmod(0o755)
-        yield Path(made)
+    """Yield a world-readable directory."""
+    with tempfile.TemporaryDirectory(prefix="drkit-engine-") as path:
+        Path(path).chmod(0o755)
+        yield Path(path)
 
 
 @contextmanager
 def listening(path: Path, answer: bytes) -> Iterator[None]:
-    """A socket on which one question is answered."""
+    """Answer one request on a Unix socket."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))
         server.listen()
@@ -64,27 +64,24 @@ def listening(path: Path, answer: bytes) -> Iterator[None]:
 
 
 def test_an_engine_that_answers_is_enough(directory: Path) -> None:
-    """Where the engine answers there is nothing to do and nothing to say."""
     path = directory / "engine.sock"
     with listening(path, b"HTTP/1.0 200 OK\r\n\r\nOK"):
         path.chmod(0o666)
-        ran = run(directory, path.name)
-    assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
+        result = run(directory, path.name)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
 def test_an_engine_of_others_is_not_called_absent(directory: Path) -> None:
-    """Where the socket is closed to the user, the user is told to join the group, and not to start another engine."""
     path = directory / "engine.sock"
     with listening(path, b""):
         path.chmod(0)
-        ran = run(directory, path.name)
-    assert ran.returncode == 1
-    assert f"{path} is not open to" in ran.stderr
-    assert "usermod -aG docker" in ran.stderr
+        result = run(directory, path.name)
+    assert result.returncode == 1
+    assert f"has no access to {path}" in result.stderr
+    assert "usermod -aG docker" in result.stderr
 
 
 def test_an_engine_that_is_not_there_is_not_started_by_anybody(directory: Path) -> None:
-    """Who is not root is told who can start one, or install one."""
-    ran = run(directory, "none.sock")
-    assert ran.returncode == 1
-    assert "sudo tools/engine" in ran.stderr or "install it" in ran.stderr
+    result = run(directory, "none.sock")
+    assert result.returncode == 1
+    assert "sudo tools/engine" in result.stderr or "install it" in result.stderr

@@ -1,4 +1,4 @@
-"""The topology of a cluster: what belongs to it, and what is kept of it."""
+"""Selecting and recording a cluster's Hetzner resources, nodes and hosts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def server(number: int, name: str, **more: Any) -> dict[str, Any]:
-    """A server as the API describes it, in short."""
+    """Return an abridged server in the format of the Hetzner API."""
     return {
         "id": number,
         "name": name,
@@ -33,7 +33,7 @@ def server(number: int, name: str, **more: Any) -> dict[str, Any]:
 
 
 def project() -> Project:
-    """A project with a cluster of two servers, and with things of others."""
+    """Return a project with a two-server cluster and unrelated resources."""
     stranger = server(9, "shop", labels={}, private_net=[], placement_group=None)
     balancer = {
         "id": 20,
@@ -71,9 +71,9 @@ def project() -> Project:
 
 
 def test_only_what_belongs_to_the_cluster_is_kept() -> None:
-    """Servers are found by address, and everything else through them; other people's things stay out."""
+    """Servers are matched by address, and other resources through the servers."""
     found = select.belonging(project(), [], {"10.0.0.1", "10.0.0.2"})
-    names = {collection: [each.get("name") for each in things] for collection, things in found.items()}
+    names = {collection: [resource.get("name") for resource in resources] for collection, resources in found.items()}
     assert names == {
         "servers": ["k3s-mgr", "k3s-w1"],
         "networks": ["k3s"],
@@ -89,13 +89,11 @@ def test_only_what_belongs_to_the_cluster_is_kept() -> None:
 
 
 def test_without_addresses_names_decide() -> None:
-    """Where no node could be asked for its address, a server belongs to the cluster by its name."""
     found = select.belonging(project(), ["shop"], [])
-    assert [each["name"] for each in found["servers"]] == ["shop"]
+    assert [machine["name"] for machine in found["servers"]] == ["shop"]
 
 
 def test_what_changes_by_itself_is_left_out() -> None:
-    """Traffic, health and the order of the API's answers make no difference between two points."""
     first, second = project(), copy.deepcopy(project())
     second["servers"].reverse()
     second["servers"][0]["ingoing_traffic"] = 10**9
@@ -124,29 +122,25 @@ def test_what_changes_by_itself_is_left_out() -> None:
     ],
 )
 def test_label_selectors_mean_what_hetzner_documents(selector: str, *, means: bool) -> None:
-    """Each form of a label selector selects as documented."""
     assert select.matches(selector, {"a": "1", "b": "x"}) is means
 
 
 def test_a_project_is_read_page_by_page() -> None:
-    """A project of several pages comes whole, with the record sets of its zones."""
-    whole = project()
-    whole["servers"] = [server(number % 250, f"s{number}") for number in range(120)]
-    with serving(whole) as api:
+    expected = project()
+    expected["servers"] = [server(number % 250, f"s{number}") for number in range(120)]
+    with serving(expected) as api:
         found = hetzner.read(TOKEN, api.endpoint)
-    assert found == whole
+    assert found == expected
     assert api.asked["/servers"] == 3
 
 
 def test_a_rate_limit_passes() -> None:
-    """A refusal that passes by itself is waited for."""
     with serving(project()) as api:
         api.refuse["/networks"] = [(429, "rate_limit_exceeded")]
         assert hetzner.read(TOKEN, api.endpoint)["networks"] == project()["networks"]
 
 
 def test_a_refusal_says_what_to_check() -> None:
-    """A wrong token is a failed source with a hint, and the token is not in it."""
     with serving(project()) as api, pytest.raises(SourceFailed, match="unauthorized") as caught:
         hetzner.read("wrong-token", api.endpoint)
     assert "cluster.token" in caught.value.hint
@@ -154,7 +148,6 @@ def test_a_refusal_says_what_to_check() -> None:
 
 
 def test_nobody_there_is_a_failed_source() -> None:
-    """An API that does not answer is named."""
     with serving(project()) as api:
         endpoint = api.endpoint
     with pytest.raises(SourceFailed, match="does not answer"):
@@ -162,7 +155,6 @@ def test_nobody_there_is_a_failed_source() -> None:
 
 
 def test_a_node_is_kept_without_what_the_cluster_adds() -> None:
-    """Labels, taints that somebody set, addresses and the machine are kept; conditions and passing taints are not."""
     node = {
         "metadata": {"name": "k3s-mgr", "labels": {"zone": "a"}, "resourceVersion": "5"},
         "spec": {
@@ -179,8 +171,8 @@ def test_a_node_is_kept_without_what_the_cluster_adds() -> None:
             "conditions": [{"type": "Ready"}],
         },
     }
-    kept = nodes.from_api(node)
-    assert kept == {
+    recorded = nodes.from_api(node)
+    assert recorded == {
         "name": "k3s-mgr",
         "labels": {"zone": "a"},
         "annotations": {},
@@ -195,23 +187,22 @@ def test_a_node_is_kept_without_what_the_cluster_adds() -> None:
         "architecture": "arm64",
         "capacity": {"cpu": "2"},
     }
-    assert nodes.addresses([kept]) == {"10.0.0.1"}
+    assert nodes.addresses([recorded]) == {"10.0.0.1"}
 
 
 def test_a_hosts_words_are_understood() -> None:
-    """Each program's output gives what a rebuild needs, without what the cluster made on the host."""
     assert nodes.system('ID=debian\nVERSION_ID="13"\nHOME_URL=x\n') == {"id": "debian", "version_id": "13"}
     assert nodes.memory("MemTotal:        3915032 kB\nMemFree: 1 kB\n") == 3915032 * 1024
     sizes = {"sda": 40961572864, "zram0": 0}
     listed = {"blockdevices": [{"name": name, "size": size, "type": "disk"} for name, size in sizes.items()]}
     assert nodes.disks(listed) == [{"name": "sda", "size": 40961572864}]
-    said = [
+    ip_output = [
         {"ifname": "lo", "link_type": "loopback"},
         {"ifname": "enp7s0", "address": "86:00", "mtu": 1450, "addr_info": [{"local": "10.0.0.2", "prefixlen": 32}]},
         {"ifname": "cni0", "linkinfo": {"info_kind": "bridge"}, "addr_info": []},
         {"ifname": "veth1", "linkinfo": {"info_kind": "veth"}, "addr_info": []},
     ]
-    assert nodes.interfaces(json.loads(json.dumps(said))) == [
+    assert nodes.interfaces(json.loads(json.dumps(ip_output))) == [
         {"name": "enp7s0", "mac": "86:00", "mtu": 1450, "addresses": ["10.0.0.2/32"]}
     ]
     assert nodes.routes([{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}, {"dst": "10.42.1.0/24"}]) == [

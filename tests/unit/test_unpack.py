@@ -1,4 +1,4 @@
-"""A node's files written out: as they were, and never beside the directory that was named."""
+"""Extracting a node's files unchanged, and never outside the destination directory."""
 
 from __future__ import annotations
 
@@ -21,23 +21,21 @@ if TYPE_CHECKING:
 
 
 def packed(*contents: tuple[Entry, bytes]) -> io.BytesIO:
-    """An archive with these entries."""
-    to = io.BytesIO()
-    writer = Writer(to.write)
+    """Return a tar archive with these entries."""
+    buffer = io.BytesIO()
+    writer = Writer(buffer.write)
     for entry, content in contents:
         writer.add(entry, content)
     writer.close()
-    to.seek(0)
-    return to
+    buffer.seek(0)
+    return buffer
 
 
 def link(name: str, target: str) -> tuple[Entry, bytes]:
-    """A symbolic link."""
     return Entry(name, Kind.SYMLINK, mode=0o777, target=target), b""
 
 
 def test_files_come_out_as_they_were(tmp_path: Path) -> None:
-    """Contents and the owner's rights are those of the node; nobody else gets any."""
     into = tmp_path / "new" / "out"
     archive = packed(
         (Entry("etc", Kind.DIRECTORY, mode=0o555), b""),
@@ -52,7 +50,6 @@ def test_files_come_out_as_they_were(tmp_path: Path) -> None:
 
 
 def test_links_lead_where_they_led(tmp_path: Path) -> None:
-    """An absolute link leads to the same file among those that were written, not to this machine's own."""
     archive = packed(
         (Entry("srv/token"), b"secret"), link("srv/node-token", "/srv/token"), link("a/up", "../../../srv")
     )
@@ -63,24 +60,21 @@ def test_links_lead_where_they_led(tmp_path: Path) -> None:
 
 @given(st.lists(st.sampled_from(["a", "b", "..", ".", "", "/"]), max_size=8).map("/".join))
 def test_no_link_leads_out(target: str) -> None:
-    """Whatever a link says, it stays below the directory that was named."""
     inner = os.path.normpath(f"/root/d/{contained('d/link', target)}")
     assert inner == "/root" or inner.startswith("/root/")
 
 
 def test_nothing_is_written_through_a_link(tmp_path: Path) -> None:
-    """A link first, then a file below its name, is a contradiction and no way out."""
     outside = tmp_path / "outside"
     outside.mkdir()
     for name, target in (("d", str(outside)), ("d", "../outside"), ("d", ".")):
         into = tmp_path / f"into-{target.replace('/', '-')}"
-        with pytest.raises(VerificationFailed, match="contradict"):
+        with pytest.raises(VerificationFailed, match="conflicting paths"):
             unpack(packed(link(name, target), (Entry("d/file"), b"x")), into)
     assert not list(outside.iterdir())
 
 
 def test_a_link_that_was_put_there_is_not_followed(tmp_path: Path) -> None:
-    """A directory that holds something, such as another's link, is refused before anything is written."""
     (tmp_path / "into").mkdir()
     (tmp_path / "into/etc").symlink_to("/etc")
     with pytest.raises(TargetNotEmpty):
@@ -89,7 +83,6 @@ def test_a_link_that_was_put_there_is_not_followed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["/etc/passwd", "../../up", "a/../../up"])
 def test_a_name_that_leads_out_is_refused(tmp_path: Path, name: str) -> None:
-    """A hostile archive writes nothing beside the directory."""
     header = tarfile.TarInfo(name)
     with pytest.raises(VerificationFailed):
         unpack(io.BytesIO(header.tobuf() + bytes(1024)), tmp_path / "into")
@@ -97,7 +90,6 @@ def test_a_name_that_leads_out_is_refused(tmp_path: Path, name: str) -> None:
 
 
 def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
-    """Devices and hard links are not made."""
     for kind in (tarfile.CHRTYPE, tarfile.LNKTYPE):
         header = tarfile.TarInfo("x")
         header.type, header.linkname = kind, "/etc/shadow"
@@ -106,7 +98,6 @@ def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_listing_tells_files_apart() -> None:
-    """Equal files list equally; a changed one is named by what changed of it, and never by its content."""
     before = files.listing(
         packed((Entry("a"), b"1"), (Entry("b", mode=0o600), b"2"), link("l", "a"), (Entry("c"), b""))
     )
@@ -119,20 +110,20 @@ def test_a_listing_tells_files_apart() -> None:
     assert files.differences(before, after) == [
         "a has changed (content)",
         "b has changed (mode)",
-        "c is gone",
+        "c was removed",
         "d is new",
-        "l has changed (where it leads)",
+        "l has changed (link target)",
     ]
 
 
 def test_repacking_forgets_all_but_the_files() -> None:
-    """Times and users' names of the node's own tar go: what is equal is stored once."""
+    """Equal files must give equal bytes so that Borg deduplicates them."""
     stored = []
-    for when in (0, 1_700_000_000):
+    for mtime in (0, 1_700_000_000):
         header = tarfile.TarInfo("etc/a")
-        header.size, header.mtime, header.uname = 3, when, f"user{when}"
-        theirs = header.tobuf(tarfile.GNU_FORMAT) + b"abc".ljust(512, b"\0") + bytes(10240)
-        to = io.BytesIO()
-        files.repack(io.BytesIO(theirs), to.write)
-        stored.append(to.getvalue())
+        header.size, header.mtime, header.uname = 3, mtime, f"user{mtime}"
+        original = header.tobuf(tarfile.GNU_FORMAT) + b"abc".ljust(512, b"\0") + bytes(10240)
+        buffer = io.BytesIO()
+        files.repack(io.BytesIO(original), buffer.write)
+        stored.append(buffer.getvalue())
     assert stored[0] == stored[1]

@@ -1,4 +1,4 @@
-"""What verifications found wrong, until one finds it well."""
+"""Problems found by a verification are recorded until a later one clears them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ VAULT = Finding("vault databases", ("is damaged",))
 
 
 def test_what_is_wrong_stays_until_the_same_look_finds_it_well() -> None:
-    """A check of the vault says nothing of a dump that no restore has read since."""
+    """A repository check cannot clear a problem that only a restore detects."""
     found = after({}, [SHOP, VAULT], OLD, deep=True)
     assert found == {
         "database/shop": Wrong("the dump ends early", OLD, deep=True),
@@ -30,7 +30,6 @@ def test_what_is_wrong_stays_until_the_same_look_finds_it_well() -> None:
 
 
 def test_what_retention_has_removed_since_is_wrong_no_more() -> None:
-    """A point that was verified by itself is looked for by no later verification of all."""
     found = after({}, [VAULT, SHOP], OLD, deep=False, point="P")
     assert found.keys() == {"P vault databases", "P database/shop"}
     assert after(found, [Finding("vault databases")], NOW, deep=False, point="Q") == found
@@ -38,7 +37,6 @@ def test_what_retention_has_removed_since_is_wrong_no_more() -> None:
 
 
 def test_it_is_kept_on_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """For each cluster; a file that somebody damaged is none."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     write("docfast", {})
     assert not list(tmp_path.rglob("*.json"))

@@ -1,4 +1,4 @@
-"""The first server of a cluster that is brought back, between its first start and the whole one."""
+"""The first server of a restored cluster, between its initial and its final start."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from drkit.restore.waking import Waking
 
 
 def test_a_server_whose_machine_was_started_anew_is_woken_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """k3s does not start with its machine before the cluster is whole: a step that is taken again sees to that."""
-    woken: list[str] = []
-    monkeypatch.setattr(datastores, "wake", lambda node, _: woken.append(node))
+    """k3s does not start at boot until the cluster is fully restored."""
+    started: list[str] = []
+    monkeypatch.setattr(datastores, "wake", lambda node, _: started.append(node))
 
-    def nobody(_: Call) -> NoReturn:
+    def unreachable(_: Call) -> NoReturn:
         raise KubeUnreachable("nobody answers")
 
     machines = SimpleNamespace(first="k3s-1", node=lambda name, _: name)
-    setups = SimpleNamespace(of=lambda *_: SimpleNamespace(settings=None))
-    new = SimpleNamespace(api=nobody)
-    waking = Waking(cast("Any", None), cast("Any", machines), cast("Any", setups), cast("Any", new))
-    step = Step("scrub", SCRUB, "", (), {"clusters": []})
+    setups = SimpleNamespace(for_node=lambda *_: SimpleNamespace(settings=None))
+    new = SimpleNamespace(api=unreachable)
+    startup = Waking(cast("Any", None), cast("Any", machines), cast("Any", setups), cast("Any", new))
+    step = Step("remove-stale-objects", SCRUB, "", (), {"clusters": []})
     for begun_before in (False, True):
         call = Call(step, cast("Any", None), begun_before=begun_before, results={}, task=cast("Any", None))
         with pytest.raises(KubeUnreachable):
-            waking.actions()[SCRUB].run(call)
-    assert woken == ["k3s-1"]
+            startup.actions()[SCRUB].run(call)
+    assert started == ["k3s-1"]

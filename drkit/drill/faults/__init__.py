@@ -1,1 +1,1 @@
-"""What a drill does to a cluster: one kind of fault a file."""
+"""The faults that a drill can inject, one per module, and the mechanisms that revert them."""

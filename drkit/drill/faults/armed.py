@@ -1,12 +1,11 @@
-"""An undo that waits on a machine: a script there, and a timer of systemd that runs it whatever becomes of drkit.
+"""A revert script on a node, and a systemd timer that runs it even if drkit dies.
 
-Both are transient, below ``/run``: a machine that reboots forgets them, and with them whatever else lived in its memory
-(nftables' tables, queueing disciplines, transient units). What outlives a reboot, such as a file on a disk, is noted
-below ``STAYS`` and removed by ``clean``.
+Both live under ``/run``. A reboot removes them together with all in-memory faults (nftables tables, queueing
+disciplines, transient units). Faults that survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR``
+and removed by ``revert_leftovers``.
 
-The script is safe to run again and beside itself: it holds a lock, and its last act is to remove itself. What is done
-to the machine holds the same lock and looks first whether the script is there and its timer runs, so that nothing is
-ever done of which the undo has been.
+The script is idempotent: it holds a lock and deletes itself last. An injection takes the same lock and first checks
+that the script and its timer exist, so a fault can never be injected after its revert.
 """
 
 from __future__ import annotations
@@ -27,20 +26,19 @@ if TYPE_CHECKING:
     from drkit.process import Completed
 
 ROOT: Final = "/run/drkit-drill"
-"""Below it each undo has a directory; root's alone."""
+"""Contains one root-only directory per revert."""
 STAYS: Final = "/var/lib/drkit-drill"
-"""Below it is a file for each thing that a reboot does not take away; it holds the thing's path."""
+"""Contains one marker per file that survives a reboot. The marker holds the file's path."""
 PREFIX: Final = "drkit-drill-"
-"""What the names of units and files begin with."""
 HOLDER: Final = "-holds"
-"""What the names of units end with whose program is a fault's effect."""
+"""Marks units whose process is the fault itself."""
 END: Final = """
 systemctl kill --signal=KILL {unit} 2>/dev/null
 systemctl stop {unit} 2>/dev/null
 systemctl reset-failed {unit} 2>/dev/null
 ! systemctl is-active --quiet {unit}
 """
-"""The body of a shell function that ends such a unit, and is content where there is none."""
+"""The body of a shell function that stops a unit. It succeeds if the unit does not exist."""
 
 _NEEDED = ("flock", "systemd-run", "systemctl")
 _QUICK_SECONDS = 30.0
@@ -49,24 +47,24 @@ _NOT_ARMED = 75
 
 _MISSING = """
 [ "$(id -u)" = 0 ] || echo "its user is not root"
-[ -d /run/systemd/system ] || echo "systemd does not run there"
-for each; do command -v "$each" >/dev/null || echo "there is no program $each"; done
+[ -d /run/systemd/system ] || echo "systemd is not running"
+for program; do command -v "$program" >/dev/null || echo "$program is not installed"; done
 """
 _HOLD = """
 exec 9>>lock
 flock 9
 """
 _UNDO = """#!/bin/sh
-# drkit drill: takes back what was done to this machine. Run by {unit}.timer, or by drkit; safe to run again.
+# drkit drill: reverts a fault on this machine. Run by {unit}.timer or by drkit. Safe to run again.
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 cd {directory} 2>/dev/null || exit 0
-{hold}
+{lock}
 [ -e undo ] || exit 0
 undo() {{
 {body}
 }}
 undo || exit 1
-if [ -e begun ]; then echo {said}; else echo "nothing had been done"; fi
+if [ -e begun ]; then echo {message}; else echo "nothing had been done"; fi
 rm -f undo
 rm -rf {directory}
 """
@@ -86,11 +84,11 @@ shift 2
 : >begun
 """
 _FIRE = f"""
-said="{NOTHING_LEFT}"
-if [ -e "$1/undo" ]; then said=$(sh "$1/undo") || exit 1; fi
+message="{NOTHING_LEFT}"
+if [ -e "$1/undo" ]; then message=$(sh "$1/undo") || exit 1; fi
 systemctl stop "$2.timer" "$2.service" 2>/dev/null
 systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
-echo "$said"
+echo "$message"
 """
 _WAITS = '[ -e "$1/undo" ] && systemctl is-active --quiet "$2.timer"'
 _DROP = """
@@ -101,49 +99,45 @@ rm -rf "$1"
 
 
 def missing(node: Node, programs: Iterable[str] = ()) -> str:
-    """What a machine lacks for an undo to wait there, and of these programs; empty where it has all. Changes nothing.
+    """Describe what a node is missing to run a revert timer and ``programs``; empty if nothing.
 
     Raises:
-        NodeUnreachable: it does not answer.
+        NodeUnreachable: the node does not respond.
     """
     return "; ".join(ask(node, _MISSING, *_NEEDED, *programs).splitlines())
 
 
 def run(node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _QUICK_SECONDS) -> Completed:
-    """Run a shell script on a machine to its end.
+    """Run a shell script on a node.
 
     Raises:
-        NodeUnreachable: it does not answer.
-        FaultFailed: it took too long.
+        NodeUnreachable: the node does not respond.
+        FaultFailed: the script timed out.
     """
     try:
         return node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
     except DeadlineExceeded as error:
-        raise FaultFailed(str(error), f"look at {node.name}") from None
+        raise FaultFailed(str(error), f"check the state of {node.name}") from error
 
 
 def ask(node: Node, script: str, *arguments: str, deadline: float = _QUICK_SECONDS) -> str:
-    """What a shell script prints, which must succeed.
+    """Run a shell script on a node and return its output.
 
     Raises:
-        NodeUnreachable: the machine does not answer.
-        FaultFailed: it failed.
+        NodeUnreachable: the node does not respond.
+        FaultFailed: the script failed or timed out.
     """
-    done = run(node, script, *arguments, deadline=deadline)
-    if done.status != 0:
-        raise FaultFailed(f"{node.name}: {process.tail(done.stderr) or f'status {done.status}'}")
-    return done.stdout.decode(errors="replace").strip()
+    result = run(node, script, *arguments, deadline=deadline)
+    if result.status != 0:
+        raise FaultFailed(f"{node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
+    return result.stdout.decode(errors="replace").strip()
 
 
 @dataclass(frozen=True)
 class Armed:
-    """An undo on a machine.
+    """The revert script and timer of one injection. ``name`` must be unique on the node.
 
-    Args:
-        node: the machine.
-        name: unique among all undos there.
-
-    All calls raise ``NodeUnreachable`` where the machine does not answer, and ``FaultFailed`` where it refuses.
+    Methods raise ``NodeUnreachable`` if the node does not respond, and ``FaultFailed`` if a command fails.
     """
 
     node: Node
@@ -151,59 +145,56 @@ class Armed:
 
     @property
     def unit(self) -> str:
-        """What its timer and its service are called."""
         return f"{PREFIX}{self.name}"
 
     @property
     def directory(self) -> str:
-        """Where its files are."""
         return f"{ROOT}/{self.name}"
 
     def place(self, body: str, said: str, seconds: float, header: str = "") -> str:
-        """Let the undo wait from now on; one that waited under this name is replaced. Returns where it waits.
+        """Install the script and start its timer, replacing an earlier one. Return the timer's location.
 
         Args:
-            body: what undoes it, as the body of a shell function that fails where it could not: it is then run again.
-                It may be run where nothing had been done.
-            said: what is told when it was done.
-            seconds: after which it is run.
-            header: what the file ``header`` beside it holds, which is root's alone; a secret.
+            body: the body of a shell function that reverts the fault. It is retried if it fails, and must tolerate a
+                fault that was never injected.
+            message: printed after a successful revert.
+            seconds: the delay until the timer fires.
+            header: a secret, stored in the root-only file ``header`` next to the script.
         """
         run(self.node, _PLACE, self.directory, self.unit)
         if header:
             self.node.write(f"{self.directory}/header", header.encode(), mode=0o600)
         script = _UNDO.format(
-            unit=self.unit, directory=shlex.quote(self.directory), hold=_HOLD, body=body, said=shlex.quote(said)
+            unit=self.unit, directory=shlex.quote(self.directory), lock=_HOLD, body=body, message=shlex.quote(said)
         )
         self.node.write(f"{self.directory}/undo", script.encode(), mode=0o700)
         timer = ["--on-active", f"{seconds:.1f}s", "--timer-property=AccuracySec=100ms", "--collect"]
         service = ["--property=Restart=on-failure", "--property=RestartSec=5s"]
-        named = ["--unit", self.unit, "--description", "drkit drill: undo", "--quiet"]
-        started = ["systemd-run", *named, *timer, *service, "/bin/sh", f"{self.directory}/undo"]
-        ask(self.node, '"$@"', *started)
+        identity = ["--unit", self.unit, "--description", "drkit drill: undo", "--quiet"]
+        command = ["systemd-run", *identity, *timer, *service, "/bin/sh", f"{self.directory}/undo"]
+        ask(self.node, '"$@"', *command)
         return f"{self.unit}.timer on {self.node.name}, in {seconds:.0f} s"
 
     def act(self, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _QUICK_SECONDS) -> str:
-        """Do something to the machine while the undo waits there, and return what it printed.
+        """Run a script only while the revert is armed, and return its output.
 
         Raises:
-            FaultFailed: also where no undo waits; nothing was done then.
+            FaultFailed: the script failed, or was not run because the revert is not armed.
         """
-        done = run(self.node, _ACT + script, self.directory, self.unit, *arguments, stdin=stdin, deadline=deadline)
-        if done.status == _NOT_ARMED:
-            raise FaultFailed(f"{self.node.name}: no undo waits there: nothing was done", "arm the fault first")
-        if done.status != 0:
-            raise FaultFailed(f"{self.node.name}: {process.tail(done.stderr) or f'status {done.status}'}")
-        return done.stdout.decode(errors="replace").strip()
+        result = run(self.node, _ACT + script, self.directory, self.unit, *arguments, stdin=stdin, deadline=deadline)
+        if result.status == _NOT_ARMED:
+            raise FaultFailed(f"{self.node.name}: the revert is not armed, nothing was done", "arm the fault first")
+        if result.status != 0:
+            raise FaultFailed(f"{self.node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
+        return result.stdout.decode(errors="replace").strip()
 
     def waits(self) -> bool:
-        """Whether the undo still waits."""
         return run(self.node, _WAITS, self.directory, self.unit).status == 0
 
     def fire(self) -> str:
-        """Undo now, and take the timer away. Returns what was done."""
+        """Revert now, cancel the timer, and return a description of what was done."""
         return ask(self.node, _FIRE, self.directory, self.unit, deadline=_UNDO_SECONDS)
 
     def drop(self) -> None:
-        """Take undo and timer away: somebody else has undone it."""
+        """Remove the script and the timer without reverting."""
         run(self.node, _DROP, self.directory, self.unit)

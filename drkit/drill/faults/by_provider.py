@@ -19,22 +19,18 @@ if TYPE_CHECKING:
 
 
 class ProviderFault(ABC):
-    """See ``Fault``.
+    """Base class for faults injected through the provider.
 
-    Args:
-        injection: its target is a node.
-        means: with the provider, and a watchdog where it shall be watched.
-        number: tells it from the drill's others.
+    The revert is armed on the watchdog and also recorded in a local note.
 
     Raises:
-        PreflightFailed: the provider is not known.
+        PreflightFailed: no provider is configured.
     """
 
     kind: ClassVar[str]
     dies: ClassVar[bool]
-    """Whether the host is off meanwhile."""
     comes_back: ClassVar[bool] = False
-    """Whether its effect ends by itself. Of another that is right before its undo nobody knows since when."""
+    """Whether the effect ends on its own. If any other fault ends early, its duration is unknown."""
 
     def __init__(self, injection: Injection, means: Means, number: int) -> None:
         self.target, self.means = injection.target, means
@@ -43,68 +39,64 @@ class ProviderFault(ABC):
 
     @abstractmethod
     def recall(self) -> Recall:
-        """What undoes it, by what is there now."""
+        """Return the current state that the revert has to restore."""
 
     @abstractmethod
     def do(self, wanted: Recall) -> str:
-        """Do it, and return the provider's word. ``wanted`` is what was noted."""
+        """Call the provider and describe what it did. ``original`` is the recorded state."""
 
     @abstractmethod
     def confirm(self) -> str:
-        """See ``Fault.confirm``."""
+        ...
 
     def impossible(self) -> str:
-        """Why the provider cannot do it; empty where it can."""
+        """Return why the provider cannot inject the fault, or an empty string."""
         return "" if self.power.has(self.target) else f"{self.power.name} has no machine {self.target}"
 
     def prepare(self) -> Prepared:
-        """See ``Fault.prepare``."""
-        said = self.impossible()
-        if not said and self.means.watchdog is not None:
-            said = self.means.watchdog.lacks(self._note(), self.power)
-        return Prepared(said, (self.target,), disturbs_hosts=self.dies, dies=self.dies, watched=True)
+        obstacle = self.impossible()
+        if not obstacle and self.means.watchdog is not None:
+            obstacle = self.means.watchdog.lacks(self._note(), self.power)
+        return Prepared(obstacle, (self.target,), disturbs_hosts=self.dies, dies=self.dies, watched=True)
 
     def arm(self, seconds: float) -> str:
-        """See ``Fault.arm``."""
         note = self._note()
         if self.means.watchdog is not None:
-            if lacks := self.means.watchdog.lacks(note, self.power):
-                raise PreflightFailed(lacks)
+            if obstacle := self.means.watchdog.lacks(note, self.power):
+                raise PreflightFailed(obstacle)
             notes.write(note)
             return self.means.watchdog.arm(note, self.power, seconds)
         if not self.means.unwatched:
             raise PreflightFailed(
-                f"{self.kind} of {self.target}: nobody would undo it if drkit were ended: no timer runs on a dead host",
-                "name a host in drills.watchdog of drkit.yaml, or say --force",
+                f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
+                "set drills.watchdog in drkit.yaml, or pass --force",
             )
         notes.write(note)
-        return "nowhere: drkit alone undoes it, or its next run"
+        return "nowhere: only this or the next drkit run can revert it"
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
         note = notes.read(self.name)
         if note is None or not self._waits(note):
-            raise FaultFailed(f"{self.kind} of {self.target}: no undo waits: nothing was done", "arm the fault first")
-        said = self.do(note.recall)
+            raise FaultFailed(f"{self.kind} of {self.target}: the revert is not armed, nothing was done", "arm the fault first")
+        message = self.do(note.recall)
         if not self._waits(note):
-            # The provider took longer than there was time: the undo may have been before.
+            # The timer fired during the provider call, so the revert may have preceded the fault.
             recall(self.power, note.recall)
-            raise FaultFailed(f"{self.kind} of {self.target}: it came after its time, and was undone")
-        return said
+            raise FaultFailed(f"{self.kind} of {self.target}: took effect too late and was reverted")
+        return message
 
     def undo(self) -> str:
-        """See ``Fault.undo``."""
         note = notes.read(self.name)
         if note is None or note.undone:
             return NOTHING_LEFT
-        said = recall(self.power, note.recall)
-        left = settle(note, self.means.watchdog)
-        if not said and not self.comes_back:
+        message = recall(self.power, note.recall)
+        warning = settle(note, self.means.watchdog)
+        if not message and not self.comes_back:
             return NOTHING_LEFT
-        return (said or f"{note.recall.server} came back by itself") + left
+        return (message or f"{note.recall.server} came back by itself") + warning
 
     def _note(self) -> Note:
-        """What an earlier arming noted, while that is to be undone; else what is there now."""
+        """Return the pending note from an earlier ``arm``, or a new one for the current state."""
         host = self.means.watchdog.host(self.target) if self.means.watchdog is not None else ""
         return notes.read(self.name) or Note(self.name, self.means.cluster, self.kind, self.recall(), host)
 

@@ -1,4 +1,7 @@
-"""What an earlier drill left, undone: on machines, at the provider, in the API. Safe again, and beside timers."""
+"""Cleanup of faults that earlier drills left on nodes, at the provider and in the API.
+
+The cleanup is idempotent and safe to run while revert timers are armed.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +28,17 @@ if TYPE_CHECKING:
     from drkit.providers.power import Power
 
 _CLEAN_SECONDS = 240.0
-# Undo scripts first: they know best. What their machine has forgotten by a reboot is found by its name.
+# Run the revert scripts first. If a reboot removed them, find the leftovers by name.
 _CLEAN = f"""
 failed=0
-for each in {armed.ROOT}/*/undo; do
-    [ -e "$each" ] || continue
-    name=${{each%/undo}} name=${{name##*/}}
-    if said=$(sh "$each"); then echo "$name: $said"; else echo "$name could not be undone" >&2; failed=1; fi
+for script in {armed.ROOT}/*/undo; do
+    [ -e "$script" ] || continue
+    name=${{script%/undo}} name=${{name##*/}}
+    if output=$(sh "$script"); then echo "$name: $output"; else echo "$name could not be reverted" >&2; failed=1; fi
 done
-for each in {armed.ROOT}/*/; do
-    # Who was killed while he armed it has left no undo, and maybe what that would have needed, such as a token.
-    [ -e "${{each}}undo" ] || rm -rf "$each"
+for entry in {armed.ROOT}/*/; do
+    # A process that was killed while arming left no script, but may have left a token.
+    [ -e "${{entry}}undo" ] || rm -rf "$entry"
 done
 [ "$failed" = 0 ] || exit 1
 systemctl list-units --all --plain --no-legend '{armed.PREFIX}*' 2>/dev/null | while read -r unit _; do
@@ -46,20 +49,20 @@ systemctl list-units --all --plain --no-legend '{armed.PREFIX}*' 2>/dev/null | w
     case $unit in *{armed.HOLDER}.service) echo "$unit is stopped" ;; esac
 done
 nft list tables 2>/dev/null | while read -r _ family name; do
-    case $name in {nft.TABLE}*) nft delete table "$family" "$name" && echo "table $name is gone" ;; esac
+    case $name in {nft.TABLE}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
 done
 tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {HANDLE} dev \\([^ ]*\\) root.*/\\1/p' | while read -r device; do
-    tc qdisc del dev "$device" root && echo "$device is as fast as before"
+    tc qdisc del dev "$device" root && echo "$device is no longer delayed"
 done
-put_back() {{
+restore_k3s() {{
 {PUT_BACK}
 }}
 for stays in {armed.STAYS}/*; do
     [ -f "$stays" ] || continue
     old=$(cat "$stays")
     case ${{old##*/}} in
-        {armed.PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$stays" && echo "$old is gone" ;;
-        *.{armed.PREFIX}*{OLD}) put_back && echo "${{old%.{armed.PREFIX}*}} is the one of before" || exit 1 ;;
+        {armed.PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$stays" && echo "$old was removed" ;;
+        *.{armed.PREFIX}*{OLD}) restore_k3s && echo "${{old%.{armed.PREFIX}*}} was restored" || exit 1 ;;
     esac
 done
 rmdir {armed.STAYS} {armed.ROOT} 2>/dev/null
@@ -69,12 +72,7 @@ exit 0
 
 @dataclass
 class Cleaned:
-    """What became of it.
-
-    Attributes:
-        done: what was found and undone, one sentence each.
-        failed: what could not be, and why.
-    """
+    """One message for each leftover that was reverted (``done``) or could not be (``failed``)."""
 
     done: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
@@ -87,57 +85,52 @@ def clean(
     kube: Api | None = None,
     watchdog: Watchdog | None = None,
 ) -> Cleaned:
-    """Undo what earlier drills left of a cluster, and tell it. What cannot be reached does not stop the rest.
+    """Revert the faults that earlier drills left in a cluster, continuing past failures.
 
-    Args:
-        cluster: its name, as ``Means`` had it.
-        nodes: its machines.
-        power: its provider; None where nobody is known.
-        kube: its API; likewise.
-        watchdog: where undos of its machines may wait.
+    Faults at the provider need ``power``, and cordons need ``kube``.
     """
-    cleaned = Cleaned()
-    # Power first: what has none cannot be logged in to.
+    result = Cleaned()
+    # Restore power first, so that the nodes are reachable over SSH.
     for note in notes.all_of(cluster):
-        _put_right(note, power, watchdog, cleaned)
+        _put_right(note, power, watchdog, result)
     for node in nodes:
         try:
-            done = armed.run(node, _CLEAN, deadline=_CLEAN_SECONDS)
+            completed = armed.run(node, _CLEAN, deadline=_CLEAN_SECONDS)
         except DrkitError as error:
-            cleaned.failed.append(f"{node.name}: {error.message}")
+            result.failed.append(f"{node.name}: {error.message}")
             continue
-        cleaned.done += [f"{node.name}: {line}" for line in done.stdout.decode(errors="replace").splitlines()]
-        if done.status != 0:
-            cleaned.failed.append(f"{node.name}: {tail(done.stderr)}")
+        result.done += [f"{node.name}: {line}" for line in completed.stdout.decode(errors="replace").splitlines()]
+        if completed.status != 0:
+            result.failed.append(f"{node.name}: {tail(completed.stderr)}")
     if kube is not None:
         try:
-            cleaned.done += _uncordon(kube)
+            result.done += _uncordon(kube)
         except DrkitError as error:
-            cleaned.failed.append(error.message)
-    return cleaned
+            result.failed.append(error.message)
+    return result
 
 
 def _put_right(note: notes.Note, power: Power | None, watchdog: Watchdog | None, cleaned: Cleaned) -> None:
     if note.undone:
-        # Nothing has to be put right: a watchdog that is still away is no reason to refuse a drill.
+        # Already reverted. An unreachable watchdog is no reason to refuse a drill.
         if not settle(note, watchdog):
-            cleaned.done.append(f"{note.name}: what waited on {note.watchdog} to undo it is gone")
+            cleaned.done.append(f"{note.name}: removed the revert timer on {note.watchdog}")
         return
     if power is None:
-        cleaned.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): its provider is not known")
+        cleaned.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): no provider configured")
         return
     try:
-        # What was undone long ago may have been changed since by whoever runs the cluster: that stays.
-        undone = watchdog is not None and _has_undone(watchdog, note)
-        said = "the watchdog has undone it" if undone else recall(power, note.recall) or "nothing was left of it"
+        # Do not revert twice: the operator may have changed the server since.
+        reverted = watchdog is not None and _has_undone(watchdog, note)
+        message = "reverted by the watchdog" if reverted else recall(power, note.recall) or "nothing to revert"
     except DrkitError as error:
         cleaned.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): {error.message}")
     else:
-        cleaned.done.append(f"{note.name}: {said}{settle(note, watchdog)}")
+        cleaned.done.append(f"{note.name}: {message}{settle(note, watchdog)}")
 
 
 def _has_undone(watchdog: Watchdog, note: notes.Note) -> bool:
-    """Not by one that does not answer: then there is no other who will."""
+    """Treat an unreachable watchdog as not having reverted the fault."""
     try:
         return watchdog.has_undone(note)
     except DrkitError:
@@ -145,13 +138,13 @@ def _has_undone(watchdog: Watchdog, note: notes.Note) -> bool:
 
 
 def _uncordon(kube: Api) -> list[str]:
-    """Let pods come again to the nodes that a drill has cordoned."""
-    done = []
+    """Uncordon the nodes that a drill cordoned."""
+    messages = []
     for page in kube.pages(NODES.path):
         for node in page["items"]:
             name = node["metadata"]["name"]
-            whose = (node["metadata"].get("annotations") or {}).get(ANNOTATION)
-            if whose:
+            owner = (node["metadata"].get("annotations") or {}).get(ANNOTATION)
+            if owner:
                 kube.patch(NODES.object_path("", name), UNCORDONED)
-                done.append(f"{name} takes pods again ({whose})")
-    return done
+                messages.append(f"{name} was uncordoned ({owner})")
+    return messages

@@ -1,7 +1,7 @@
-"""``cordon``: no new pods come to a node, and those that are there stay.
+"""``cordon``: mark a node unschedulable without evicting its pods.
 
-The undo lets pods come there again, where they could before; an annotation on the node says whose cordon it is. It
-waits on a server, beside the API.
+An annotation identifies the drill's cordon, so the revert leaves other cordons in place. The revert timer runs on a
+server, where the API is local.
 """
 
 from __future__ import annotations
@@ -22,28 +22,22 @@ if TYPE_CHECKING:
     from drkit.drill.values import Injection
 
 ANNOTATION: Final = "drkit.dev/drill"
-"""On a node that a drill has cordoned: what the injection is called."""
+"""Holds the name of the injection that cordoned the node."""
 _CONFLICT = 409
 _UNCORDON = """
 k() {{ k3s kubectl --request-timeout=10s "$@"; }}
 annotation='jsonpath={{.metadata.annotations.drkit\\.dev/drill}}'
-whose=$(k get node {node} --ignore-not-found --output="$annotation") || return 1
-if [ "$whose" = {name} ]; then k patch node {node} --type=merge --patch='{patch}' >/dev/null || return 1; fi
+owner=$(k get node {node} --ignore-not-found --output="$annotation") || return 1
+if [ "$owner" = {name} ]; then k patch node {node} --type=merge --patch='{patch}' >/dev/null || return 1; fi
 """
 UNCORDONED: Final[Object] = {"metadata": {"annotations": {ANNOTATION: None}}, "spec": {"unschedulable": None}}
-"""What undoes it, as a patch of the node."""
 
 
 class Cordon:
-    """See ``Fault``. No options.
-
-    Args:
-        injection: its target is a node.
-        means: with the API, and a way to a server.
-        number: tells it from the drill's others.
+    """Cordons a node through the API.
 
     Raises:
-        PreflightFailed: the API is not known, or no server that is not itself hit, where there are others.
+        PreflightFailed: the context has no API access, or no server for the revert timer.
     """
 
     def __init__(self, injection: Injection, means: Means, number: int) -> None:
@@ -51,50 +45,44 @@ class Cordon:
         self.target = injection.target
         self._name = means.name(number)
         self._path = NODES.object_path("", injection.target)
-        others = [each for each in means.servers if each != injection.target]
+        others = [server for server in means.servers if server != injection.target]
         if not (others or means.servers):
             raise PreflightFailed(
-                "no server is known on which the undo could wait", "see cluster.servers in drkit.yaml"
+                "no server available to run the revert timer", "see cluster.servers in drkit.yaml"
             )
         self.armed = Armed(means.node((others or list(means.servers))[0]), self._name)
 
     def prepare(self) -> Prepared:
-        """See ``Fault.prepare``."""
-        if lacks := armed.missing(self.armed.node, ["k3s"]):
-            return Prepared(f"{self.armed.node.name}, where the undo would wait: {lacks}", (self.target,))
+        if problem := armed.missing(self.armed.node, ["k3s"]):
+            return Prepared(f"{self.armed.node.name} cannot run the revert timer: {problem}", (self.target,))
         if self.node() is None:
             return Prepared(f"there is no node {self.target}", (self.target,))
         return Prepared(hits=(self.target,))
 
     def arm(self, seconds: float) -> str:
-        """See ``Fault.arm``."""
         body = _UNCORDON.format(node=self.target, name=self._name, patch=json.dumps(UNCORDONED))
-        return self.armed.place(body, "pods may come to the node again", seconds)
+        return self.armed.place(body, "the node is schedulable again", seconds)
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
-        # Marks it as begun, which is refused where no undo waits.
+        # Marks the fault as started, and fails unless the revert is armed.
         self.armed.act("")
-        return f"{self.target} is {'cordoned' if self._cordon() else 'cordoned as before'}"
+        return f"{self.target} is {'cordoned' if self._cordon() else 'already cordoned'}"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``."""
-        return f"{self.target} takes no pods" if (self.node() or {}).get("spec", {}).get("unschedulable") else ""
+        return f"{self.target} is unschedulable" if (self.node() or {}).get("spec", {}).get("unschedulable") else ""
 
     def undo(self) -> str:
-        """See ``Fault.undo``."""
         node = self.node()
         if node is not None and _whose(node) == self._name:
-            # From here, where the server that holds the undo may be what is in trouble.
+            # Patch directly, because the server with the revert timer may be down.
             self.api.patch(self._path, UNCORDONED)
         return self.armed.fire()
 
     def node(self) -> Object | None:
-        """As the API has it now."""
         return get_if_there(self.api, self._path)
 
     def _cordon(self) -> bool:
-        """Let no pods come there, and note whose cordon it is in the same breath; whether there was none."""
+        """Cordon and annotate the node atomically. Return False if it has an unrelated cordon."""
         while True:
             node = self.node()
             if node is None:

@@ -1,4 +1,4 @@
-"""``delete-pod``: a pod is deleted. There is nothing to undo: who owns it makes another one."""
+"""``delete-pod``: delete a pod. No revert is needed, because its controller replaces it."""
 
 from __future__ import annotations
 
@@ -16,37 +16,35 @@ if TYPE_CHECKING:
 
 
 _SHORTEST = 1
-"""Seconds. With 0 the API forgets a pod before its processes have ended, and who owns it may start another one on the
-same disk. CloudNativePG then promotes a replica while the old primary still writes: its documentation forbids that in
-tests ("Failure modes"). The kubelet gives processes two seconds in either case."""
+"""With 0, the API removes the pod before its processes exit.
+
+A replacement could then start on the same disk, or CloudNativePG could promote a replica while the old primary still
+writes. Its documentation ("Failure modes") forbids that in tests. The kubelet grants two seconds in either case.
+"""
 
 
 class DeletePod:
-    """See ``Fault``. Options: ``grace``, seconds that its processes get, at least 1; the pod's own where it is None.
+    """Deletes the pod given as ``namespace/pod``.
 
-    Args:
-        injection: its target is ``namespace/pod``.
-        means: with the API.
-        number: not needed.
+    Options: ``grace``, the grace period in seconds (at least 1). None uses the pod's own.
 
     Raises:
-        PreflightFailed: the API is not known, or the target is no pod.
+        PreflightFailed: the context has no API access, or the target is malformed.
     """
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:  # noqa: ARG002 - as all faults are made
+    def __init__(self, injection: Injection, means: Means, number: int) -> None:  # noqa: ARG002 - FaultFactory signature
         namespace, _, name = injection.target.partition("/")
         self._api = means.api()
         self._target = injection.target
         try:
             self._path = PODS.object_path(namespace, name)
-        except ValueError:
-            raise PreflightFailed(f"no pod: {injection.target!r}", "say namespace/pod") from None
+        except ValueError as error:
+            raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
         grace = injection.options.get("grace")
         self._grace = None if grace is None else max(_SHORTEST, int(grace))
         self._uid = ""
 
     def prepare(self) -> Prepared:
-        """See ``Fault.prepare``."""
         pod = self._found()
         if pod is None:
             return Prepared(f"there is no pod {self._target}")
@@ -54,35 +52,32 @@ class DeletePod:
         node = str(pod.get("spec", {}).get("nodeName") or "")
         hits = (node,) if node else ()
         if not pod["metadata"].get("ownerReferences"):
-            return Prepared(f"nobody owns {self._target}: it would not come back", hits)
+            return Prepared(f"{self._target} has no controller and would not be recreated", hits)
         return Prepared(hits=hits)
 
-    def arm(self, seconds: float) -> str:  # noqa: ARG002 - see the module
-        """See ``Fault.arm``."""
+    def arm(self, seconds: float) -> str:  # noqa: ARG002 - nothing to revert
         if not self._uid and (refused := self.prepare().impossible):
             raise PreflightFailed(refused)
-        return "nothing to undo: who owns the pod makes another"
+        return "nothing to revert: the pod's controller replaces it"
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
         if not self._uid:
             raise FaultFailed(f"{self._target} is not armed", "arm the fault first")
-        there = self._api.delete(self._path, uid=self._uid, grace=self._grace)
-        return f"the API deletes {self._target}" if there else f"{self._target} was gone already"
+        existed = self._api.delete(self._path, uid=self._uid, grace=self._grace)
+        return f"requested deletion of {self._target}" if existed else f"{self._target} was already deleted"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: it is gone, or another one has its name."""
+        """Confirm that the pod was deleted or replaced."""
         if not self._uid:
             return ""
         pod = self._found()
         if pod is None:
-            return f"{self._target} is gone"
-        now = str(pod["metadata"].get("uid", ""))
-        return f"{self._target} is another pod by now ({now})" if now != self._uid else ""
+            return f"{self._target} was deleted"
+        uid = str(pod["metadata"].get("uid", ""))
+        return f"{self._target} was replaced ({uid})" if uid != self._uid else ""
 
     def undo(self) -> str:
-        """See ``Fault.undo``."""
-        return "nothing to undo"
+        return "nothing to revert"
 
     def _found(self) -> Object | None:
         return get_if_there(self._api, self._path)

@@ -1,4 +1,4 @@
-"""``detach``: the load balancer no longer has a node as its target; the node itself goes on."""
+"""``detach``: remove a running node from the load balancer's targets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Detach(ProviderFault):
-    """No options. A target by a label selector, which means others too, cannot be taken away alone."""
+    """Removes a load balancer target. A node that is targeted by label selector cannot be removed."""
 
     kind: ClassVar[str] = "detach"
     dies: ClassVar[bool] = False
@@ -23,24 +23,22 @@ class Detach(ProviderFault):
         self._was: Recall | None = None
 
     def impossible(self) -> str:
-        """See ``ProviderFault``."""
-        if said := super().impossible():
-            return said
-        return "" if self.power.leads(self.target) else f"{self.target} is no load balancer's target by its own name"
+        if reason := super().impossible():
+            return reason
+        return "" if self.power.leads(self.target) else f"{self.target} is not a direct target of a load balancer"
 
     def recall(self) -> Recall:
-        """See ``ProviderFault``."""
         return Recall(self.target, self.power.leads(self.target))
 
     def do(self, wanted: Recall) -> str:
-        """See ``ProviderFault``."""
         self._was = wanted
-        for each in wanted.leads:
-            self.power.detach(each)
-        return f"{self.power.name} has taken {self.target} from {', '.join(each.balancer for each in wanted.leads)}"
+        for attachment in wanted.leads:
+            self.power.detach(attachment)
+        balancers = ", ".join(attachment.balancer for attachment in wanted.leads)
+        return f"{self.power.name} removed {self.target} from {balancers}"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: no load balancer names it, nor checks it."""
+        """Confirm that no load balancer lists or health-checks the node."""
         if self._was is None or not self._was.leads:
             return ""
         if self.power.leads(self.target) or self.power.health({self.target}):

@@ -1,7 +1,7 @@
-"""``drain``: a node is cordoned, and its pods are evicted as far as their budgets let them go; daemon sets' stay.
+"""``drain``: cordon a node and evict its pods as far as disruption budgets allow.
 
-As ``kubectl drain --ignore-daemonsets --delete-emptydir-data`` does. Like it, it refuses where nobody owns a pod, which
-would not come back. drkit's own pod stays: who is evicted undoes nothing.
+Works like ``kubectl drain --ignore-daemonsets --delete-emptydir-data``, and likewise refuses pods without a controller.
+drkit's own pod is not evicted, because it has to revert the fault.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _TOO_MANY: Final = 429
 _DRAIN_SECONDS = 120.0
-"""How long pods are evicted: those that their budgets keep by then stay."""
+"""How long to retry evictions that a disruption budget blocks."""
 _AGAIN_SECONDS = 1.0
 _SHOWN = 3
 _MIRROR = "kubernetes.io/config.mirror"
@@ -35,7 +35,7 @@ _ENDED = frozenset({"Succeeded", "Failed"})
 
 
 class Drain(Cordon):
-    """See ``Cordon``."""
+    """Cordons a node and evicts its pods."""
 
     def __init__(self, injection: Injection, means: Means, number: int) -> None:
         super().__init__(injection, means, number)
@@ -43,48 +43,46 @@ class Drain(Cordon):
         self._own = means.pod
 
     def prepare(self) -> Prepared:
-        """See ``Fault.prepare``."""
-        prepared = super().prepare()
-        if prepared.impossible:
-            return prepared
-        lonely = [
-            f"{each['metadata']['namespace']}/{each['metadata']['name']}"
-            for each in self._pods()
-            if not each["metadata"].get("ownerReferences")
+        assessment = super().prepare()
+        if assessment.impossible:
+            return assessment
+        unmanaged = [
+            f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
+            for pod in self._pods()
+            if not pod["metadata"].get("ownerReferences")
         ]
-        said = f"nobody owns {few(lonely, _SHOWN)}: it would not come back" if lonely else ""
-        return replace(prepared, impossible=said)
+        reason = f"{few(unmanaged, _SHOWN)} has no controller and would not be recreated" if unmanaged else ""
+        return replace(assessment, impossible=reason)
 
     def inject(self) -> str:
-        """See ``Fault.inject``. Goes on until all are evicted, or what keeps the rest does not let them go."""
-        said = super().inject()
-        until = time.monotonic() + _DRAIN_SECONDS
-        left = self._evict()
-        while left and time.monotonic() < until and self.armed.waits():
+        """Cordon the node, then evict pods until none is left or the time is up."""
+        message = super().inject()
+        deadline = time.monotonic() + _DRAIN_SECONDS
+        blocked = self._evict()
+        while blocked and time.monotonic() < deadline and self.armed.waits():
             process.pause(_AGAIN_SECONDS)
             process.see_interrupt()
-            left = self._evict()
-        said = f"{said}; {len(self._evicted)} pods evicted"
-        return f"{said}; their budgets keep {', '.join(left)}" if left else said
+            blocked = self._evict()
+        message = f"{message}; {len(self._evicted)} pods evicted"
+        return f"{message}; disruption budgets protect {', '.join(blocked)}" if blocked else message
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: it takes no pods, and those that were evicted are gone, or going."""
+        """Confirm that the node is cordoned and evicted pods are deleted or terminating."""
         cordoned = super().confirm()
         if not cordoned or not self._evicted:
             return ""
-        still = {_uid(pod) for pod in self._pods() if not pod["metadata"].get("deletionTimestamp")}
-        gone = len(self._evicted - still)
-        return f"{cordoned}, and {gone} have left it" if gone else ""
+        running = {_uid(pod) for pod in self._pods() if not pod["metadata"].get("deletionTimestamp")}
+        removed = len(self._evicted - running)
+        return f"{cordoned}, and {removed} pods have left it" if removed else ""
 
     def _pods(self) -> list[Object]:
-        """The node's pods that a drain evicts."""
         path = f"{PODS.path}?{urlencode({'fieldSelector': f'spec.nodeName={self.target}'})}"
-        there = self.api.get(path).get("items") or ()
-        return [pod for pod in there if evictable(pod, self.target) and pod["metadata"]["name"] != self._own]
+        pods = self.api.get(path).get("items") or ()
+        return [pod for pod in pods if evictable(pod, self.target) and pod["metadata"]["name"] != self._own]
 
     def _evict(self) -> list[str]:
-        """Ask for the eviction of all that are there, and return those that their budgets keep."""
-        kept = []
+        """Request all evictions and return the pods that a disruption budget protects."""
+        blocked = []
         for pod in self._pods():
             if pod["metadata"].get("deletionTimestamp"):
                 continue
@@ -94,14 +92,14 @@ class Drain(Cordon):
             except KubeRefused as error:
                 if error.status != _TOO_MANY:
                     raise
-                kept.append(f"{namespace}/{name}")
+                blocked.append(f"{namespace}/{name}")
             else:
                 self._evicted.add(_uid(pod))
-        return kept
+        return blocked
 
 
 def evictable(pod: Object, node: str) -> bool:
-    """Whether a drain of the node evicts a pod. Pure."""
+    """Return whether draining the node evicts the pod."""
     return (
         fields.text(pod, "spec", "nodeName") == node
         and fields.text(pod, "status", "phase") not in _ENDED

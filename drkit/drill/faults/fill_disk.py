@@ -1,7 +1,6 @@
-"""``fill-disk``: a disk of a node is full, by a file of drkit's own.
+"""``fill-disk``: fill a node's file system with one large file.
 
-The file stays where the node reboots meanwhile: it is noted below ``armed.STAYS``, and drkit or the next ``clean``
-removes it.
+The file survives a reboot, so its path is recorded in ``PERSISTENT_DIR`` for later cleanup.
 """
 
 from __future__ import annotations
@@ -18,41 +17,41 @@ if TYPE_CHECKING:
 
 SUFFIX = ".fill"
 _SLACK_BYTES = 4 * 1024 * 1024
-"""What may lack to the wanted fill: file systems keep books, and hand out whole blocks."""
+"""Tolerance for file system metadata and block rounding."""
 _FILL_SECONDS = 300.0
 _LOOK = """
 path=$1 leave=$2
 [ -d "$path" ] || { echo "there is no directory $path"; exit 0; }
 kind=$(stat --file-system --format=%T "$path")
 free=$(df -B1 --output=avail "$path" | tail -n 1)
-[ "$free" -gt "$leave" ] || echo "its disk has $free bytes left already"
+[ "$free" -gt "$leave" ] || echo "its disk already has only $free bytes free"
 case $kind in
     tmpfs)
-        # Such a disk is memory.
+        # tmpfs uses memory.
         available=$(awk '$1 == "MemAvailable:" {print $2 * 1024}' /proc/meminfo)
         [ $((free - leave)) -lt $((available / 2)) ] || echo "$path is in memory, and would take more than half of it"
         ;;
     *)
         source=$(df --output=source "$path" | tail -n 1)
         if systemd-detect-virt --quiet --container && [ "${source#/dev/loop}" = "$source" ]; then
-            echo "it is a container, and the disk of $path is the whole machine's: give it one of its own there" \
+            echo "it is a container that shares the disk of $path with its host: give it a separate disk" \
                 "(drkit lab up --disk)"
         fi
         ;;
 esac
 """
 _FILL = """
-path=$1 leave=$2 file=$3 stays=$4
+path=$1 leave=$2 file=$3 marker=$4
 umask 077
-mkdir -p "${stays%/*}" && printf '%s\\n' "$file" >"$stays" || exit 1
+mkdir -p "${marker%/*}" && printf '%s\\n' "$file" >"$marker" || exit 1
 size=$(($(df -B1 --output=avail "$path" | tail -n 1) - leave))
-[ "$size" -gt 0 ] || { echo "nothing was left to take" >&2; exit 1; }
-# A file system without fallocate gets zeros; one that has no more room for them is as full as it gets.
+[ "$size" -gt 0 ] || { echo "no free space to fill" >&2; exit 1; }
+# Without fallocate, write zeros. Running out of space while doing so is fine.
 fallocate --length "$size" "$file" 2>/dev/null || head -c "$size" /dev/zero >"$file" 2>/dev/null
 [ -s "$file" ] || { echo "$file could not be written" >&2; exit 1; }
 echo "$(stat --format=%s "$file")"
 """
-_UNDO = "rm -f {file} && rm -f {stays} && {{ rmdir {directory} 2>/dev/null || :; }}"
+_UNDO = "rm -f {file} && rm -f {marker} && {{ rmdir {directory} 2>/dev/null || :; }}"
 _SEEN = """
 [ -s "$2" ] || exit 0
 df -B1 --output=avail "$1" | tail -n 1
@@ -60,10 +59,13 @@ df -B1 --output=avail "$1" | tail -n 1
 
 
 class FillDisk(NodeFault):
-    """Options: ``path``, a directory on the disk; ``leave_bytes``, what is left to users without special rights."""
+    """Fills a file system.
+
+    Options: ``path``, a directory on it; ``leave_bytes``, the space that remains for unprivileged users.
+    """
 
     needs: ClassVar[tuple[str, ...]] = ("df", "stat", "head", "systemd-detect-virt")
-    undone: ClassVar[str] = "the file that filled the disk is gone"
+    undone: ClassVar[str] = "the filler file was removed"
     outlives_reboot: ClassVar[bool] = True
 
     def __init__(self, injection: Injection, means: Means, number: int) -> None:
@@ -74,22 +76,18 @@ class FillDisk(NodeFault):
         self._stays = f"{armed.STAYS}/{self.armed.name}"
 
     def impossible(self) -> str:
-        """See ``NodeFault``."""
         return "; ".join(armed.ask(self.node, _LOOK, self._path, str(self._leave)).splitlines())
 
     def undoing(self) -> str:
-        """See ``NodeFault``."""
-        file, stays, directory = map(shlex.quote, (self._file, self._stays, armed.STAYS))
-        return _UNDO.format(file=file, stays=stays, directory=directory)
+        file, marker, directory = map(shlex.quote, (self._file, self._stays, armed.STAYS))
+        return _UNDO.format(file=file, marker=marker, directory=directory)
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
         size = self.armed.act(_FILL, self._path, str(self._leave), self._file, self._stays, deadline=_FILL_SECONDS)
         return f"{self._file} has {size} bytes"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: what others can still write."""
-        left = armed.ask(self.node, _SEEN, self._path, self._file)
-        if not left or int(left) > self._leave + _SLACK_BYTES:
+        free_bytes = armed.ask(self.node, _SEEN, self._path, self._file)
+        if not free_bytes or int(free_bytes) > self._leave + _SLACK_BYTES:
             return ""
-        return f"{left} bytes are left on the disk of {self._path}"
+        return f"{free_bytes} bytes are left on the disk of {self._path}"

@@ -1,4 +1,4 @@
-"""Which fault has which kind."""
+"""The implementation of each fault kind."""
 
 from __future__ import annotations
 
@@ -30,10 +30,9 @@ if TYPE_CHECKING:
 
 
 class Maker(Protocol):
-    """How each kind of fault is made."""
+    """The constructor that all faults share."""
 
     def __call__(self, injection: Injection, means: Means, number: int) -> Fault:
-        """The fault. Nothing is done yet."""
         ...
 
 
@@ -57,18 +56,16 @@ KINDS: Mapping[str, Maker] = {
 
 
 def make(injection: Injection, means: Means, number: int = 0) -> Fault:
-    """The fault that an injection asks for. Nothing is done yet.
+    """Return the fault for an injection, without injecting it.
 
     Args:
-        injection: resolved for this cluster.
-        means: what it is done with.
-        number: the injection's place in its drill, which no other of the drill has.
+        number: the index of the injection within its drill.
 
     Raises:
-        UsageError: there is no such kind of fault.
-        PreflightFailed: something that it is done with is not there.
+        UsageError: the fault kind is unknown.
+        PreflightFailed: the context is missing something that the fault needs.
     """
-    maker = KINDS.get(injection.fault)
-    if maker is None:
+    factory = KINDS.get(injection.fault)
+    if factory is None:
         raise UsageError(f"there is no fault {injection.fault!r}", f"there are: {', '.join(sorted(KINDS))}")
-    return maker(injection, means, number)
+    return factory(injection, means, number)

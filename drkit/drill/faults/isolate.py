@@ -1,6 +1,6 @@
-"""``isolate``: a node and its peers do not reach each other, nor do their pods. The outside still reaches it.
+"""``isolate``: partition a node and its pods from the other nodes.
 
-A node that reboots meanwhile is not isolated any more.
+The node stays reachable from outside the cluster. A reboot clears the fault.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ if TYPE_CHECKING:
 
 
 class Isolate(nft.Dropping):
-    """Options: ``peers``, the other nodes' addresses and the ranges of their pods."""
+    """Drops traffic between a node and its peers.
+
+    Options: ``peers``, the addresses and pod ranges of the other nodes.
+    """
 
     disturbs_hosts: ClassVar[bool] = True
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
-        """See ``Dropping``."""
-        peers = [str(each) for each in self.options.get("peers", ())]
+        peers = [str(peer) for peer in self.options.get("peers", ())]
         return nft.matches("saddr", peers), nft.matches("daddr", peers)

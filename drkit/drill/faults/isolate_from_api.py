@@ -1,6 +1,7 @@
-"""``isolate-from-api``: a node and its pods reach no API server, and no API server its kubelet; all else goes on.
+"""``isolate-from-api``: partition a node from all API servers.
 
-A node that reboots meanwhile is not isolated any more.
+The node and its pods cannot reach the API, and the API cannot reach the kubelet. Other traffic is unaffected. A reboot
+clears the fault.
 """
 
 from __future__ import annotations
@@ -18,27 +19,28 @@ _OWN = "ip -o addr show | sed -n 's/.* inet6\\{0,1\\} \\([^/ ]*\\).*/\\1/p'"
 
 
 class IsolateFromApi(nft.Dropping):
-    """Options: ``servers``, where the API is served (``10.0.0.2:6443``)."""
+    """Drops traffic between a node and the API servers.
+
+    Options: ``servers``, the API endpoints, such as ``10.0.0.2:6443``.
+    """
 
     needs: ClassVar[tuple[str, ...]] = ("nft", "ip")
 
     def impossible(self) -> str:
-        """See ``NodeFault``: what runs an API server cannot be kept apart from it."""
-        own = set(armed.ask(self.node, _OWN).split())
+        local_addresses = set(armed.ask(self.node, _OWN).split())
         try:
-            served_here = own & {host for host, _ in self._servers()}
+            served_here = local_addresses & {host for host, _ in self._servers()}
         except ValueError as error:
             return str(error)
         return "it runs an API server itself" if served_here else super().impossible()
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
-        """See ``Dropping``."""
-        incoming, leaving = [], []
+        incoming, outgoing = [], []
         for host, port in self._servers():
-            incoming += [f"{each} tcp sport {port}" for each in nft.matches("saddr", [host])]
-            incoming += [f"{each} tcp dport {KUBELET_PORT}" for each in nft.matches("saddr", [host])]
-            leaving += [f"{each} tcp dport {port}" for each in nft.matches("daddr", [host])]
-        return incoming, leaving
+            incoming += [f"{match} tcp sport {port}" for match in nft.matches("saddr", [host])]
+            incoming += [f"{match} tcp dport {KUBELET_PORT}" for match in nft.matches("saddr", [host])]
+            outgoing += [f"{match} tcp dport {port}" for match in nft.matches("daddr", [host])]
+        return incoming, outgoing
 
     def _servers(self) -> list[tuple[str, int]]:
-        return [split(str(each)) for each in self.options.get("servers", ())]
+        return [split(str(endpoint)) for endpoint in self.options.get("servers", ())]

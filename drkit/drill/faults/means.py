@@ -18,24 +18,21 @@ if TYPE_CHECKING:
     from drkit.providers.power import Power
 
 _RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,150}")
-"""What the name of a systemd unit, a file and an nftables table can be made from."""
+"""Characters that are safe in the names of systemd units, files and nftables tables."""
 
 
 @dataclass(frozen=True)
 class Means:
-    """What one drill's faults are done with.
+    """Access to the nodes, the API and the provider, shared by the faults of one drill.
 
     Attributes:
-        run: the drill's id; every unit, file and table that a fault leaves on a machine is called by it.
-        cluster: its name: what is noted on this machine is told from another cluster's by it.
-        nodes: how each machine is logged in to, by the name that the cluster has for it.
-        servers: the names of those that run the control plane; faults of the API arm their undo there.
-        kube: the cluster's API.
-        power: who has the machines' power and the load balancer.
-        watchdog: where the undo waits for hosts that are off meanwhile.
-        unwatched: whether such a fault may be done without one.
-        k3s_binary: the program that ``upgrade-k3s`` puts in place.
-        pod: the name of the pod that drkit itself runs in; empty where it runs in none.
+        run: the drill's id, used in the name of every unit, file and table that a fault creates.
+        servers: the control plane nodes. Faults that use the API arm their revert there.
+        power: the provider's control of server power and the load balancer.
+        watchdog: runs the revert for servers that are powered off.
+        allow_unwatched: whether provider faults may be injected without a watchdog.
+        k3s_binary: the binary that ``upgrade-k3s`` installs.
+        pod: the pod that drkit runs in, if any.
     """
 
     run: str
@@ -51,42 +48,30 @@ class Means:
 
     def __post_init__(self) -> None:
         if _RUN.fullmatch(self.run) is None:
-            raise ValueError(f"no run's id: {self.run!r}")
+            raise ValueError(f"invalid run id: {self.run!r}")
 
     def name(self, number: int) -> str:
-        """What the drill's injection ``number`` is called on machines."""
+        """Return the unique name of the injection with this index."""
         return f"{self.run}-{number}"
 
     def node(self, name: str) -> Node:
-        """How a machine is logged in to.
-
-        Raises:
-            PreflightFailed: nobody said.
-        """
-        found = self.nodes.get(name)
-        if found is None:
-            raise PreflightFailed(f"nobody said how {name} is logged in to", "see cluster.ssh in drkit.yaml")
-        return found
+        """Return the connection to a node, or raise ``PreflightFailed`` if none is configured."""
+        connection = self.nodes.get(name)
+        if connection is None:
+            raise PreflightFailed(f"no SSH access configured for node {name}", "see cluster.ssh in drkit.yaml")
+        return connection
 
     def api(self) -> Api:
-        """The cluster's API.
-
-        Raises:
-            PreflightFailed: there is none to ask.
-        """
+        """Return the Kubernetes API, or raise ``PreflightFailed`` if none is configured."""
         if self.kube is None:
-            raise PreflightFailed("the cluster's API is not known", "see cluster.kubeconfig in drkit.yaml")
+            raise PreflightFailed("no access to the cluster's API configured", "see cluster.kubeconfig in drkit.yaml")
         return self.kube
 
     def provider(self) -> Power:
-        """Who has the machines' power.
-
-        Raises:
-            PreflightFailed: nobody is known.
-        """
+        """Return the provider, or raise ``PreflightFailed`` if none is configured."""
         if self.power is None:
             raise PreflightFailed(
-                "nobody is known who has these machines' power and load balancer",
-                "drills: {provider: hetzner, token: …} in drkit.yaml, with a token that may write",
+                "no provider configured to control server power and the load balancer",
+                "set drills: {provider: hetzner, token: …} in drkit.yaml, with a read-write token",
             )
         return self.power

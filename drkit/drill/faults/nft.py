@@ -1,9 +1,8 @@
-"""Packets dropped by a table of nftables of drkit's own, which nothing else looks at. The text of tables is pure.
+"""Packet drops through a dedicated nftables table.
 
-The chains come before the kernel follows connections (priority ``raw``) where packets come in, and after addresses were
-translated where they leave: so that connections that stand are cut too, and a service's packets are known by the pod
-that they go to. SSH is let through by its port, whoever speaks it: drkit may come by any way.
-Source of the hooks' order: netfilter.org, "Netfilter hooks".
+Incoming packets are filtered before connection tracking (priority ``raw``), so established connections break too.
+Outgoing packets are filtered after DNAT, so Service traffic matches by the destination pod. The SSH port stays open to
+all sources, because drkit may connect through any route. For the hook order, see "Netfilter hooks" at netfilter.org.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from drkit.drill.faults.armed import Armed
 
 TABLE = "drkit_drill_"
-"""What the names of tables begin with."""
 SSH_PORT = 22
 _SSH = """set -- ${SSH_CONNECTION:-}; echo "${4:-22}" """
 _CHECK = "nft --check --file -"
@@ -36,129 +34,112 @@ nft delete table inet {table} 2>/dev/null && return 0
 
 
 def table_of(name: str) -> str:
-    """The name of an undo's table."""
+    """Return the name of the table for an injection."""
     return TABLE + name.replace("-", "_")
 
 
 def matches(direction: str, ranges: Iterable[str]) -> list[str]:
-    """What matches packets from (``saddr``) or to (``daddr``) these addresses and ranges.
+    """Return expressions that match packets from (``saddr``) or to (``daddr``) the ranges.
 
     Raises:
-        ValueError: one is no address.
+        ValueError: a range is malformed.
     """
-    found: dict[int, list[str]] = {4: [], 6: []}
-    for each in ranges:
-        network = ipaddress.ip_network(each, strict=False)
-        found[network.version].append(str(network))
+    by_version: dict[int, list[str]] = {4: [], 6: []}
+    for cidr in ranges:
+        network = ipaddress.ip_network(cidr, strict=False)
+        by_version[network.version].append(str(network))
     families = {4: "ip", 6: "ip6"}
     return [
-        f"{families[version]} {direction} {{ {', '.join(sorted(set(listed)))} }}"
-        for version, listed in found.items()
-        if listed
+        f"{families[version]} {direction} {{ {', '.join(sorted(set(networks)))} }}"
+        for version, networks in by_version.items()
+        if networks
     ]
 
 
 def ruleset(table: str, incoming: Sequence[str], leaving: Sequence[str], *, spare: int | None = SSH_PORT) -> str:
-    """A table in place of one of its name.
+    """Return a ruleset that creates or replaces a table that drops the matching packets.
 
-    Args:
-        table: its name.
-        incoming: what matches packets that come in and are dropped.
-        leaving: likewise for those that leave.
-        spare: the port of SSH, whose packets are let through; None for none.
+    Packets from or to ``ssh_port`` are accepted, unless it is None.
     """
     lines = [f"table inet {table}", f"delete table inet {table}", f"table inet {table} {{"]
-    spared = [] if spare is None else [f"tcp dport {spare} accept", f"tcp sport {spare} accept"]
+    accept_ssh = [] if spare is None else [f"tcp dport {spare} accept", f"tcp sport {spare} accept"]
     for chain, hook, rules in (("incoming", "prerouting", incoming), ("leaving", "postrouting", leaving)):
         if rules:
             lines.append(f"  chain {chain} {{")
             lines.append(f"    type filter hook {hook} priority {'raw' if hook == 'prerouting' else 'filter'};")
-            lines += [f"    {each}" for each in (*spared, *(f"{rule} counter drop" for rule in rules))]
+            lines += [f"    {line}" for line in (*accept_ssh, *(f"{rule} counter drop" for rule in rules))]
             lines.append("  }")
     return "\n".join([*lines, "}", ""])
 
 
 def counted(listed: bytes) -> int:
-    """How many packets the rules of a table have matched.
-
-    Args:
-        listed: what ``nft --json list table`` prints.
-    """
-    found = json.loads(listed)["nftables"]
-    said = [each["rule"]["expr"] for each in found if "rule" in each]
-    return sum(one["counter"]["packets"] for rule in said for one in rule if "counter" in one)
+    """Return the sum of the packet counters in the output of ``nft --json list table``."""
+    entries = json.loads(listed)["nftables"]
+    rules = [entry["rule"]["expr"] for entry in entries if "rule" in entry]
+    return sum(expression["counter"]["packets"] for rule in rules for expression in rule if "counter" in expression)
 
 
 class Table:
-    """The table of one undo, on the undo's machine.
-
-    Args:
-        waiting: the undo.
-    """
+    """The table of one injection, on the node that runs its revert timer."""
 
     def __init__(self, waiting: Armed) -> None:
         self._armed = waiting
         self.name = table_of(waiting.name)
 
     def impossible(self, text: str) -> str:
-        """Why the machine cannot have it as this text says; empty where it can. Changes nothing."""
-        done = armed.run(self._armed.node, _CHECK, stdin=text.encode())
-        return "" if done.status == 0 else f"its nftables cannot do it: {done.stderr.strip()}"
+        """Return why nftables would reject the ruleset, or an empty string."""
+        result = armed.run(self._armed.node, _CHECK, stdin=text.encode())
+        return "" if result.status == 0 else f"nftables rejected the rules: {result.stderr.strip()}"
 
     def undoing(self) -> str:
-        """The shell commands that remove it, and are content where it is not there; see ``Armed.place``."""
+        """Return shell commands that delete the table if it exists."""
         return _REMOVE.format(table=self.name)
 
     def put(self, text: str) -> None:
-        """Have it as this text says."""
+        """Load a ruleset."""
         self._armed.act(_PUT, stdin=text.encode())
 
     def packets(self) -> int:
-        """How many packets its rules have matched; 0 where it is not there."""
-        done = armed.run(self._armed.node, _LIST, self.name)
-        return counted(done.stdout) if done.status == 0 else 0
+        """Return the number of matched packets, or 0 if the table does not exist."""
+        result = armed.run(self._armed.node, _LIST, self.name)
+        return counted(result.stdout) if result.status == 0 else 0
 
 
 class Dropping(NodeFault):
-    """A fault that is a table."""
+    """Base class for faults that drop packets."""
 
     needs: ClassVar[tuple[str, ...]] = ("nft",)
-    undone: ClassVar[str] = "nothing is dropped any more"
+    undone: ClassVar[str] = "packets are no longer dropped"
 
     @cached_property
     def table(self) -> Table:
-        """Its table."""
         return Table(self.armed)
 
     @abstractmethod
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
-        """What matches the packets that are dropped: those that come in, those that leave.
+        """Return the match expressions for the incoming and the outgoing packets to drop.
 
         Raises:
-            ValueError: an option is no address.
+            ValueError: an option has a malformed address.
         """
 
     def impossible(self) -> str:
-        """See ``NodeFault``."""
         try:
             if not any(self.rules()):
-                return "there is nobody to keep apart"
+                return "there are no addresses to block"
             text = self._text()
         except ValueError as error:
             return str(error)
         return self.table.impossible(text)
 
     def undoing(self) -> str:
-        """See ``NodeFault``."""
         return self.table.undoing()
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
         self.table.put(self._text())
-        return f"{self.target} has a table {self.table.name}"
+        return f"{self.target} has the nftables table {self.table.name}"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: packets that were on their way were dropped."""
         packets = self.table.packets()
         return f"{self.target} has dropped {packets} packets" if packets else ""
 

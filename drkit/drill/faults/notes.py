@@ -21,14 +21,15 @@ _SUFFIX = ".json"
 
 @dataclass(frozen=True)
 class Note:
-    """What one fault has to put right.
+    """A local record of how to revert a provider fault. It contains no secrets.
+
+    The note exists from arming until the revert, so that a later run can clean up after a crash.
 
     Attributes:
-        name: the injection's, unique among all.
-        cluster: whose machine it is.
-        fault: its kind.
-        watchdog: the host where its undo waits; empty where none does, or this machine.
-        undone: whether it was, and nothing but what waits there is left.
+        name: the unique name of the injection.
+        recall: the state to restore.
+        watchdog: the host with the revert timer; empty if it is local or there is none.
+        reverted: whether the fault is reverted and only the timer remains to be removed.
     """
 
     name: str
@@ -40,12 +41,12 @@ class Note:
 
 
 def path_of(name: str) -> Path:
-    """Where the note of that name is, or would be."""
+    """Return the path of a note in the state directory."""
     return state_dir() / "drills" / "undo" / f"{name}{_SUFFIX}"
 
 
 def write(note: Note) -> Path:
-    """Keep a note, in place of one of its name."""
+    """Write a note durably, replacing one of the same name."""
     path = path_of(note.name)
     data = {
         "cluster": note.cluster,
@@ -59,23 +60,23 @@ def write(note: Note) -> Path:
 
 
 def read(name: str) -> Note | None:
-    """The note of that name; nothing where there is none, or none that can be read."""
+    """Return a note, or None if it is missing or unreadable."""
     try:
         data: dict[str, Any] = json.loads(path_of(name).read_text(encoding="utf-8"))
         recall = recall_from_json(data["recall"])
-        where, undone = str(data.get("watchdog", "")), bool(data.get("undone"))
-        return Note(name, str(data["cluster"]), str(data["fault"]), recall, where, undone)
+        host, reverted = str(data.get("watchdog", "")), bool(data.get("undone"))
+        return Note(name, str(data["cluster"]), str(data["fault"]), recall, host, reverted)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 def remove(name: str) -> None:
-    """Forget a note."""
+    """Delete a note if it exists."""
     path_of(name).unlink(missing_ok=True)
 
 
 def all_of(cluster: str) -> list[Note]:
-    """The notes of a cluster, oldest run first."""
-    names = sorted(each.name.removesuffix(_SUFFIX) for each in path_of("").parent.glob(f"*{_SUFFIX}"))
-    found = (read(name) for name in names)
-    return [each for each in found if each is not None and each.cluster == cluster]
+    """Return the notes of a cluster, oldest run first."""
+    names = sorted(path.name.removesuffix(_SUFFIX) for path in path_of("").parent.glob(f"*{_SUFFIX}"))
+    loaded = (read(name) for name in names)
+    return [note for note in loaded if note is not None and note.cluster == cluster]

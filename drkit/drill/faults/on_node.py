@@ -16,24 +16,17 @@ if TYPE_CHECKING:
 
 
 class NodeFault(ABC):
-    """See ``Fault``. The undo waits on the machine itself.
-
-    Args:
-        injection: its target is a node.
-        means: with the way to that node.
-        number: tells it from the drill's others.
+    """Base class for faults injected over SSH. The revert timer runs on the target node.
 
     Raises:
-        PreflightFailed: nobody said how the node is logged in to.
+        PreflightFailed: no SSH access is configured for the node.
     """
 
     needs: ClassVar[tuple[str, ...]] = ()
-    """Programs of the machine's."""
     disturbs_hosts: ClassVar[bool] = False
     undone: ClassVar[str]
-    """What is told when it was undone."""
     outlives_reboot: ClassVar[bool] = False
-    """Whether it is there after a reboot, though the undo that waited is gone: it is noted below ``armed.STAYS``."""
+    """Whether the fault persists after a reboot has removed its timer. See ``PERSISTENT_DIR``."""
 
     def __init__(self, injection: Injection, means: Means, number: int) -> None:
         self.target, self.options = injection.target, injection.options
@@ -42,35 +35,32 @@ class NodeFault(ABC):
         self.armed = Armed(self.node, means.name(number))
 
     def prepare(self) -> Prepared:
-        """See ``Fault.prepare``."""
-        lacks = armed.missing(self.node, self.needs)
-        return Prepared(lacks or self.impossible(), hits=(self.target,), disturbs_hosts=self.disturbs_hosts)
+        problem = armed.missing(self.node, self.needs)
+        return Prepared(problem or self.impossible(), hits=(self.target,), disturbs_hosts=self.disturbs_hosts)
 
     def arm(self, seconds: float) -> str:
-        """See ``Fault.arm``."""
         return self.armed.place(self.undoing(), self.undone, seconds)
 
     @abstractmethod
     def impossible(self) -> str:
-        """Why the machine, which has all that it needs, cannot do it; empty where it can. Changes nothing."""
+        """Return why the fault cannot be injected, or an empty string. Must not change the node."""
 
     @abstractmethod
     def undoing(self) -> str:
-        """The shell commands that undo it; see ``Armed.place``."""
+        """Return the shell commands that revert the fault; see ``RevertTimer.arm``."""
 
     @abstractmethod
     def inject(self) -> str:
-        """See ``Fault.inject``."""
+        ...
 
     @abstractmethod
     def confirm(self) -> str:
-        """See ``Fault.confirm``."""
+        ...
 
     def undo(self) -> str:
-        """See ``Fault.undo``."""
-        said = self.armed.fire()
-        if said != NOTHING_LEFT or not self.outlives_reboot:
-            return said
-        left = f'[ -e "$1" ] || exit 0\nundo() {{\n{self.undoing()}\n}}\nundo && echo "$2"'
-        note = f"{armed.STAYS}/{self.armed.name}"
-        return armed.ask(self.node, left, note, f"{self.undone}, after a reboot") or said
+        message = self.armed.fire()
+        if message != NOTHING_LEFT or not self.outlives_reboot:
+            return message
+        script = f'[ -e "$1" ] || exit 0\nundo() {{\n{self.undoing()}\n}}\nundo && echo "$2"'
+        marker = f"{armed.STAYS}/{self.armed.name}"
+        return armed.ask(self.node, script, marker, f"{self.undone}, after a reboot") or message

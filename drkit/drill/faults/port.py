@@ -1,4 +1,4 @@
-"""The port: one fault, on one target."""
+"""The ``Fault`` protocol, and base classes for faults injected over SSH or through the provider."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from typing import Protocol
 
 @dataclass(frozen=True)
 class Prepared:
-    """What a fault says of itself before anything is done.
+    """The feasibility and blast radius of a fault, determined before any change.
 
     Attributes:
-        impossible: why the target cannot do it; empty where it can.
-        hits: the nodes whose work it disturbs: the blast radius.
-        disturbs_hosts: whether SSH to these nodes may be lost meanwhile: probes must not go through them.
-        dies: whether the host is off meanwhile.
-        watched: whether its undo is the provider's to do, and waits on the watchdog: a dead host runs no timer.
+        obstacle: why the fault cannot be injected; empty if it can.
+        disrupts_ssh: whether SSH to the affected nodes may fail. Probes must not tunnel through them.
+        needs_watchdog: whether the revert calls the provider and must therefore be armed on the watchdog.
     """
 
     impossible: str = ""
@@ -26,35 +24,35 @@ class Prepared:
 
 
 class Fault(Protocol):
-    """Armed, then injected, confirmed, undone. Each call can be cut off at any point and made again.
+    """One fault on one target: prepared, armed, injected, confirmed and reverted, in that order.
 
-    All calls raise ``DrkitError`` where who has to do it does not answer, or refuses.
+    Every method can be interrupted and called again, and raises ``DrkitError`` if the node, API or provider fails.
     """
 
     def prepare(self) -> Prepared:
-        """Find out whether the target can do it, changing nothing. Comes first."""
+        """Check whether the fault can be injected, without changing anything."""
         ...
 
     def arm(self, seconds: float) -> str:
-        """Have the undo wait where it outlives drkit, for this many seconds, and return where that is.
+        """Schedule a revert that runs after ``seconds`` even if drkit dies, and return its location.
 
         Raises:
-            PreflightFailed: there is no such place, and nobody said that it is to be done without one.
+            PreflightFailed: the revert has nowhere to run, and the user did not override that.
         """
         ...
 
     def inject(self) -> str:
-        """Do it, and return the word of whoever did.
+        """Inject the fault and return a description of what was done.
 
         Raises:
-            FaultFailed: it is not armed; nothing was done.
+            FaultFailed: the revert is not armed. Nothing was changed.
         """
         ...
 
     def confirm(self) -> str:
-        """What is seen of its effect now; empty where nothing is yet."""
+        """Return the observed effect of the fault, or an empty string if there is none yet."""
         ...
 
     def undo(self) -> str:
-        """Undo it and take the timer away; nothing happens where there is nothing left. Returns what was done."""
+        """Revert the fault if necessary, cancel its timer, and return a description of what was done."""
         ...

@@ -1,6 +1,6 @@
-"""``reset``: a machine is started anew without being asked, as by its button. It comes back by itself.
+"""``reset``: hard-reset a server.
 
-The undo is for a machine that does not: it gives it power where it has none.
+The server normally boots on its own. The revert powers it on if it stays off.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from drkit.drill.values import Injection
     from drkit.providers.power import Recall
 
-# A container's kernel is its host's: but its first process has a start of its own.
+# A container shares its host's boot id, so include the start time of systemd.
 _BOOT = "cat /proc/sys/kernel/random/boot_id; systemctl show --property=UserspaceTimestampMonotonic --value"
 
 
 class Reset(PowerOff):
-    """No options."""
+    """Resets a server through the provider."""
 
     kind: ClassVar[str] = "reset"
     comes_back: ClassVar[bool] = True
@@ -32,18 +32,16 @@ class Reset(PowerOff):
         self._before = ""
 
     def do(self, wanted: Recall) -> str:
-        """See ``ProviderFault``."""
         if not self._before:
             self._before = armed.ask(self._node, _BOOT)
         self.power.reset(wanted.server)
         return f"{self.power.name} has reset {wanted.server}"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: it has started another time since."""
         if not self._before:
             return ""
         try:
-            now = armed.ask(self._node, _BOOT)
+            boot_id = armed.ask(self._node, _BOOT)
         except (NodeUnreachable, FaultFailed):
-            return ""  # on its way
-        return f"{self.target} has started anew" if now != self._before else ""
+            return ""  # still booting
+        return f"{self.target} has rebooted" if boot_id != self._before else ""

@@ -1,4 +1,4 @@
-"""``restart-service``: a service of a node is restarted, by systemd. A reboot meanwhile leaves nothing of it."""
+"""``restart-service``: restart a systemd service on a node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ systemctl is-active --quiet {unit} || systemctl start --no-block {unit}
 
 
 class RestartService(NodeFault):
-    """Options: ``unit``, without ``.service``; ``k3s`` is ``k3s-agent`` where that is what runs."""
+    """Restarts a service.
+
+    Options: ``unit``, without ``.service``. On an agent, ``k3s`` stands for ``k3s-agent``.
+    """
 
     undone: ClassVar[str] = "the service is started"
 
@@ -35,31 +38,27 @@ class RestartService(NodeFault):
         self._before: str | None = None
 
     def impossible(self) -> str:
-        """See ``NodeFault``."""
         unit = self._resolved()
-        return "" if armed.ask(self.node, _IS_ACTIVE, unit) == "yes" else f"its service {unit} does not run"
+        return "" if armed.ask(self.node, _IS_ACTIVE, unit) == "yes" else f"its service {unit} is not running"
 
     def undoing(self) -> str:
-        """See ``NodeFault``."""
         return _UNDO.format(unit=shlex.quote(self._resolved()))
 
     def inject(self) -> str:
-        """See ``Fault.inject``."""
         unit = self._resolved()
         if self._before is None:
             self._before = armed.ask(self.node, _RUN, unit)
-        # It may take as long as it likes: what it does meanwhile is what the drill is about.
+        # Do not wait: the drill measures what happens during the restart.
         self.armed.act('systemctl restart --no-block "$1"', unit)
-        return f"systemd restarts {unit}"
+        return f"systemd is restarting {unit}"
 
     def confirm(self) -> str:
-        """See ``Fault.confirm``: what runs is another run of it."""
         if self._before is None:
             return ""
-        now = armed.ask(self.node, _RUN, self._resolved())
-        return "" if now == self._before else f"{self._resolved()} is another run than before"
+        invocation = armed.ask(self.node, _RUN, self._resolved())
+        return "" if invocation == self._before else f"{self._resolved()} was restarted"
 
     def _resolved(self) -> str:
-        # Asked once: while it is being restarted neither of the two is active.
+        # Cached, because neither unit is active during the restart.
         self._unit = self._unit or armed.ask(self.node, _RESOLVE, self._asked)
         return self._unit

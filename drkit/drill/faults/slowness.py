@@ -16,20 +16,19 @@ if TYPE_CHECKING:
 
 _ALL = "all"
 _DEVICES = r"""
-if [ $# -eq 0 ]; then ip route show default; else for each; do ip route get "$each"; done; fi |
+if [ $# -eq 0 ]; then ip route show default; else for peer; do ip route get "$peer"; done; fi |
     sed -n 's/.* dev \([^ ]*\).*/\1/p' | sort -u
 """
 
 
 @dataclass(frozen=True)
 class Slowness:
-    """What becomes of packets.
+    """The delay and loss to apply to outgoing packets.
 
     Attributes:
-        delay: seconds that each waits.
-        jitter: by how many that varies, to either side.
-        loss_percent: how many of a hundred are dropped.
-        networks: whose packets: addresses and ranges; empty for all packets, whoever gets them.
+        delay: seconds.
+        jitter: the maximum deviation from the delay, in seconds.
+        networks: the affected destinations; empty for all.
     """
 
     delay: float
@@ -39,12 +38,12 @@ class Slowness:
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> Self:
-        """What a fault's options say.
+        """Parse the fault's options.
 
         Raises:
-            ValueError: one is no address, or there is none.
+            ValueError: the peers are missing or malformed.
         """
-        peers = [str(ipaddress.ip_network(each, strict=False)) for each in options.get("peers", ())]
+        peers = [str(ipaddress.ip_network(peer, strict=False)) for peer in options.get("peers", ())]
         to_all = options.get("to") == _ALL
         if not peers and not to_all:
             raise ValueError("it has no peers")
@@ -56,24 +55,24 @@ class Slowness:
         )
 
     def devices(self, node: Node) -> list[str]:
-        """The devices of a node that lead to the peers, or to everybody."""
-        parsed = [ipaddress.ip_network(each) for each in self.networks]
-        # A range of pods may lead over a tunnel, which itself goes to a peer's address: packets are slowed once.
-        single = [str(each.network_address) for each in parsed if each.num_addresses == 1]
-        return armed.ask(node, _DEVICES, *single).split()
+        """Return the node's interfaces that route to the affected destinations."""
+        parsed = [ipaddress.ip_network(network) for network in self.networks]
+        # Skip pod ranges: their overlay tunnel goes to a peer's address, so packets would be delayed twice.
+        hosts = [str(network.network_address) for network in parsed if network.num_addresses == 1]
+        return armed.ask(node, _DEVICES, *hosts).split()
 
 
 class Way(Protocol):
-    """One way to do it to a node's packets."""
+    """A method of delaying or dropping a node's packets."""
 
     def impossible(self) -> str:
-        """Why the node cannot do it; empty where it can. Changes nothing."""
+        """Return why the node cannot use this method, or an empty string."""
 
     def undoing(self) -> str:
-        """The shell commands that undo it; see ``Armed.place``."""
+        """Return the shell commands that revert the fault; see ``RevertTimer.arm``."""
 
     def inject(self) -> str:
-        """Do it, and say how."""
+        """Start shaping and return a description of the method."""
 
     def packets(self) -> int:
-        """How many packets it has met so far; 0 where it was not done."""
+        """Return the number of packets affected so far."""

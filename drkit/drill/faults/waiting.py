@@ -1,7 +1,7 @@
-"""The process that waits on this machine to put a machine right: see ``LocalWatchdog``. It outlives drkit.
+"""The detached process behind ``LocalWatchdog``.
 
-Its input is a JSON document: the note's name, the seconds to wait, and the way to the provider. It prints its number
-once it waits, holds the note's lock until it ends, and ends when the note is gone: somebody else has put it right.
+It reads a JSON job from stdin: the note's name, the delay and the provider's credentials. It locks the note, prints its
+PID, and reverts the fault after the delay. It exits early if the note is removed.
 """
 
 from __future__ import annotations
@@ -26,16 +26,15 @@ if TYPE_CHECKING:
 _LOOK_SECONDS = 0.2
 _AGAIN_SECONDS = 5.0
 _LONGEST_SECONDS = 6 * 3600.0
-"""How long the provider is asked again and again, where it refuses."""
 
 
 def main() -> int:
-    """Wait, and put it right. 0 where that was done, by whomever; 1 where there was nothing to wait for."""
-    for each in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        signal.signal(each, signal.SIG_IGN)
+    """Wait, then revert the fault. Return 1 if the note does not exist, otherwise 0."""
+    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(signum, signal.SIG_IGN)
     job: dict[str, Any] = json.load(sys.stdin)
-    way = Way(str(job["provider"]), {key: masking.register(str(value)) for key, value in job["arguments"].items()})
-    until = time.monotonic() + float(job["seconds"])
+    access = Way(str(job["provider"]), {key: masking.register(str(value)) for key, value in job["arguments"].items()})
+    deadline = time.monotonic() + float(job["seconds"])
     note = notes.read(str(job["note"]))
     if note is None:
         return 1
@@ -45,34 +44,34 @@ def main() -> int:
         sys.stdout.write(f"{os.getpid()}\n")
         sys.stdout.flush()
         _let_go()
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             if not _is_same(file.fileno(), note):
                 return 0
             time.sleep(_LOOK_SECONDS)
-        _put_right(note, way, file.fileno())
+        _put_right(note, access, file.fileno())
     return 0
 
 
 def _let_go() -> None:
-    """Nobody reads what it prints any more, and whoever did must see the end of it."""
-    nothing = os.open(os.devnull, os.O_RDWR)
+    """Redirect the standard streams to /dev/null, so that the parent sees EOF."""
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
-        os.dup2(nothing, descriptor)
+        os.dup2(devnull, descriptor)
 
 
 def _is_same(descriptor: int, note: Note) -> bool:
-    """Whether the note is still there, and not another one of its name."""
+    """Return whether the open note has been neither removed nor replaced."""
     try:
-        found = notes.path_of(note.name).stat()
+        on_disk = notes.path_of(note.name).stat()
     except FileNotFoundError:
         return False
-    mine = os.fstat(descriptor)
-    return (found.st_dev, found.st_ino) == (mine.st_dev, mine.st_ino)
+    opened = os.fstat(descriptor)
+    return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
 
 
 def _put_right(note: Note, way: Way, descriptor: int) -> None:
-    until = time.monotonic() + _LONGEST_SECONDS
-    while _is_same(descriptor, note) and time.monotonic() < until:
+    deadline = time.monotonic() + _LONGEST_SECONDS
+    while _is_same(descriptor, note) and time.monotonic() < deadline:
         try:
             recall(power_of(way, PlainReporter()), note.recall)
         except DrkitError:

@@ -1,8 +1,8 @@
-"""Where an undo waits that the provider does: on another host, or on this one. A dead host runs no timer.
+"""Watchdogs, which revert provider faults if drkit dies, and the local notes of pending reverts.
 
-On this machine it is a process of its own, which a kill -9 of drkit does not end, and which ends by itself. It is the
-lab's way: a lab dies with this machine too. For machines that are somewhere else another host is the better place: it
-may call the provider when this machine has no network.
+A server that is powered off cannot run its own revert timer. ``HostWatchdog`` arms the timer on another host, which
+works even if this machine loses its network. ``LocalWatchdog`` starts a detached process that survives a SIGKILL of
+drkit. That suits the lab, which runs on this machine anyway.
 """
 
 from __future__ import annotations
@@ -32,191 +32,179 @@ if TYPE_CHECKING:
 _BEGIN_SECONDS = 60.0
 _PASSED_ON = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")
 _REACH = """
-curl --silent --output /dev/null --max-time 15 "$1" || echo "it does not reach $1, with which it would undo this"
+curl --silent --output /dev/null --max-time 15 "$1" || echo "it cannot reach $1, which the revert needs"
 """
-"""Any answer will do: nobody says here who asks."""
+"""The request is unauthenticated, so any HTTP status counts as success."""
 _PROGRAM = "drkit.drill.faults.waiting"
 _FIRED = "/run/drkit-undone"
-"""On a host that undid something while drkit was gone: a file for each, until drkit has seen it."""
+"""Contains one file per revert that the watchdog ran, until drkit has seen it."""
 
 
 def lacking(node: Node, address: str) -> str:
-    """Why no undo that calls the provider's API at this URL can wait on a host; empty where one can. Changes nothing.
+    """Return why a host cannot run reverts that call the provider's API URL, or an empty string.
 
     Raises:
-        NodeUnreachable: it does not answer.
+        NodeUnreachable: the host does not respond.
     """
-    # A node without a public address often has no way out either.
+    # A node without a public address often has no outbound route either.
     return armed.missing(node, ["curl", "grep"]) or armed.ask(node, _REACH, address)
 
 
 class Watchdog(Protocol):
-    """Each call may be made again."""
+    """Runs the revert of a provider fault after a delay. All methods are idempotent."""
 
     def sparing(self, hit: Collection[str]) -> Watchdog:
-        """The same for a drill that hits these machines: what waits on one of them would be lost with it."""
+        """Return a watchdog that arms no revert on the affected nodes."""
         ...
 
     def host(self, server: str) -> str:
-        """Where the undo of what befalls a machine waits; empty where nowhere, or on this machine."""
+        """Return the host that reverts faults of a server; empty if it is local or there is none."""
         ...
 
     def lacks(self, note: Note, power: Power) -> str:
-        """Why this undo cannot wait there; empty where it can. Changes nothing."""
+        """Return why the revert cannot be armed, or an empty string."""
         ...
 
     def arm(self, note: Note, power: Power, seconds: float) -> str:
-        """Have the undo wait for so many seconds, and return where it does.
+        """Schedule the revert to run after ``seconds``, and return its location.
 
         Raises:
-            PreflightFailed: it cannot.
-            DrkitError: who has to do it does not answer, or refuses.
+            PreflightFailed: the revert cannot be armed.
+            DrkitError: the watchdog's host failed.
         """
         ...
 
     def waits(self, note: Note) -> bool:
-        """Whether this undo still waits there."""
+        """Return whether the revert is still pending."""
         ...
 
     def has_undone(self, note: Note) -> bool:
-        """Whether it was done there, and whoever noted it did not hear of that."""
+        """Return whether the revert ran without the note being removed."""
         ...
 
     def disarm(self, note: Note) -> None:
-        """Take it away: it was undone."""
+        """Cancel the revert."""
         ...
 
 
 def settle(note: Note, watchdog: Watchdog | None) -> str:
-    """Forget what was undone; return what is to be said of a watchdog that does not answer, else nothing.
+    """Disarm the watchdog and remove the note of a reverted fault.
 
-    What waits there finds nothing to undo, unless somebody does the same later: it is taken away as soon as that host
-    answers again, for which the note stays.
+    If the watchdog is unreachable, keep the note and return a warning to append to the result. A later run then removes
+    the timer, which could otherwise revert a deliberate change by the operator.
     """
     if watchdog is not None:
         try:
             watchdog.disarm(note)
         except DrkitError as error:
             notes.write(replace(note, undone=True))
-            return f"; what waits on {note.watchdog or 'this machine'} to undo it is still there: {error.message}"
+            return f"; the revert timer on {note.watchdog or 'this machine'} is still armed: {error.message}"
     notes.remove(note.name)
     return ""
 
 
 class HostWatchdog:
-    """Another host: a timer there calls the provider's API. See ``Watchdog``.
+    """A systemd timer on another host that calls the provider's API.
 
     Args:
-        node: how it is logged in to.
-        others: who stands in for it where it is itself hit: the first of these that is not.
-        hit: the machines that a drill hits.
+        node: the preferred host.
+        fallbacks: tried in order if the drill affects the preferred host.
     """
 
     def __init__(self, node: Node, others: Sequence[Node] = (), hit: Collection[str] = ()) -> None:
         self._nodes, self._hit = (node, *others), frozenset(hit)
 
     def sparing(self, hit: Collection[str]) -> HostWatchdog:
-        """See ``Watchdog``."""
         first, *others = self._nodes
         return HostWatchdog(first, others, hit)
 
     def host(self, server: str) -> str:
-        """See ``Watchdog``."""
-        return next((each.name for each in self._nodes if each.name != server and each.name not in self._hit), "")
+        return next((node.name for node in self._nodes if node.name != server and node.name not in self._hit), "")
 
     def _node(self, note: Note) -> Node | None:
-        return next((each for each in self._nodes if each.name == note.watchdog), None)
+        return next((node for node in self._nodes if node.name == note.watchdog), None)
 
     def _armed(self, note: Note) -> Armed | None:
         node = self._node(note)
         return None if node is None else Armed(node, note.name)
 
     def lacks(self, note: Note, power: Power) -> str:
-        """See ``Watchdog``."""
         node = self._node(note)
         if node is None:
-            return f"the watchdog {self._nodes[0].name} is hit itself, and so is whoever could stand in for it"
-        remotely = power.remotely(note.recall)
-        if remotely is None:
+            return f"the drill affects the watchdog {self._nodes[0].name} and all of its fallbacks"
+        remote_revert = power.remotely(note.recall)
+        if remote_revert is None:
             return f"{power.name} cannot be called from another host: the watchdog has to be local"
-        lacks = lacking(node, remotely.address)
-        return f"the watchdog {node.name}: {lacks}" if lacks else ""
+        obstacle = lacking(node, remote_revert.address)
+        return f"the watchdog {node.name}: {obstacle}" if obstacle else ""
 
     def arm(self, note: Note, power: Power, seconds: float) -> str:
-        """See ``Watchdog``. The token is in a file there in memory, its owner's alone, and goes with the undo."""
-        remotely, undo = power.remotely(note.recall), self._armed(note)
-        if remotely is None or undo is None:
+        """Arm the timer. The token is kept in a root-only file in memory until the revert."""
+        remote_revert, timer = power.remotely(note.recall), self._armed(note)
+        if remote_revert is None or timer is None:
             raise PreflightFailed(self.lacks(note, power))
-        # Functions end where they say so: what follows the script is only reached from beside it.
-        body = f"put_right() {{\n{remotely.script}\n}}\nput_right && mkdir -p {_FIRED} && : >{_FIRED}/{note.name}"
-        return undo.place(body, f"{note.recall.server} was put right", seconds, remotely.header)
+        # Wrap the script in a function, so that its `return` does not skip the marker.
+        body = f"restore() {{\n{remote_revert.script}\n}}\nrestore && mkdir -p {_FIRED} && : >{_FIRED}/{note.name}"
+        return timer.place(body, f"{note.recall.server} was restored", seconds, remote_revert.header)
 
     def waits(self, note: Note) -> bool:
-        """See ``Watchdog``."""
-        undo = self._armed(note)
-        return undo is not None and undo.waits()
+        timer = self._armed(note)
+        return timer is not None and timer.waits()
 
     def has_undone(self, note: Note) -> bool:
-        """See ``Watchdog``."""
         node = self._node(note)
         return node is not None and armed.run(node, '[ -e "$1" ]', f"{_FIRED}/{note.name}").status == 0
 
     def disarm(self, note: Note) -> None:
-        """See ``Watchdog``."""
-        undo = self._armed(note)
-        if undo is not None:
-            undo.drop()
-            armed.run(undo.node, 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0', f"{_FIRED}/{note.name}")
+        timer = self._armed(note)
+        if timer is not None:
+            timer.drop()
+            armed.run(timer.node, 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0', f"{_FIRED}/{note.name}")
 
 
 class LocalWatchdog:
-    """This machine: a process of its own, which holds the note's lock as long as it waits. See ``Watchdog``."""
+    """A detached local process that holds a lock on the note while it waits."""
 
-    def sparing(self, hit: Collection[str]) -> LocalWatchdog:  # noqa: ARG002 - no drill hits this machine
-        """See ``Watchdog``."""
+    def sparing(self, hit: Collection[str]) -> LocalWatchdog:  # noqa: ARG002 - drills never affect this machine
         return self
 
-    def host(self, server: str) -> str:  # noqa: ARG002 - it is no host's
-        """See ``Watchdog``."""
+    def host(self, server: str) -> str:  # noqa: ARG002 - always local
         return ""
 
-    def lacks(self, note: Note, power: Power) -> str:  # noqa: ARG002 - whatever it is, drkit can do it
-        """See ``Watchdog``."""
+    def lacks(self, note: Note, power: Power) -> str:  # noqa: ARG002 - supports every revert
         return ""
 
     def arm(self, note: Note, power: Power, seconds: float) -> str:
-        """See ``Watchdog``. What it needs to know, the token among it, goes through a pipe."""
+        """Start the process, passing its job and the token through a pipe."""
         self.disarm(note)
         path = notes.write(note)
-        way = power.way()
-        job = {"note": note.name, "seconds": seconds, "provider": way.provider, "arguments": dict(way.arguments)}
-        given = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
-        # The kernel kills what drkit itself starts when drkit dies, which is ``setsid`` alone.
+        access = power.way()
+        job = {"note": note.name, "seconds": seconds, "provider": access.provider, "arguments": dict(access.arguments)}
+        inherited = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
+        # The kernel kills drkit's direct children when drkit dies. With --fork, that is only setsid.
         child = process.spawn(
             ["setsid", "--fork", sys.executable, "-P", "-m", _PROGRAM],
-            env={**process.clean_environment(), **given},
+            env={**process.clean_environment(), **inherited},
             stdin=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         )
-        assert child.stdin is not None  # noqa: S101 - asked for
+        assert child.stdin is not None  # noqa: S101 - requested above
         assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
         try:
             child.stdin.write(json.dumps(job).encode())
             child.stdin.close()
             ready, _, _ = select.select([child.stdout], [], [], _BEGIN_SECONDS)
-            said = child.stdout.readline() if ready else b""
+            pid_line = child.stdout.readline() if ready else b""
         finally:
             process.stop(child)
-        if not said.strip():
-            raise FaultFailed("the watchdog on this machine did not begin to wait")
-        return f"process {said.decode().strip()} on this machine, in {seconds:.0f} s, for {path.stem}"
+        if not pid_line.strip():
+            raise FaultFailed("the local watchdog process did not start")
+        return f"process {pid_line.decode().strip()} on this machine, in {seconds:.0f} s, for {path.stem}"
 
-    def has_undone(self, note: Note) -> bool:  # noqa: ARG002 - it removes the note itself then
-        """See ``Watchdog``."""
+    def has_undone(self, note: Note) -> bool:  # noqa: ARG002 - the process removes the note itself
         return False
 
     def waits(self, note: Note) -> bool:
-        """See ``Watchdog``."""
         try:
             with notes.path_of(note.name).open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -227,18 +215,18 @@ class LocalWatchdog:
         return False
 
     def disarm(self, note: Note) -> None:
-        """See ``Watchdog``. The process looks for its note, and ends."""
+        """Remove the note and wait for the process to notice and exit."""
         if not self.waits(note):
             return
-        # It holds the lock of the file that it opened, whatever has the name by then.
+        # The lock belongs to the open file, so it outlasts the unlink.
         with notes.path_of(note.name).open("rb") as file:
             notes.remove(note.name)
-            until = time.monotonic() + _BEGIN_SECONDS
-            while time.monotonic() < until:
+            deadline = time.monotonic() + _BEGIN_SECONDS
+            while time.monotonic() < deadline:
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
                     time.sleep(0.05)
                 else:
                     return
-        raise FaultFailed(f"the watchdog of {note.name} on this machine does not end")
+        raise FaultFailed(f"the local watchdog process for {note.name} did not exit")

@@ -1,20 +1,19 @@
-"""The judge: from a drill's record to its verdict, by the record alone. Pure.
+"""Computation of a drill's verdict from its record alone. Pure.
 
-How it decides, where that is not the record's own word (``drkit.drill.record``):
+The record format is defined in ``drkit.drill.record``. The judge applies these rules:
 
-- Time is that of questions' ``due``. What had ended when the first fault was sent belongs to the steady state, what
-  was on its way belongs to the fault.
-- Who is answered later than the window would have noticed: such an answer is none, unless it was slow for once while
-  others were answered. Where everything hangs, an outage ends with the first answer, whenever that question was due.
-- What failed for drkit's own way to a target says nothing of the target; nor does a time in which this machine slept.
-- An outage's seconds lie within ± Δ of what a user would have noticed. A window is exceeded where the seconds measured
-  are more than the window (simple acceptance, JCGM 106:2012, 8.2: the risk of being wrong is shared between both
-  sides); where they are closer to it than Δ, a note says that one run cannot tell.
-- What was not asked, since the session was busy with an earlier question, is neither a success nor a failure: that
-  question tells whether the session answered. It counts in latency, and where it could hide an outage a note says so.
-- A window of 0 means that no question may fail. One that is shorter than the time between two questions, and not 0,
-  cannot be judged.
-- What cannot be known from the record is no merit and no fault of the cluster: the run is invalid. What the cluster
-  did not do in time (promote, become whole, keep one primary) is its fault: exceeded.
-- Acknowledged writes that are gone are lost even in a run that is invalid; but never before a primary was asked.
+- Requests are timed by when they were due. Those that finished before the first fault was sent belong to the steady
+  state. Those still in flight belong to the fault.
+- A response that takes longer than the window counts as a failure, unless it is an outlier among timely responses. If
+  all requests hang, the outage ends when the first response arrives.
+- A failure of drkit's own tunnel proves nothing about the target. Nor does a period in which this machine was
+  suspended.
+- An outage is measured to within ± Δ. A window is exceeded if the measured duration is longer (simple acceptance, JCGM
+  106:2012, 8.2). If the difference is below Δ, a note marks the run as inconclusive.
+- A request that was skipped because the session was busy is neither a success nor a failure. It counts toward latency,
+  and a note is added if it could hide an outage.
+- A window of 0 means that no request may fail. Any other window shorter than the probe interval cannot be judged.
+- If the record cannot show what happened, the run is invalid. If the cluster fails to promote a replica, to recover in
+  time or to keep a single primary, the outcome is "exceeded".
+- Missing acknowledged writes count as lost even in an invalid run, but only once a primary has been queried.
 """

@@ -1,4 +1,4 @@
-"""The entries of a record, sorted into what they are about: compact, and the same for any order of its lines. Pure."""
+"""A record's entries, grouped by kind, stored compactly and independent of line order. Pure."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 E = TypeVar("E", bound=Entry)
 _OUTCOMES = (OK, FAILED, UNKNOWN)
 _SAYINGS = 1 << 16
-"""How many different ones are kept of one series: what says more, such as a text with a time in it, says nothing."""
+"""Limit on distinct error messages per series. Messages that contain a timestamp would otherwise fill memory."""
 
 
 class Question(NamedTuple):
-    """What the judge looks at of an ``Asked``; sorts by ``due``."""
+    """A probe request that was sent. Sorts by ``due``."""
 
     due: float
     number: int
@@ -48,22 +48,21 @@ class Question(NamedTuple):
 
     @property
     def ok(self) -> bool:
-        """Whether it was answered as it should be."""
         return self.outcome == OK
 
     @property
     def astray(self) -> bool:
-        """Whether it failed for the way to its target, and says nothing of that."""
+        """Whether the request failed in drkit's tunnel, before it reached the target."""
         return self.said == TUNNEL
 
     @property
     def late(self) -> float:
-        """How many seconds after it was due it left."""
+        """Seconds between when the request was due and when it was sent."""
         return self.sent - self.due
 
 
 class Unasked(NamedTuple):
-    """What the judge looks at of a ``NotAsked``; sorts by ``due``."""
+    """A probe request that was skipped because the session was busy. Sorts by ``due``."""
 
     due: float
     number: int
@@ -71,12 +70,12 @@ class Unasked(NamedTuple):
 
     @property
     def late(self) -> float:
-        """How many seconds after it was due it was seen that the session was busy."""
+        """Seconds between when the request was due and when it was skipped."""
         return self.at - self.due
 
 
 class Write(NamedTuple):
-    """What the judge looks at of a write; sorts by ``sent``."""
+    """A probe's attempt to write one row. Sorts by ``sent``."""
 
     sent: float
     at: float
@@ -87,11 +86,7 @@ class Write(NamedTuple):
 
 
 class Questions:
-    """The questions of one series, in 35 bytes each.
-
-    Attributes:
-        unasked: those that did not leave, since the session was busy; in any order.
-    """
+    """The requests of one series, packed into 35 bytes each."""
 
     def __init__(self) -> None:
         self.unasked: list[Unasked] = []
@@ -102,28 +97,28 @@ class Questions:
         self._why: tuple[float, int, str] | None = None
 
     def add(self, asked: Asked) -> None:
-        """One more, in any order.
+        """Add a request. The order does not matter.
 
         Raises:
-            ValueError, TypeError, OverflowError: it is not what an ``Asked`` has to be.
+            ValueError, TypeError, OverflowError: the entry is malformed.
         """
         if not math.isfinite(asked.due + asked.sent + asked.at):
-            raise ValueError(f"a question of {asked.probe!r} has no time")
+            raise ValueError(f"a request of {asked.probe!r} has no valid time")
         self._due.append(asked.due)
         self._sent.append(asked.sent)
         self._at.append(asked.at)
         self._numbers.append(asked.number)
         self._outcomes.append(_OUTCOMES.index(asked.outcome))
-        said = "" if asked.outcome == OK else str(asked.said)
-        self._said.append(self._sayings.setdefault(said, len(self._sayings)) if len(self._sayings) < _SAYINGS else 0)
+        error = "" if asked.outcome == OK else str(asked.said)
+        self._said.append(self._sayings.setdefault(error, len(self._sayings)) if len(self._sayings) < _SAYINGS else 0)
         if asked.outcome != OK:
-            why = (asked.due, asked.number, said)
-            self._why = min(self._why or why, why)
+            failure = (asked.due, asked.number, error)
+            self._why = min(self._why or failure, failure)
 
     def add_unasked(self, entry: NotAsked) -> None:
-        """One that did not leave. Raises what ``add`` does."""
+        """Add a skipped request. Raises the same errors as ``add``."""
         if not math.isfinite(entry.due + entry.at):
-            raise ValueError(f"a question of {entry.probe!r} has no time")
+            raise ValueError(f"a request of {entry.probe!r} has no valid time")
         self.unasked.append(Unasked(entry.due, operator.index(entry.number), entry.at))
 
     def __len__(self) -> int:
@@ -131,30 +126,30 @@ class Questions:
 
     @property
     def newest(self) -> float:
-        """When the last one was due; 0 of none."""
-        return max([*self._due, *(each.due for each in self.unasked)], default=0.0)
+        """When the last request was due, or 0 if there is none."""
+        return max([*self._due, *(request.due for request in self.unasked)], default=0.0)
 
     @property
     def why(self) -> str:
-        """What the first one that failed says; empty where none did, or where it says nothing."""
+        """The error message of the first failed request, or an empty string."""
         return self._why[2] if self._why else ""
 
     def in_order(self) -> list[Question]:
-        """All of them, by when they were due."""
-        outcomes, sayings = map(_OUTCOMES.__getitem__, self._outcomes), tuple(self._sayings)
-        said = (sayings[each] for each in self._said)
-        packed = zip(self._due, self._numbers, self._sent, self._at, outcomes, said, strict=True)
+        """Return all sent requests, sorted by when they were due."""
+        outcomes, messages = map(_OUTCOMES.__getitem__, self._outcomes), tuple(self._sayings)
+        errors = (messages[index] for index in self._said)
+        packed = zip(self._due, self._numbers, self._sent, self._at, outcomes, errors, strict=True)
         return sorted(map(Question._make, packed))
 
 
 @dataclass(frozen=True)
 class Collected:
-    """A record's entries, those of each kind in order of time.
+    """A record's entries by kind, in chronological order.
 
     Attributes:
-        questions: by the probe's name, and whether they went over its long-lived connection.
-        writes: by the probe's name.
-        last: the highest ``at`` of all entries.
+        requests: by probe name and whether the long-lived session was used.
+        writes: by probe name.
+        last_at: the highest ``at`` of all entries.
     """
 
     begin: Begin
@@ -170,56 +165,56 @@ class Collected:
 
 
 def collect(entries: Iterable[Entry]) -> Collected:
-    """Sort entries; questions are kept compactly, so that a record may be longer than memory could hold its lines.
+    """Group entries by kind. Requests are packed, so the record may be larger than memory.
 
     Raises:
-        ValueError: they have no begin, or two, or something in them cannot be.
+        ValueError: an entry is malformed, or there is not exactly one begin entry.
     """
-    questions: defaultdict[tuple[str, bool], Questions] = defaultdict(Questions)
+    requests: defaultdict[tuple[str, bool], Questions] = defaultdict(Questions)
     writes: dict[str, list[Write]] = {}
     others: list[Entry] = []
-    last = 0.0
+    last_at = 0.0
     try:
         for entry in entries:
-            last = max(last, entry.at)
+            last_at = max(last_at, entry.at)
             if isinstance(entry, NotAsked):
-                questions[entry.probe, entry.session].add_unasked(entry)
+                requests[entry.probe, entry.session].add_unasked(entry)
             elif isinstance(entry, Asked):
-                questions[entry.probe, entry.session].add(entry)
+                requests[entry.probe, entry.session].add(entry)
                 if entry.row is not None:
                     writes.setdefault(entry.probe, []).append(_write(entry))
             elif math.isfinite(entry.at):
                 others.append(entry)
-        # Lines of the same moment have no order of their own: they get that of their text.
-        others.sort(key=lambda each: (each.at, repr(each)))
-        for each in writes.values():
-            each.sort(key=lambda one: (one.sent, one.at, one.row, one.outcome, one.server, one.timeline or -1))
+        # Break ties by content, so that line order does not matter.
+        others.sort(key=lambda entry: (entry.at, repr(entry)))
+        for attempts in writes.values():
+            attempts.sort(key=lambda write: (write.sent, write.at, write.row, write.outcome, write.server, write.timeline or -1))
     except (TypeError, OverflowError) as error:
-        raise ValueError(f"an entry is not what it should be: {error}") from None
+        raise ValueError(f"malformed entry: {error}") from error
     begins = _of(Begin, others)
     if len(begins) != 1:
-        raise ValueError("it has more than one begin" if begins else "it has no begin")
-    # Of two ends, the one that did not go well is the word that counts.
-    end = max(_of(End, others), key=lambda each: (each.how != DONE, each.at), default=None)
+        raise ValueError("it has more than one begin entry" if begins else "it has no begin entry")
+    # If there are several end entries, an unsuccessful one wins.
+    end = max(_of(End, others), key=lambda entry: (entry.how != DONE, entry.at), default=None)
     return Collected(
         begins[0],
         end,
-        questions,
+        requests,
         writes,
         phases=_of(Phase, others),
         events=_of(Event, others),
         steady=_of(Steady, others),
         rows=_of(Rows, others),
         used=_of(Used, others),
-        last=last,
+        last=last_at,
     )
 
 
 def _write(asked: Asked) -> Write:
     if not isinstance(asked.row, int) or not isinstance(asked.timeline, int | None):
-        raise TypeError(f"row {asked.row!r} on timeline {asked.timeline!r}")
+        raise TypeError(f"invalid row {asked.row!r} on timeline {asked.timeline!r}")
     return Write(asked.sent, asked.at, asked.row, asked.outcome, str(asked.server), asked.timeline)
 
 
 def _of(kind: type[E], entries: Iterable[Entry]) -> list[E]:
-    return [each for each in entries if isinstance(each, kind)]
+    return [entry for entry in entries if isinstance(entry, kind)]

@@ -28,14 +28,14 @@ _REFUSED: Final = re.compile(r"certificate: |08P01 .*(config error|authenticatio
 
 def on_path(sight: Sight, path: RequestPath) -> bool:
     """Return whether an event concerns a component that the probe's requests depend on."""
-    who = sight.event.who
+    subject = sight.event.who
     match sight.what:
         case record.TARGET_UNHEALTHY:
-            return who.rpartition(":")[2] in path.ports
+            return subject.rpartition(":")[2] in path.ports
         case record.ENDPOINT_REMOVED:
-            return who in path.services
+            return subject in path.services
         case record.NEW_PRIMARY | record.FAILING_OVER | record.WAIT_ENDED:
-            return who in path.databases
+            return subject in path.databases
         case record.NODE_NOT_READY | record.NODE_TAINTED:
             return True
     workload = workload_of(sight.event).split("/")
@@ -68,7 +68,7 @@ def holds_up(wait: Sight, kind: str, path: RequestPath, errors: Iterable[str]) -
 
 
 def began(wait: Sight) -> float:
-    """Return when a wait began, in seconds since the record's begin."""
+    """Return when a wait began, in seconds since the start of the record."""
     try:
         seconds = float(str(wait.event.more.get("seconds")))
     except ValueError:
@@ -79,11 +79,11 @@ def began(wait: Sight) -> float:
 def waits_on_primaries(seen: Iterable[Sight]) -> list[Sight]:
     """Return the waits, without those on a replaced primary: new requests did not reach that server."""
     primaries: dict[str, object] = {}
-    found = []
-    for sight in seen:
-        cluster, more = sight.event.who, sight.event.more
-        if sight.what == record.NEW_PRIMARY:
-            primaries[cluster] = more.get("to")
-        elif sight.what == record.WAIT_ENDED and primaries.get(cluster, more.get("instance")) == more.get("instance"):
-            found.append(sight)
-    return found
+    waits = []
+    for timed in seen:
+        cluster, details = timed.event.who, timed.event.more
+        if timed.what == record.NEW_PRIMARY:
+            primaries[cluster] = details.get("to")
+        elif timed.what == record.WAIT_ENDED and primaries.get(cluster, details.get("instance")) == details.get("instance"):
+            waits.append(timed)
+    return waits

@@ -1,4 +1,4 @@
-"""What became of a drill's faults, and when. Pure."""
+"""When a drill's faults and cluster events happened, and whether the expected events occurred. Pure."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Faults:
-    """The faults of a drill.
+    """The course of a drill's faults.
 
     Attributes:
-        seen: each, in the drill's order.
-        unconfirmed: why each that was not confirmed was not.
-        vanished: those that were confirmed, and of which their undo found nothing.
-        undoing: when each undo began that had something to undo, in order of time.
+        observed: the times of each fault, in the drill's order.
+        unconfirmed: a message for each fault that was not confirmed.
+        ended_early: the confirmed faults that were no longer active when they were reverted.
+        revert_starts: when each revert of a lasting fault began, in ascending order.
     """
 
     seen: tuple[FaultSeen, ...]
@@ -33,51 +33,44 @@ class Faults:
 
     @property
     def first(self) -> float | None:
-        """When the first one was sent."""
         return min(self._sent, default=None)
 
     @property
     def undone(self) -> float | None:
-        """When the last one was undone."""
-        return max((each.undone for each in self.seen if each.undone is not None), default=None)
+        return max((fault.undone for fault in self.seen if fault.undone is not None), default=None)
 
     def before(self, at: float) -> float | None:
-        """When the fault was sent that is the last one before a time."""
-        return max((each for each in self._sent if each <= at), default=None)
+        """Return when the last fault up to time ``at`` was sent."""
+        return max((sent for sent in self._sent if sent <= at), default=None)
 
     @property
     def _sent(self) -> list[float]:
-        return [each.sent for each in self.seen if each.sent is not None]
+        return [fault.sent for fault in self.seen if fault.sent is not None]
 
 
 def faults(drill: Drill, phases: Sequence[Phase]) -> Faults:
-    """What became of the faults.
-
-    Args:
-        drill: what was to be done.
-        phases: in order of time.
-    """
-    seen, unconfirmed, vanished, undoing = [], [], [], []
+    """Return the course of the drill's faults. ``phases`` must be in chronological order."""
+    results, unconfirmed, ended_early, revert_starts = [], [], [], []
     for number, injection in enumerate(drill.injections):
-        mine: dict[str, Phase] = {}
-        for each in phases:
-            if each.injection == number:
-                mine.setdefault(each.phase, each)
+        by_phase: dict[str, Phase] = {}
+        for phase in phases:
+            if phase.injection == number:
+                by_phase.setdefault(phase.phase, phase)
         name = f"{injection.fault} of {injection.target}"
-        if UNCONFIRMED in mine:
-            unconfirmed.append(_because(f"{name} was not confirmed", mine[UNCONFIRMED].said))
-        elif CONFIRMED not in mine:
-            unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in mine else 'never sent'}")
-        if CONFIRMED in mine and UNDONE in mine and mine[UNDONE].said == NOTHING_LEFT:
-            vanished.append(name)
-        if UNDOING in mine and injection.lasts > 0:
-            undoing.append(mine[UNDOING].at)
-        said = next((mine[each].said for each in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if each in mine), "")
-        sent, acknowledged, observed, undone = (
-            mine[each].at if each in mine else None for each in (SENT, ACKNOWLEDGED, CONFIRMED, UNDONE)
+        if UNCONFIRMED in by_phase:
+            unconfirmed.append(_because(f"{name} was not confirmed", by_phase[UNCONFIRMED].said))
+        elif CONFIRMED not in by_phase:
+            unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in by_phase else 'never sent'}")
+        if CONFIRMED in by_phase and UNDONE in by_phase and by_phase[UNDONE].said == NOTHING_LEFT:
+            ended_early.append(name)
+        if UNDOING in by_phase and injection.lasts > 0:
+            revert_starts.append(by_phase[UNDOING].at)
+        message = next((by_phase[step].said for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), "")
+        sent, acknowledged, observed, reverted = (
+            by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, UNDONE)
         )
-        seen.append(FaultSeen(injection.fault, injection.target, sent, acknowledged, observed, undone, said))
-    return Faults(tuple(seen), tuple(unconfirmed), tuple(vanished), tuple(sorted(undoing)))
+        results.append(FaultSeen(injection.fault, injection.target, sent, acknowledged, observed, reverted, message))
+    return Faults(tuple(results), tuple(unconfirmed), tuple(ended_early), tuple(sorted(revert_starts)))
 
 
 def _because(what: str, why: str) -> str:

@@ -1,4 +1,4 @@
-"""What the judge finds, and how it says it. Pure."""
+"""The findings that make up a verdict, and the checks of windows and declared patches. Pure."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Finding:
-    """One reason for an outcome; of ``kept``: something to be noted."""
+    """One reason for a verdict's outcome. With the outcome ``kept`` it is only a note."""
 
     outcome: str
     text: str
 
 
 def invalid(text: str) -> Finding:
-    """A reason why nothing can be concluded."""
+    """Return a finding that makes the run inconclusive."""
     return Finding(INVALID, text)
 
 
 def exceeded(text: str) -> Finding:
-    """Something that the cluster did not do in time, or at all."""
+    """Return a finding that the cluster missed a requirement."""
     return Finding(EXCEEDED, text)
 
 
 def lost(text: str) -> Finding:
-    """Acknowledged writes that are gone."""
+    """Return a finding that acknowledged writes are missing."""
     return Finding(LOST, text)
 
 
 def note(text: str) -> Finding:
-    """What a reader should know, and what makes nothing worse."""
+    """Return a finding that does not affect the outcome."""
     return Finding(KEPT, text)
 
 
 def weigh(findings: Iterable[Finding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
-    """The worst outcome, its reasons and the others' (the worst first), and the notes."""
-    ordered = sorted(findings, key=lambda each: -OUTCOMES.index(each.outcome))
-    reasons = tuple(each.text for each in ordered if each.outcome != KEPT)
-    notes = tuple(each.text for each in ordered if each.outcome == KEPT)
+    """Return the worst outcome, all reasons (worst first) and the notes."""
+    ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.outcome))
+    reasons = tuple(finding.text for finding in ordered if finding.outcome != KEPT)
+    notes = tuple(finding.text for finding in ordered if finding.outcome == KEPT)
     return ordered[0].outcome if ordered else KEPT, reasons, notes
 
 
 def length(seconds: float) -> str:
-    """To the millisecond: ``14.2 s``, ``0.05 s``."""
+    """Format a duration to the millisecond: ``14.2 s``, ``0.05 s``."""
     return f"{round(seconds, 3):.10g} s"
 
 
 def count(number: int, what: str) -> str:
-    """``1 question``, ``3 questions``."""
+    """Format a count with its noun: ``1 request``, ``3 requests``."""
     return f"{number} {what}" if number == 1 else f"{number} {what}s"

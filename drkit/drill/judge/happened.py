@@ -21,81 +21,79 @@ if TYPE_CHECKING:
 
 _PODS = "pod-"
 _GENERATED = re.compile(r"(-[0-9a-f]{6,10})?-[a-z0-9]{5}$|-\d+$")
-"""What is added to a workload's name for its pods."""
+"""The suffix that a controller appends to a workload's name to name its pods."""
 
 
 def promotions(seen: Sequence[Sight], faults: Faults) -> list[Sight]:
-    """The promotions after the first fault."""
+    """Return the promotions after the first fault."""
     first = faults.first
     return [
-        each
-        for each in seen
-        if each.what == NEW_PRIMARY
+        timed
+        for timed in seen
+        if timed.what == NEW_PRIMARY
         and first is not None
-        and each.at >= first
-        and each.event.more.get("to") != ""
-        and each.event.more.get("to", each.event.who) != each.event.more.get("from")
+        and timed.at >= first
+        and timed.event.more.get("to") != ""
+        and timed.event.more.get("to", timed.event.who) != timed.event.more.get("from")
     ]
 
 
 def rescheduled(drill: Drill, seen: Sequence[Sight], faults: Faults) -> list[Sight]:
-    """The pods that took the place of those that a fault hit: when each was ready.
+    """Return the ready events of the pods that replaced those hit by a fault.
 
-    Of a node that was hit: pods of the same workloads as it had, made and ready on other nodes. Of a pod that was hit:
-    pods of its workload, made after it was hit. A pod that was there before, and is ready again, took no place.
+    A replacement belongs to the same workload, was created after the first fault and runs on an unaffected node. An
+    existing pod that becomes ready again does not count.
     """
     first = faults.first
     if first is None:
         return []
-    targets = {each.target for each in drill.injections}
-    hit = {workload_of(each.event) for each in seen if _about_pod(each) and {each.node, each.event.who} & targets}
-    made = {_pod(each.event) for each in seen if each.what == POD_CREATED and each.at >= first}
-    found: dict[str, Sight] = {}
-    for each in seen:
-        new = each.what == POD_READY and each.at >= first and _pod(each.event) in made
-        if new and workload_of(each.event) in hit and each.node not in targets:
-            found.setdefault(_pod(each.event), each)
-    return list(found.values())
+    targets = {injection.target for injection in drill.injections}
+    affected = {workload_of(timed.event) for timed in seen if _about_pod(timed) and {timed.node, timed.event.who} & targets}
+    created = {_pod(timed.event) for timed in seen if timed.what == POD_CREATED and timed.at >= first}
+    replacements: dict[str, Sight] = {}
+    for timed in seen:
+        is_new = timed.what == POD_READY and timed.at >= first and _pod(timed.event) in created
+        if is_new and workload_of(timed.event) in affected and timed.node not in targets:
+            replacements.setdefault(_pod(timed.event), timed)
+    return list(replacements.values())
 
 
 def happened(promoted: Sequence[Sight], moved: Sequence[Sight], faults: Faults) -> list[Happened]:
-    """Both, in order of time, each counted from the fault before it."""
-    found = [(each.at, PROMOTED, str(each.event.more.get("to") or each.event.who)) for each in promoted]
-    found += [(each.at, RESCHEDULED, each.event.who) for each in moved]
+    """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
+    recoveries = [(timed.at, PROMOTED, str(timed.event.more.get("to") or timed.event.who)) for timed in promoted]
+    recoveries += [(timed.at, RESCHEDULED, timed.event.who) for timed in moved]
     return [
-        Happened(what, who, at, round(at - sent, 6))
-        for at, what, who in sorted(found)
+        Happened(kind, subject, at, round(at - sent, 6))
+        for at, kind, subject in sorted(recoveries)
         if (sent := faults.before(at)) is not None
     ]
 
 
 def missed(drill: Drill, found: Sequence[Happened]) -> Iterator[Finding]:
-    """What was to happen and did not."""
-    there = {each.what for each in found}
-    if PROMOTED in drill.expect and PROMOTED not in there:
-        yield exceeded("no promotion was seen, and one was expected")
-    if RESCHEDULED in drill.expect and RESCHEDULED not in there:
-        yield exceeded("no pod that was hit was seen ready elsewhere, and that was expected")
+    """Yield a finding for each expected event that did not occur."""
+    occurred = {recovery.what for recovery in found}
+    if PROMOTED in drill.expect and PROMOTED not in occurred:
+        yield exceeded("a promotion was expected, but none was observed")
+    if RESCHEDULED in drill.expect and RESCHEDULED not in occurred:
+        yield exceeded("rescheduling was expected, but no replacement pod became ready")
 
 
 def backed_up(drill: Drill, events: Iterable[Event]) -> Iterator[Finding]:
-    """Whether the backup that ran beside the faults succeeded in the end, which ``during`` demands."""
+    """Yield a finding if the backup that the scenario runs during the faults did not succeed."""
     if drill.during != BACKUP:
         return
-    ended = next((each for each in events if each.what == BACKUP_ENDED), None)
+    ended = next((event for event in events if event.what == BACKUP_ENDED), None)
     if ended is None:
-        yield invalid("nothing says how the backup ended that ran meanwhile")
+        yield invalid("the result of the concurrent backup was not recorded")
     elif (status := str(ended.more.get("status", ""))) != "0":
-        said = str(ended.more.get("said", ""))
-        yield exceeded(f"the backup that ran meanwhile failed, with exit code {status}{f': {said}' if said else ''}")
+        message = str(ended.more.get("said", ""))
+        yield exceeded(f"the concurrent backup failed with exit code {status}{f': {message}' if message else ''}")
 
 
 def unwatched(seen: Sequence[Sight]) -> Iterator[Finding]:
-    """What could not be watched: there something may have happened that nobody saw."""
-    for who, said in sorted({(each.event.who, str(each.event.more.get("said", ""))) for each in seen if _blind(each)}):
-        yield note(
-            f"not all of {who} could be watched{f': {said}' if said else ''}; what happened there may be missing"
-        )
+    """Yield a note for each watch that failed and may have missed events."""
+    for subject, message in sorted({(timed.event.who, str(timed.event.more.get("said", ""))) for timed in seen if _blind(timed)}):
+        yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
 
 
 def _blind(sight: Sight) -> bool:
@@ -111,7 +109,7 @@ def _pod(event: Event) -> str:
 
 
 def workload_of(event: Event) -> str:
-    """``namespace/Deployment/docfast`` where the event says it; else by how pods are named."""
+    """Return a pod's workload, such as ``namespace/Deployment/docfast``, from its owner or its name."""
     namespace, _, name = event.who.rpartition("/")
     owner = event.more.get("owner") or _GENERATED.sub("", name)
     return f"{namespace}/{owner}"

@@ -1,4 +1,4 @@
-"""From a record's entries to the verdict. Pure; how it decides is told in this package's docstring."""
+"""The judge's entry point. The rules are listed in the package docstring. Pure."""
 
 from __future__ import annotations
 
@@ -37,33 +37,33 @@ if TYPE_CHECKING:
 
 
 _USUAL = 0.9
-"""The share of answers before the fault that say how long one takes: the few that were slow for once do not."""
+"""The percentile of latencies before the fault that counts as normal. It excludes outliers."""
 
 
 def judge(entries: Iterable[Entry]) -> Verdict:
-    """What a record comes to: the same for the same entries, in whatever order they come.
+    """Return the verdict for a record's entries. Their order does not matter.
 
     Raises:
-        ValueError: they are no record of a drill.
+        ValueError: the entries are not a valid drill record.
     """
-    collected = collect(entries)
-    begin, drill = collected.begin, _drill(collected)
-    ended = collected.last if collected.end is None else collected.end.at
-    met, seen = faults(drill, collected.phases), sights(begin, collected.events)
-    promoted, moved = promotions(seen, met), rescheduled(drill, seen, met)
-    found = happened(promoted, moved, met)
-    checked, patched = ledgers(drill, collected), patches(collected.events)
-    judged, findings = _series(drill, collected, met, explained(drill, seen, met), ended)
+    grouped = collect(entries)
+    begin, drill = grouped.begin, _drill(grouped)
+    ended = grouped.last if grouped.end is None else grouped.end.at
+    history, events = faults(drill, grouped.phases), sights(begin, grouped.events)
+    promoted, moved = promotions(events, history), rescheduled(drill, events, history)
+    recoveries = happened(promoted, moved, history)
+    ledger_checks, patch_status = ledgers(drill, grouped), patches(grouped.events)
+    results, findings = _series(drill, grouped, history, explained(drill, events, history), ended)
     findings = [
-        *of_run(drill, collected, met),
+        *of_run(drill, grouped, history),
         *findings,
-        *_whole(drill, collected, met),
-        *missed(drill, found),
-        *backed_up(drill, collected.events),
-        *unwatched(seen),
-        *kept(drill, patched),
+        *_whole(drill, grouped, history),
+        *missed(drill, recoveries),
+        *backed_up(drill, grouped.events),
+        *unwatched(events),
+        *kept(drill, patch_status),
         *without(drill),
-        *(finding for each in checked for finding in each.findings),
+        *(finding for check in ledger_checks for finding in check.findings),
         *_stand_ins(begin.stand_ins),
     ]
     outcome, reasons, notes = weigh(findings)
@@ -76,30 +76,30 @@ def judge(entries: Iterable[Entry]) -> Verdict:
         outcome=outcome,
         reasons=reasons,
         notes=notes,
-        faults=met.seen,
-        happened=tuple(found),
-        series=tuple(judged),
-        ledgers=tuple(each.ledger for each in checked),
+        faults=history.seen,
+        happened=tuple(recoveries),
+        series=tuple(results),
+        ledgers=tuple(check.ledger for check in ledger_checks),
         ended=ended,
         expect=drill.expect,
         hold=drill.hold,
-        patches=patched,
+        patches=patch_status,
         stand_ins=begin.stand_ins,
-        unsound=any(each.outcome == INVALID for each in findings),
+        unsound=any(finding.outcome == INVALID for finding in findings),
     )
 
 
 def _drill(collected: Collected) -> Drill:
-    """What was to be done, and the control probe."""
+    """Return the recorded drill, including the control probe."""
     drill = from_json(collected.begin.drill)
     try:
-        possible = drill.needed >= 1 and all(each.every > 0 and each.timeout > 0 for each in drill.probes)
-        possible = possible and all(each.window is None or each.window >= 0 for each in drill.probes)
+        valid = drill.needed >= 1 and all(probe.every > 0 and probe.timeout > 0 for probe in drill.probes)
+        valid = valid and all(probe.window is None or probe.window >= 0 for probe in drill.probes)
     except TypeError:
-        possible = False
-    if not possible:
-        raise ValueError("no drill: its probes' times cannot be")
-    if any(each.kind == CONTROL for each in drill.probes):
+        valid = False
+    if not valid:
+        raise ValueError("invalid drill: the probe timings are out of range")
+    if any(probe.kind == CONTROL for probe in drill.probes):
         return drill
     return replace(drill, probes=(*drill.probes, CONTROL_PROBE))
 
@@ -107,65 +107,65 @@ def _drill(collected: Collected) -> Drill:
 def _series(
     drill: Drill, collected: Collected, met: Faults, why: Explained, ended: float
 ) -> tuple[list[Series], list[Finding]]:
-    """All series, one at a time: the questions of only one of them are unpacked at once."""
-    made: list[Series] = []
+    """Judge the series one by one, so that only one is unpacked in memory at a time."""
+    results: list[Series] = []
     findings: list[Finding] = []
     since = -math.inf if met.first is None else met.first
-    against = shown(drill, collected, met, ended)
+    times = shown(drill, collected, met, ended)
     expected = list(wanted(drill))
-    connecting: dict[str, float] = {}
-    for which in expected:
-        packed = collected.questions.get((which.probe.name, which.session))
-        questions = packed.in_order() if packed else []
-        unasked = sorted(packed.unasked) if packed else []
-        findings += of_series(which, questions, unasked, packed.why if packed else "", against)
-        usual = percentile(sorted(each.at - each.due for each in questions if each.ok and each.at <= since), _USUAL)
-        # A session that was lost has to connect again, as its probe's other questions, which come first, always do.
-        usual = connecting[which.probe.name] = max(usual, connecting.get(which.probe.name, 0.0))
-        # Who is answered later than the window would have noticed, whatever the probe's own timeout is.
-        pace = Pace(which.probe.every, drill.needed, usual, which.probe.window or math.inf)
-        found = outages([each for each in reached(which, questions) if each.at > since], pace, unasked)
-        findings += beside_it(which, questions, found)
-        path = from_record(collected.begin.paths, which.probe)
-        failed = [request for request in reached(which, questions) if not request.ok]
-        found = [replace(each, parts=why.parts(each, which.probe, path, failed)) for each in found]
-        predicted = None if which.session else collected.begin.predicted.get(which.probe.name)
-        made.append(series(which, questions, found, unasked, predicted))
-        findings += window(which.name, made[-1])
-    known = {(each.probe.name, each.session) for each in expected}
+    baselines: dict[str, float] = {}
+    for spec in expected:
+        packed = collected.questions.get((spec.probe.name, spec.session))
+        requests = packed.in_order() if packed else []
+        skipped = sorted(packed.unasked) if packed else []
+        findings += of_series(spec, requests, skipped, packed.why if packed else "", times)
+        baseline = percentile(sorted(request.at - request.due for request in requests if request.ok and request.at <= since), _USUAL)
+        # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
+        baseline = baselines[spec.probe.name] = max(baseline, baselines.get(spec.probe.name, 0.0))
+        # A response slower than the window is a failure, regardless of the probe's timeout.
+        criteria = Pace(spec.probe.every, drill.needed, baseline, spec.probe.window or math.inf)
+        detected = outages([request for request in reached(spec, requests) if request.at > since], criteria, skipped)
+        findings += beside_it(spec, requests, detected)
+        path = from_record(collected.begin.paths, spec.probe)
+        failed = [request for request in reached(spec, requests) if not request.ok]
+        detected = [replace(outage, parts=why.parts(outage, spec.probe, path, failed)) for outage in detected]
+        predicted = None if spec.session else collected.begin.predicted.get(spec.probe.name)
+        results.append(series(spec, requests, detected, skipped, predicted))
+        findings += window(spec.name, results[-1])
+    known = {(spec.probe.name, spec.session) for spec in expected}
     for name, session in sorted(collected.questions.keys() - known):
-        findings.append(note(f"questions of {series_name(name, session=session)} are not of this drill: left out"))
-    return made, findings
+        findings.append(note(f"ignored requests of {series_name(name, session=session)}: not part of this drill"))
+    return results, findings
 
 
 def _whole(drill: Drill, collected: Collected, met: Faults) -> Iterator[Finding]:
-    """Whether the cluster became whole again in time. That it did not is its doing: exceeded, and not invalid."""
+    """Check that the cluster recovered in time. A failure to recover counts as exceeded, not as invalid."""
     if met.undone is None:
         if met.first is not None:
-            yield invalid("the fault was never undone: whether the cluster becomes whole again is not known")
+            yield invalid("the fault was never reverted, so recovery could not be checked")
         return
-    since: float | None = None
-    said, asked = "", False
-    for each in collected.steady:
-        if each.when == AFTER and each.at >= met.undone:
-            asked, said = True, each.said
-            since = (each.at if since is None else since) if each.holds else None
-    if not asked:
-        yield invalid("nothing says whether the cluster became whole again after the fault")
-    elif since is None:
-        yield exceeded(f"the cluster did not become whole again after the fault{f': {said}' if said else ''}")
-    elif since - (begun := _looked_since(collected, met.undone)) > drill.settle_seconds:
+    healthy_since: float | None = None
+    message, checked = "", False
+    for health in collected.steady:
+        if health.when == AFTER and health.at >= met.undone:
+            checked, message = True, health.said
+            healthy_since = (health.at if healthy_since is None else healthy_since) if health.holds else None
+    if not checked:
+        yield invalid("cluster health was not recorded after the fault")
+    elif healthy_since is None:
+        yield exceeded(f"the cluster did not become healthy again after the fault{f': {message}' if message else ''}")
+    elif healthy_since - (start := _looked_since(collected, met.undone)) > drill.settle_seconds:
         yield exceeded(
-            f"the cluster became whole again {length(since - begun)} after the fault was undone,"
+            f"the cluster became healthy again {length(healthy_since - start)} after the fault was reverted,"
             f" {length(drill.settle_seconds)} were allowed"
         )
 
 
 def _looked_since(collected: Collected, undone: float) -> float:
-    """When it was first looked whether the cluster is whole: a backup that runs meanwhile is waited for before."""
-    return max([undone, *(each.at for each in collected.events if each.what == BACKUP_ENDED)])
+    """Return when the health checks began. They wait for a concurrent backup to finish."""
+    return max([undone, *(event.at for event in collected.events if event.what == BACKUP_ENDED)])
 
 
 def _stand_ins(stand_ins: Iterable[str]) -> Iterator[Finding]:
-    if said := of_stand_ins(stand_ins):
-        yield note(said)
+    if caveat := of_stand_ins(stand_ins):
+        yield note(caveat)

@@ -1,4 +1,4 @@
-"""What became of the writes that were acknowledged. Pure."""
+"""Checks that no acknowledged write was lost and that only one primary accepted writes. Pure."""
 
 from __future__ import annotations
 
@@ -24,32 +24,31 @@ if TYPE_CHECKING:
 
 PRIMARY = "primary"
 _NAMED = 10
-"""How many rows a sentence names."""
 _BY_TIME = attrgetter("sent", "at", "row")
 
 
 @dataclass(frozen=True)
 class Checked:
-    """A ledger, and what the judge has to say about it beside that."""
+    """A probe's write ledger with the findings about it."""
 
     ledger: Ledger
     findings: tuple[Finding, ...]
 
 
 def ledgers(drill: Drill, collected: Collected) -> list[Checked]:
-    """The ledgers of all probes that wrote, in the drill's order.
+    """Check the writes of every writing probe, in the drill's order.
 
-    Two primaries may be known by two probes, one each, such as one that goes through the node that is cut off: of all
-    that write to a cluster the first one's ledger tells it.
+    Two probes may each reach a different primary, for example if one passes through an isolated node. Writes are
+    therefore combined per cluster, and a split brain is reported in the ledger of the cluster's first probe.
     """
-    writing = {
-        each.name: (each.options.get("cluster", each.name), collected.writes.get(each.name, ()))
-        for each in drill.probes
-        if each.kind == SQL_WRITE
+    writers = {
+        probe.name: (probe.options.get("cluster", probe.name), collected.writes.get(probe.name, ()))
+        for probe in drill.probes
+        if probe.kind == SQL_WRITE
     }
     acknowledged: dict[str, list[Write]] = {}
-    for cluster, writes in writing.values():
-        acknowledged.setdefault(cluster, []).extend(each for each in writes if each.outcome == OK)
+    for cluster, writes in writers.values():
+        acknowledged.setdefault(cluster, []).extend(write for write in writes if write.outcome == OK)
     return [
         _checked(
             drill,
@@ -58,125 +57,122 @@ def ledgers(drill: Drill, collected: Collected) -> list[Checked]:
             _newest(collected.rows, name),
             two_primaries(sorted(acknowledged.pop(cluster, ()), key=_BY_TIME)),
         )
-        for name, (cluster, writes) in writing.items()
+        for name, (cluster, writes) in writers.items()
     ]
 
 
 def without(drill: Drill) -> Iterator[Finding]:
-    """What has to hold of writes cannot be known where nothing writes."""
-    if not any(each.kind == SQL_WRITE for each in drill.probes):
-        for hold in (NOTHING_LOST, ONE_PRIMARY):
-            if hold in drill.hold:
-                yield invalid(f"nothing wrote, so nothing shows whether '{hold}' held")
+    """Yield a finding for each requirement on writes, if the drill has no probe that writes."""
+    if not any(probe.kind == SQL_WRITE for probe in drill.probes):
+        for invariant in (NOTHING_LOST, ONE_PRIMARY):
+            if invariant in drill.hold:
+                yield invalid(f"cannot check '{invariant}': the drill has no sql-write probe")
 
 
 def _newest(rows: Sequence[Rows], probe: str) -> list[Rows]:
-    """The last word about each instance, in order of their names."""
-    found = {each.instance: each for each in rows if each.probe == probe}
-    return [found[name] for name in sorted(found)]
+    """Return the last entry of each instance, sorted by instance name."""
+    latest = {entry.instance: entry for entry in rows if entry.probe == probe}
+    return [latest[name] for name in sorted(latest)]
 
 
 def _checked(drill: Drill, probe: str, writes: Sequence[Write], rows: Sequence[Rows], both: str) -> Checked:
-    # A row that was tried twice is acknowledged if one of them was.
-    acknowledged = {each.row for each in writes if each.outcome == OK}
-    unknown = {each.row for each in writes if each.outcome == UNKNOWN} - acknowledged
-    failed = {each.row for each in writes if each.outcome == FAILED} - acknowledged - unknown
-    asked = {each.instance: RowSet(each.ranges) for each in rows if not each.said}
-    everywhere = RowSet(pair for each in rows if not each.said for pair in each.ranges)
-    tried = acknowledged | unknown | failed
-    missing = {name: sorted(row for row in acknowledged if row not in there) for name, there in asked.items()}
+    # A row counts as acknowledged if any attempt to write it was.
+    acknowledged = {write.row for write in writes if write.outcome == OK}
+    unknown = {write.row for write in writes if write.outcome == UNKNOWN} - acknowledged
+    failed = {write.row for write in writes if write.outcome == FAILED} - acknowledged - unknown
+    by_instance = {entry.instance: RowSet(entry.ranges) for entry in rows if not entry.said}
+    anywhere = RowSet(pair for entry in rows if not entry.said for pair in entry.ranges)
+    attempted = acknowledged | unknown | failed
+    missing = {name: sorted(row for row in acknowledged if row not in present) for name, present in by_instance.items()}
     ledger = Ledger(
         probe=probe,
         acknowledged=len(acknowledged),
         failed=len(failed),
         unknown=len(unknown),
-        # What a primary has that nobody could ask is not lost.
+        # An unreachable primary may still have the rows.
         lost=tuple(sorted(set().union(*missing.values()))) if _primaries(rows) else (),
-        missing=tuple((name, len(lacking)) for name, lacking in missing.items()),
+        missing=tuple((name, len(absent)) for name, absent in missing.items()),
         duplicated=_duplicated(rows),
-        strangers=len(everywhere) - sum(row in everywhere for row in tried),
-        unknown_done=sum(row in everywhere for row in unknown),
+        strangers=len(anywhere) - sum(row in anywhere for row in attempted),
+        unknown_done=sum(row in anywhere for row in unknown),
         two_primaries=both,
         unchecked=_unchecked(rows),
     )
     findings = (
-        *(_lost(ledger, missing, rows, everywhere) if ledger.lost else ()),
+        *(_lost(ledger, missing, rows, anywhere) if ledger.lost else ()),
         *_proven(drill, ledger, rows),
         *_one_primary(drill, ledger, writes, rows),
-        *_odd(ledger, sum(row in everywhere for row in failed)),
+        *_odd(ledger, sum(row in anywhere for row in failed)),
     )
     return Checked(ledger, findings)
 
 
 def _primaries(rows: Sequence[Rows]) -> list[str]:
-    """The instances that said that they are it, and could be asked."""
-    return [each.instance for each in rows if each.role == PRIMARY and not each.said]
+    return [entry.instance for entry in rows if entry.role == PRIMARY and not entry.said]
 
 
 def _unchecked(rows: Sequence[Rows]) -> tuple[str, ...]:
-    """Who could not be asked: where all that are there say that they are replicas, the primary."""
-    silent = tuple(each.instance for each in rows if each.said)
-    return silent or (() if _primaries(rows) else (PRIMARY,))
+    """Return the instances that could not be queried, or ``primary`` if only replicas were found."""
+    unreachable = tuple(entry.instance for entry in rows if entry.said)
+    return unreachable or (() if _primaries(rows) else (PRIMARY,))
 
 
 def _duplicated(rows: Sequence[Rows]) -> tuple[int, ...]:
-    return tuple(sorted({int(row) for each in rows if not each.said for row, times in each.twice.items() if times > 1}))
+    return tuple(sorted({int(row) for entry in rows if not entry.said for row, times in entry.twice.items() if times > 1}))
 
 
 def _lost(ledger: Ledger, missing: dict[str, list[int]], rows: Sequence[Rows], everywhere: RowSet) -> Iterator[Finding]:
-    """Rows that are on no instance; that the primary lacks; that only a replica lacks: each is told once."""
-    of = f"of {ledger.acknowledged} acknowledged writes of {ledger.probe}"
-    gone = {row for row in ledger.lost if row not in everywhere}
-    if gone:
-        yield lost(f"{len(gone)} {of} are on no instance that could be asked: rows {_named(gone)}")
-    told = set(gone)
-    for each in sorted((one for one in rows if one.instance in missing), key=lambda one: one.role != PRIMARY):
-        lacking = set(missing[each.instance]) - told
-        if lacking and each.role == PRIMARY:
-            yield lost(f"{len(lacking)} {of} are not on the primary {each.instance}: rows {_named(lacking)}")
-            told |= lacking
-        elif lacking:
-            yield lost(f"{len(lacking)} {of} are not on the replica {each.instance}: rows {_named(lacking)}")
+    """Report rows that are missing everywhere, then on the primary, then only on a replica."""
+    of_total = f"of {ledger.acknowledged} acknowledged writes of {ledger.probe}"
+    nowhere = {row for row in ledger.lost if row not in everywhere}
+    if nowhere:
+        yield lost(f"{len(nowhere)} {of_total} are missing on all reachable instances: rows {_named(nowhere)}")
+    reported = set(nowhere)
+    for entry in sorted((entry for entry in rows if entry.instance in missing), key=lambda entry: entry.role != PRIMARY):
+        absent = set(missing[entry.instance]) - reported
+        if absent and entry.role == PRIMARY:
+            yield lost(f"{len(absent)} {of_total} are missing on the primary {entry.instance}: rows {_named(absent)}")
+            reported |= absent
+        elif absent:
+            yield lost(f"{len(absent)} {of_total} are missing on the replica {entry.instance}: rows {_named(absent)}")
 
 
 def _proven(drill: Drill, ledger: Ledger, rows: Sequence[Rows]) -> Iterator[Finding]:
-    """Whether it can be known that nothing is lost."""
-    why = [f"{each.instance} could not be asked for its rows: {each.said}" for each in rows if each.said]
+    """Yield a finding for each reason why the loss of writes cannot be ruled out."""
+    reasons = [f"{entry.instance} could not be queried: {entry.said}" for entry in rows if entry.said]
     if not ledger.acknowledged:
-        why.append("no write was acknowledged")
+        reasons.append("no write was acknowledged")
     elif not rows:
-        why.append("no instance was asked for its rows")
+        reasons.append("no instance was queried")
     elif not _primaries(rows):
-        behind = max((lacking for _, lacking in ledger.missing), default=0)
-        why.append(f"no primary was asked for its rows{f', and a replica lacks {behind} of them' if behind else ''}")
-    make = invalid if NOTHING_LOST in drill.hold else note
-    yield from (make(f"whether writes of {ledger.probe} are lost is not known: {each}") for each in why)
+        behind = max((absent for _, absent in ledger.missing), default=0)
+        reasons.append(f"no primary was queried{f', and a replica is missing {behind} rows' if behind else ''}")
+    finding = invalid if NOTHING_LOST in drill.hold else note
+    yield from (finding(f"cannot determine whether writes of {ledger.probe} are lost: {reason}") for reason in reasons)
 
 
 def _one_primary(drill: Drill, ledger: Ledger, writes: Sequence[Write], rows: Sequence[Rows]) -> Iterator[Finding]:
-    held = ONE_PRIMARY in drill.hold
-    make = exceeded if held else note
+    required = ONE_PRIMARY in drill.hold
+    finding = exceeded if required else note
     if ledger.two_primaries:
-        yield make(f"two primaries: {ledger.two_primaries}")
+        yield finding(f"two primaries: {ledger.two_primaries}")
     primaries = _primaries(rows)
     if len(primaries) > 1:
-        yield make(f"two primaries: at the end {' and '.join(primaries)} both said that they are it")
-    known = {each.server for each in writes if each.outcome == OK and each.server}
-    if held and not known:
-        yield invalid(
-            f"no write of {ledger.probe} says who acknowledged it: whether there was one primary is not known"
-        )
+        yield finding(f"two primaries: at the end {' and '.join(primaries)} both claimed to be primary")
+    servers = {write.server for write in writes if write.outcome == OK and write.server}
+    if required and not servers:
+        yield invalid(f"cannot rule out two primaries: no write of {ledger.probe} names the acknowledging server")
 
 
 def _odd(ledger: Ledger, failed_done: int) -> Iterator[Finding]:
     name = ledger.probe
     if failed_done:
-        yield note(f"{count(failed_done, 'write')} of {name} that had failed are there nevertheless")
+        yield note(f"{count(failed_done, 'write')} of {name} committed despite an error")
     if ledger.duplicated:
         rows = f"{count(len(ledger.duplicated), 'row')} of {name}"
-        yield note(f"{rows} are there more than once: {_named(ledger.duplicated)}")
+        yield note(f"{rows} stored more than once: {_named(ledger.duplicated)}")
     if ledger.strangers:
-        yield note(f"{count(ledger.strangers, 'row')} are there that {name} never tried to write")
+        yield note(f"{count(ledger.strangers, 'row')} found that {name} never tried to write")
 
 
 def _named(rows: Collection[int]) -> str:

@@ -1,13 +1,13 @@
-"""Split an outage into the causes that its seconds went into. Pure.
+"""The breakdown of an outage into its causes. Pure.
 
-Recovery steps run side by side, so the last one before the outage ended is the one that it waited for. An event counts
-only if it lies on the probe's own path and can produce the errors that the probe got (``evidence``). Before it comes
-what it had to wait for:
+Recovery steps run concurrently, so the outage is attributed to the last step before it ended. An event counts only if
+it lies on the probe's own path and can produce the errors that the probe got. Each step is preceded by the steps that
+it depends on:
 
 - a load balancer's check waits for nothing;
 - endpoints are removed, and pods rescheduled, after the loss was detected;
 - a promotion follows the operator's decision; a database's endpoints and its waiting commits follow the promotion;
-- if the fault was reverted after all of these, nothing took over before.
+- if the fault was reverted after all of these, no failover took place.
 
 A short time from there to the first success is reconnection. All other time is "not explained", with the errors.
 """
@@ -49,28 +49,29 @@ if TYPE_CHECKING:
 _SQL = frozenset({SQL_READ, SQL_WRITE})
 _TAINTS = ("not-ready", "unreachable")
 _STATUS_SECONDS, _WATCH_SECONDS = 1.0, 0.5
-"""A new primary answers before the cluster's status names it: by so much a promotion may be seen after the success.
-Other changes have their effect while this machine is still being told of them."""
+"""How long after the first success an event may be observed and still count as its cause.
+
+A new primary serves requests before the cluster status names it. Other events are delayed only by the watch.
+"""
 _SAMPLE_SECONDS = 3.0
-"""How far the sampled begin and end of a wait may be off."""
+"""How far the sampled start and end of a wait may be off."""
 _ERROR_SECONDS = 5.0
 """The errors of this many seconds before an event must fit it."""
 _RECONNECT_SECONDS, _POOLED_SECONDS = 15.0, 32.0
 """The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
 
 _Step = tuple[str, float, str]
-"""A part's name, when it ended, and what shows it."""
+"""The name, end time and evidence of one part of an outage."""
 
 
 @dataclass(frozen=True)
 class Explained:
-    """All that explains the outages of a drill, each in order of time.
+    """The events that may explain a drill's outages, in chronological order.
 
     Attributes:
-        noticed: that something is lost: nodes and pods that are not ready, nodes that were tainted for it.
-        wanted: that another primary is wanted.
-        ends: by the part that they end.
-        undoing: when undoing faults began.
+        detections: nodes and pods that became not ready, and the resulting taints.
+        failovers: the operator's decisions to change the primary.
+        ends: events by the name of the outage part that they end.
     """
 
     noticed: Sequence[Sight]
@@ -100,21 +101,21 @@ class _Search:
 
     def steps(self) -> Iterator[_Step]:
         begin = self.outage.first_failure
-        name, sight = max(self._candidates(), key=lambda found: found[1].at, default=(OTHER, None))
+        name, timed = max(self._candidates(), key=lambda candidate: candidate[1].at, default=(OTHER, None))
         reverted = max((at for at in self.events.faults.undoing if begin < at < self.end), default=None)
         reconnects = False
-        if reverted is not None and (sight is None or reverted > sight.at):
-            yield OTHER, reverted, "nothing took over before the fault was undone"
+        if reverted is not None and (timed is None or reverted > timed.at):
+            yield OTHER, reverted, "no failover before the fault was reverted"
             reconnects = evidence.supports(self._errors(reverted, self.end), RECONNECTION)
-        elif sight is not None:
-            yield from self._waited(sight) if name == REPLICATION else self._up_to(name, sight)
-            reconnects = self._reconnects(name, sight.at, self.end)
+        elif timed is not None:
+            yield from self._waited(timed) if name == REPLICATION else self._up_to(name, timed)
+            reconnects = self._reconnects(name, timed.at, self.end)
         if self.outage.first_success is None:
-            yield OTHER, self.end, f"it did not end{self._quoted}"
+            yield OTHER, self.end, f"the outage did not end{self._quoted}"
         elif reconnects:
-            yield RECONNECTION, self.end, "until the first of the successes in a row"
+            yield RECONNECTION, self.end, "until requests succeeded consistently"
         else:
-            yield OTHER, self.end, f"nothing that was seen shows what ended it{self._quoted}"
+            yield OTHER, self.end, f"no observed event explains the recovery{self._quoted}"
 
     @property
     def _quoted(self) -> str:
@@ -123,8 +124,8 @@ class _Search:
     def _candidates(self) -> Iterator[tuple[str, Sight]]:
         for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
             slack = _STATUS_SECONDS if name == PROMOTION and self.kind in _SQL else _WATCH_SECONDS
-            if sight := self._latest(name, self.end + slack):
-                yield name, sight
+            if timed := self._latest(name, self.end + slack):
+                yield name, timed
         for wait in self._on_path(self.events.ends[REPLICATION]):
             overlaps = evidence.began(wait) < self.end and wait.at > self.outage.first_failure
             outlasts = self.outage.first_success is not None and wait.at > self.end + _SAMPLE_SECONDS
@@ -134,10 +135,10 @@ class _Search:
                     yield REPLICATION, wait
 
     def _latest(self, name: str, until: float) -> Sight | None:
-        for sight in reversed(self._on_path(self.events.ends[name])):
-            within = self.outage.first_failure < sight.at <= until
-            if within and evidence.supports(self._errors(sight.at - _ERROR_SECONDS, sight.at), name):
-                return sight
+        for timed in reversed(self._on_path(self.events.ends[name])):
+            within = self.outage.first_failure < timed.at <= until
+            if within and evidence.supports(self._errors(timed.at - _ERROR_SECONDS, timed.at), name):
+                return timed
         return None
 
     def _up_to(self, name: str, sight: Sight) -> Iterator[_Step]:
@@ -153,13 +154,13 @@ class _Search:
         sent = self.events.faults.before(self.outage.first_failure)
         since = self.outage.first_failure if sent is None else sent
         decisions = self._on_path(self.events.wanted)[::-1] if name == PROMOTION else []
-        for sight in (*decisions, *self._on_path(self.events.noticed)):
-            if since <= sight.at <= at:
-                return DETECTION, sight.at, sight.why
-        return OTHER, at, f"nothing shows when the loss was noticed that {name} came after"
+        for timed in (*decisions, *self._on_path(self.events.noticed)):
+            if since <= timed.at <= at:
+                return DETECTION, timed.at, timed.why
+        return OTHER, at, f"no failure detection was observed before {name}"
 
     def _waited(self, wait: Sight) -> Iterator[_Step]:
-        began, more = evidence.began(wait), wait.event.more
+        began, details = evidence.began(wait), wait.event.more
         promoted = self._latest(PROMOTION, began + _SAMPLE_SECONDS)
         if promoted is not None:
             yield from self._up_to(PROMOTION, promoted)
@@ -167,15 +168,15 @@ class _Search:
             yield RECONNECTION, began, "until the first request reached the new primary"
         elif began - self.outage.first_failure > _SAMPLE_SECONDS:
             yield OTHER, began, f"no session was seen waiting yet{self._quoted}"
-        name = REPLICATION if more.get("event") == evidence.SYNC_REP else OTHER
-        yield name, wait.at, f"sessions on {more.get('instance')} waited for {more.get('event')}{self._quoted}"
+        name = REPLICATION if details.get("event") == evidence.SYNC_REP else OTHER
+        yield name, wait.at, f"sessions on {details.get('instance')} waited for {details.get('event')}{self._quoted}"
 
     def _reconnects(self, cause: str, since: float, until: float) -> bool:
         longest = _POOLED_SECONDS if self.path.pooled else _RECONNECT_SECONDS
         return until - since <= longest and evidence.supports(self._errors(since, until), cause)
 
     def _on_path(self, sights: Sequence[Sight]) -> list[Sight]:
-        return [sight for sight in sights if evidence.on_path(sight, self.path)]
+        return [timed for timed in sights if evidence.on_path(timed, self.path)]
 
     def _errors(self, since: float, until: float) -> list[str]:
         bounds = max(since, self.outage.first_failure), min(until, self.end)
@@ -184,20 +185,14 @@ class _Search:
 
 
 def explained(drill: Drill, seen: Sequence[Sight], faults: Faults) -> Explained:
-    """What explains the outages of a drill.
-
-    Args:
-        drill: what was to be done.
-        seen: all events, in order of time.
-        faults: its faults.
-    """
-    targets = {each.target for each in drill.injections}
+    """Select the events that may explain outages. ``events`` must be in chronological order."""
+    targets = {injection.target for injection in drill.injections}
     return Explained(
-        noticed=[each for each in seen if _notices(each, targets)],
-        wanted=[each for each in seen if each.what == record.FAILING_OVER],
+        noticed=[timed for timed in seen if _notices(timed, targets)],
+        wanted=[timed for timed in seen if timed.what == record.FAILING_OVER],
         ends={
-            BALANCER: [each for each in seen if each.what == record.TARGET_UNHEALTHY],
-            ENDPOINTS: [each for each in seen if each.what == record.ENDPOINT_REMOVED and _was_hit(each, targets)],
+            BALANCER: [timed for timed in seen if timed.what == record.TARGET_UNHEALTHY],
+            ENDPOINTS: [timed for timed in seen if timed.what == record.ENDPOINT_REMOVED and _was_hit(timed, targets)],
             RESCHEDULING: rescheduled(drill, seen, faults),
             PROMOTION: promotions(seen, faults),
             REPLICATION: evidence.waits_on_primaries(seen),
@@ -215,7 +210,7 @@ def _was_hit(endpoint: Sight, targets: AbstractSet[str]) -> bool:
 def _notices(sight: Sight, targets: AbstractSet[str]) -> bool:
     if sight.what == record.NODE_TAINTED:
         taint = str(sight.event.more.get("taint", ""))
-        return sight.event.who in targets and (not taint or any(each in taint for each in _TAINTS))
+        return sight.event.who in targets and (not taint or any(key in taint for key in _TAINTS))
     if sight.what in {record.POD_NOT_READY, record.POD_DELETED, record.POD_GONE}:  # pods come and go all the time
         return bool({sight.node, sight.event.who} & targets)
     return sight.what == record.NODE_NOT_READY and sight.event.who in targets
@@ -223,8 +218,8 @@ def _notices(sight: Sight, targets: AbstractSet[str]) -> bool:
 
 def _contiguous(begin: float, end: float, steps: Sequence[_Step]) -> Iterator[Part]:
     at = begin
-    for name, until, why in steps:
+    for name, until, description in steps:
         ended = min(max(at, until), end)
         if ended > at:
-            yield Part(name, at, ended, why)
+            yield Part(name, at, ended, description)
         at = ended

@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
 
 def patches(events: Iterable[Event]) -> PatchesSeen | None:
-    """What a record's events say of them; None where they say nothing."""
-    seen = [each for each in events if each.what == PATCHES_SEEN]
-    if not seen:
+    """Return the last recorded state of the declared patches, if any."""
+    reports = [event for event in events if event.what == PATCHES_SEEN]
+    if not reports:
         return None
-    more = seen[-1].more
+    details = reports[-1].more
     return PatchesSeen(
-        _number(more.get("declared")),
-        _number(more.get("before")),
-        str(more.get("lost", "")),
-        str(more.get("said", "")),
+        _number(details.get("declared")),
+        _number(details.get("before")),
+        str(details.get("lost", "")),
+        str(details.get("said", "")),
     )
 
 
@@ -36,16 +36,16 @@ def _number(text: object) -> int:
 
 
 def kept(drill: Drill, seen: PatchesSeen | None) -> Iterator[Finding]:
-    """What is to be said of it; nothing where nobody demanded that they are kept."""
+    """Yield findings about lost patches, if the scenario requires the patches to survive."""
     if PATCHES_KEPT not in drill.hold:
         return
     if seen is None or seen.said:
-        why = f": {seen.said}" if seen else ""
-        yield invalid(f"nothing says whether the patches were kept{why}")
+        reason = f": {seen.said}" if seen else ""
+        yield invalid(f"cannot determine whether the patches were kept{reason}")
     elif seen.lost:
-        yield exceeded(f"patches were lost: {seen.lost}; drkit harden applies them again")
+        yield exceeded(f"patches were lost: {seen.lost}; run drkit harden to apply them again")
     elif not seen.declared:
-        yield note("no patches are declared: whether they would be kept is not known")
+        yield note("no patches are declared, so none were checked")
     if seen is not None and seen.before < seen.declared:
-        lacking = seen.declared - seen.before
-        yield note(f"of {seen.declared} declared patches {lacking} were not seen before the drill: drkit harden --plan")
+        missing = seen.declared - seen.before
+        yield note(f"{missing} of {seen.declared} declared patches were missing before the drill: drkit harden --plan")

@@ -22,27 +22,36 @@ if TYPE_CHECKING:
 
 
 def two_primaries(acknowledged: Sequence[Write]) -> str:
-    """What shows that there were two; empty where nothing does.
+    """Return evidence that two primaries accepted writes at once, or an empty string.
+
+    Every promotion increments PostgreSQL's timeline. So there were two primaries if
+
+    - a server acknowledged a write that was sent after another server had acknowledged one on a newer timeline, or
+    - two servers alternated on one timeline: first A, then B, then A again.
+
+    Only writes that do not overlap in time count, because the exact commit time is unknown. A single change of server
+    within a timeline proves nothing: a restarted primary has a new address.
 
     Args:
-        acknowledged: writes, in the order in which they were sent; those that name no server show nothing.
+        acknowledged: sorted by send time. Writes that name no server are ignored.
     """
-    known = [each for each in acknowledged if each.server]
-    answered = sorted(known, key=lambda each: (each.at, each.sent, each.row))
-    return _behind(known, answered) or _in_turn(known, answered)
+    by_sent = [write for write in acknowledged if write.server]
+    by_acknowledgement = sorted(by_sent, key=lambda write: (write.at, write.sent, write.row))
+    return _behind(by_sent, by_acknowledgement) or _in_turn(by_sent, by_acknowledgement)
 
 
 def _behind(sent: Sequence[Write], answered: Sequence[Write]) -> str:
     newest: Write | None = None
-    place = 0
-    for late in sent:
-        while place < len(answered) and answered[place].at <= late.sent:
-            if newest is None or (answered[place].timeline or 0) > (newest.timeline or 0):
-                newest = answered[place]
-            place += 1
-        if late.timeline is not None and newest is not None and late.timeline < (newest.timeline or 0):
+    index = 0
+    for write in sent:
+        while index < len(answered) and answered[index].at <= write.sent:
+            if newest is None or (answered[index].timeline or 0) > (newest.timeline or 0):
+                newest = answered[index]
+            index += 1
+        if write.timeline is not None and newest is not None and write.timeline < (newest.timeline or 0):
             return (
-                f"{late.server} acknowledged row {late.row} on timeline {late.timeline} at {length(late.at)},"
+                f"{write.server} acknowledged row {write.row} on timeline {write.timeline}"
+                f" at {length(write.at)},"
                 f" after {newest.server} had acknowledged row {newest.row} on timeline {newest.timeline}"
                 f" at {length(newest.at)}"
             )
@@ -53,23 +62,23 @@ def _in_turn(sent: Sequence[Write], answered: Sequence[Write]) -> str:
     first: dict[tuple[int | None, str], Write] = {}
     """The first acknowledgement of each server on each timeline."""
     latest: dict[int | None, dict[str, Write]] = {}
-    """On each timeline: of each server, of what was acknowledged by now, what was sent last."""
-    for each in answered:
-        first.setdefault((each.timeline, each.server), each)
-    place = 0
-    for again in sent:
-        while place < len(answered) and answered[place].at <= again.sent:
-            done = answered[place]
-            by_server = latest.setdefault(done.timeline, {})
-            if done.server not in by_server or by_server[done.server].sent < done.sent:
-                by_server[done.server] = done
-            place += 1
-        begun = first[again.timeline, again.server]
-        for other in latest.get(again.timeline, {}).values():
-            if other.server != again.server and begun.at <= other.sent:
+    """By timeline and server, the most recently sent write among those acknowledged so far."""
+    for write in answered:
+        first.setdefault((write.timeline, write.server), write)
+    index = 0
+    for current in sent:
+        while index < len(answered) and answered[index].at <= current.sent:
+            finished = answered[index]
+            by_server = latest.setdefault(finished.timeline, {})
+            if finished.server not in by_server or by_server[finished.server].sent < finished.sent:
+                by_server[finished.server] = finished
+            index += 1
+        initial = first[current.timeline, current.server]
+        for other in latest.get(current.timeline, {}).values():
+            if other.server != current.server and initial.at <= other.sent:
                 return (
-                    f"{begun.server} and {other.server} acknowledged in turn on timeline {again.timeline}: rows"
-                    f" {begun.row}, {other.row} and {again.row} at {length(begun.at)}, {length(other.at)}"
-                    f" and {length(again.at)}"
+                    f"{initial.server} and {other.server} acknowledged in turn on timeline {current.timeline}: rows"
+                    f" {initial.row}, {other.row} and {current.row} at {length(initial.at)},"
+                    f" {length(other.at)} and {length(current.at)}"
                 )
     return ""

@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 
 class RowSet:
-    """Numbers of rows, from closed ranges in any order, which may overlap; a range that ends before it begins is empty.
+    """A set of row numbers, stored as closed ranges.
+
+    The ranges may overlap and come in any order. A range that ends before it starts is empty.
 
     Raises:
-        ValueError: what is given are no ranges.
+        ValueError: a bound is not an integer.
     """
 
     def __init__(self, ranges: Iterable[tuple[Any, Any]]) -> None:
@@ -21,7 +23,7 @@ class RowSet:
         self._lasts: list[int] = []
         for first, last in sorted(ranges):
             if not (isinstance(first, int) and isinstance(last, int)):
-                raise ValueError(f"rows from {first!r} to {last!r}")  # noqa: TRY004 - a damaged record, no wrong call
+                raise ValueError(f"invalid rows from {first!r} to {last!r}")  # noqa: TRY004 - damaged input data
             if last < first:
                 continue
             if self._lasts and first <= self._lasts[-1] + 1:
@@ -31,8 +33,8 @@ class RowSet:
                 self._lasts.append(last)
 
     def __contains__(self, row: int) -> bool:
-        place = bisect_right(self._firsts, row) - 1
-        return place >= 0 and row <= self._lasts[place]
+        index = bisect_right(self._firsts, row) - 1
+        return index >= 0 and row <= self._lasts[index]
 
     def __len__(self) -> int:
         return sum(last - first + 1 for first, last in zip(self._firsts, self._lasts, strict=True))

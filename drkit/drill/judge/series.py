@@ -20,25 +20,24 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Wanted:
-    """A series that a drill has to have: of a probe, over new connections or over its long-lived one."""
+    """A series that the record must contain: one probe, over new connections or a long-lived session."""
 
     probe: Probe
     session: bool
 
     @property
     def name(self) -> str:
-        """For people."""
         return series_name(self.probe.name, session=self.session)
 
     @property
     def judged(self) -> bool:
-        """Whether it has to keep a window. A probe's window holds for its long-lived connection as well."""
+        """Whether the series must keep a window. A probe's window also applies to its session."""
         return self.probe.window is not None and self.probe.kind != CONTROL
 
 
 def wanted(drill: Drill) -> Iterator[Wanted]:
-    """The series of a drill, in the order in which a verdict has them: the control probe comes last."""
-    for probe in sorted(drill.probes, key=lambda each: each.kind == CONTROL):
+    """Yield the series of a drill in verdict order, with the control probe last."""
+    for probe in sorted(drill.probes, key=lambda probe: probe.kind == CONTROL):
         yield Wanted(probe, session=False)
         if probe.session:
             yield Wanted(probe, session=True)
@@ -51,19 +50,16 @@ def series(
     unasked: Sequence[Unasked] = (),
     predicted: object = None,
 ) -> Series:
-    """One series as the verdict has it.
+    """Return the statistics of one series.
 
     Args:
-        which: the series.
-        questions: all its questions, in the order in which they were due.
-        found: its outages.
-        unasked: its questions that did not leave, in the same order.
-        predicted: what the record's begin says of its probe.
+        requests: sorted by due time, like ``skipped``.
+        predicted: the probe's prediction from the record's begin entry.
     """
     probe = which.probe
-    latencies = sorted([*(each.at - each.due for each in questions if each.ok), *_waits(questions, unasked)])
-    late = [*(each.late for each in questions), *(each.late for each in unasked)]
-    longest = max((each.seconds for each in found), default=0.0)
+    latencies = sorted([*(request.at - request.due for request in questions if request.ok), *_waits(questions, unasked)])
+    late = [*(request.late for request in questions), *(request.late for request in unasked)]
+    longest = max((outage.seconds for outage in found), default=0.0)
     seconds, error = _predicted(predicted)
     return Series(
         probe=probe.name,
@@ -73,8 +69,8 @@ def series(
         every=probe.every,
         window=probe.window,
         sent=len(questions),
-        failed=sum(each.outcome == FAILED for each in questions),
-        unknown=sum(each.outcome == UNKNOWN for each in questions),
+        failed=sum(request.outcome == FAILED for request in questions),
+        unknown=sum(request.outcome == UNKNOWN for request in questions),
         outages=tuple(found),
         longest=longest,
         beyond=_beyond(probe, found) if which.judged else None,
@@ -88,27 +84,27 @@ def series(
 
 
 def _waits(questions: Sequence[Question], unasked: Sequence[Unasked]) -> Iterator[float]:
-    """How long who had to wait for a busy session waited, at most: until the next question over it was answered.
+    """Yield an upper bound for each skipped request's latency: the time until the next response.
 
-    Left out, they would make a session look the quicker the longer it is stuck (coordinated omission).
+    Without these, a session would look faster the longer it is stuck (coordinated omission).
     """
-    place = 0
-    for each in unasked:
-        while place < len(questions) and questions[place].due <= each.due:
-            place += 1
-        if place < len(questions) and questions[place].ok:
-            yield questions[place].at - each.due
+    index = 0
+    for request in unasked:
+        while index < len(questions) and questions[index].due <= request.due:
+            index += 1
+        if index < len(questions) and questions[index].ok:
+            yield questions[index].at - request.due
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """The smallest value that at least that share of all do not exceed (nearest rank); 0 of none."""
+    """Return the nearest-rank percentile of sorted values, or 0 if there are none."""
     return round(ordered[max(0, math.ceil(share * len(ordered)) - 1)], 6) if ordered else 0.0
 
 
 def _beyond(probe: Probe, found: Sequence[Outage]) -> float:
-    beyond = round(max((each.shown for each in found), default=0.0) - (probe.window or 0.0), 6)
-    unended = any(each.first_success is None for each in found)
-    return max(beyond, probe.every) if unended else beyond
+    beyond = round(max((outage.shown for outage in found), default=0.0) - (probe.window or 0.0), 6)
+    ongoing = any(outage.first_success is None for outage in found)
+    return max(beyond, probe.every) if ongoing else beyond
 
 
 def _predicted(data: object) -> tuple[float | None, float | None]:

@@ -15,17 +15,16 @@ if TYPE_CHECKING:
     from drkit.drill.record import Begin, Event
 
 _STAMP_SECONDS = 1.0
-"""The cluster's stamps are whole seconds, cut off."""
+"""Kubernetes truncates timestamps to whole seconds."""
 
 
 @dataclass(frozen=True)
 class Sight:
-    """An event, with the time that it is taken to have happened at.
+    """A cluster event with the best estimate of when it happened.
 
     Attributes:
-        at: seconds since the record's begin. When it was seen; only of what may have happened more than a second
-            earlier, as while the cluster's API could not be reached, the cluster's own stamp where that can be true.
-        why: what was seen, for people.
+        at: seconds since the start of the record at which the event was observed. If it may have been observed more
+            than a second late, as during an API outage, a plausible cluster timestamp is used instead.
     """
 
     at: float
@@ -34,35 +33,34 @@ class Sight:
 
     @property
     def what(self) -> str:
-        """The event's kind."""
         return self.event.what
 
     @property
     def node(self) -> str:
-        """The node that it happened on, where the event says it."""
+        """The node on which the event happened, or an empty string."""
         return str(self.event.more.get("node", ""))
 
 
 def sights(begin: Begin, events: Iterable[Event]) -> list[Sight]:
-    """All events, by when they happened."""
+    """Estimate when each event happened, and return the events in that order."""
     started = _moment(begin.started)
-    found = [_sight(each, started) for each in events]
-    return sorted(found, key=lambda each: (each.at, each.event.at, repr(each.event)))
+    timed_events = [_sight(event, started) for event in events]
+    return sorted(timed_events, key=lambda timed: (timed.at, timed.event.at, repr(timed.event)))
 
 
 def _sight(event: Event, started: datetime | None) -> Sight:
-    shown = f"{event.what}: {event.who}"
+    description = f"{event.what}: {event.who}"
     within = _seconds(event.more.get(WITHIN))
     stamp = _moment(event.stamp)
     if stamp is None or started is None:
         late = f", seen up to {within:.1f} s late" if within > _STAMP_SECONDS else ""
-        return Sight(event.at, event, shown + late)
+        return Sight(event.at, event, description + late)
     stamped = (stamp - started).total_seconds()
     if within > _STAMP_SECONDS and event.at - within - _STAMP_SECONDS <= stamped <= event.at:
         return Sight(
-            round(max(stamped, event.at - within), 6), event, f"{shown}, by its stamp {event.stamp}, seen later"
+            round(max(stamped, event.at - within), 6), event, f"{description}, by its timestamp {event.stamp}, seen later"
         )
-    return Sight(event.at, event, f"{shown}, stamped {event.stamp}")
+    return Sight(event.at, event, f"{description}, stamped {event.stamp}")
 
 
 def _moment(text: str) -> datetime | None:

@@ -1,4 +1,4 @@
-"""Whether a run can be judged at all: its end, its steady state, its faults, and the prober itself. Pure."""
+"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels. Pure."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ if TYPE_CHECKING:
 
 _HALF_A_CORE = 0.5
 _EARLY_SECONDS = 0.001
-"""No question leaves before it is due, but for the resolution of clocks."""
+"""How early a request may appear to be sent, due to clock resolution."""
 _ASLEEP_SECONDS = 0.1
-"""Two clocks that are read one after the other differ by less."""
+"""Smaller differences come from reading two clocks one after the other."""
 _STOPPING_SECONDS = 1.0
 """How long a prober may take to stop all its probes."""
 
 
 def of_run(drill: Drill, collected: Collected, faults: Faults) -> Iterator[Finding]:
-    """What makes the whole run invalid."""
+    """Yield findings about the validity of the run as a whole."""
     end = collected.end
     if end is None:
-        yield invalid("the record was cut short: it has no end")
+        yield invalid("the record was truncated: it has no end entry")
     elif end.how != DONE:
         yield invalid(f"the drill was {end.how}{f': {end.said}' if end.said else ''}")
     elif _newest(collected) > end.at:
-        yield invalid(f"it was asked until {length(_newest(collected) - end.at)} after the end: the record is damaged")
+        yield invalid(f"requests continue {length(_newest(collected) - end.at)} after the end: the record is damaged")
     yield from _of_faults(faults)
     if not drill.injections:
         yield invalid("the drill has no fault")
@@ -49,36 +49,36 @@ def of_run(drill: Drill, collected: Collected, faults: Faults) -> Iterator[Findi
     if steady is not None and not steady.holds:
         yield invalid(f"the steady state did not hold before the fault{f': {steady.said}' if steady.said else ''}")
     if collected.used:
-        used = collected.used[-1]
-        share = used.cpu_seconds / used.wall_seconds if used.wall_seconds > 0 else 0.0
+        usage = collected.used[-1]
+        share = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
         if share > _HALF_A_CORE:
-            yield note(f"the prober used {share:.2f} of a core, more than the half that it may")
-        if used.asleep > _ASLEEP_SECONDS:
-            yield invalid(f"this machine slept for {length(used.asleep)} meanwhile: nobody asked, and no clock ran")
+            yield note(f"the prober used {share:.2f} of a core, above its budget of half a core")
+        if usage.asleep > _ASLEEP_SECONDS:
+            yield invalid(f"this machine was suspended for {length(usage.asleep)}: nothing was measured in that time")
 
 
 def _of_faults(faults: Faults) -> Iterator[Finding]:
-    yield from (invalid(each) for each in faults.unconfirmed)
+    yield from (invalid(message) for message in faults.unconfirmed)
     for name in faults.vanished:
         yield invalid(
-            f"{name} was gone when it was to be undone, nobody knows since when: the machine restarted, the kernel"
-            " ended it, the timer was faster, or somebody undid it by hand"
+            f"{name} ended at an unknown time before its revert: the machine restarted, the kernel"
+            " ended it, the revert timer fired, or it was reverted manually"
         )
-    for each in faults.seen:
-        if each.sent is not None and each.undone is not None and each.undone < each.sent:
-            yield invalid(f"{each.fault} of {each.target} was undone before it was sent: the record is damaged")
+    for fault in faults.seen:
+        if fault.sent is not None and fault.undone is not None and fault.undone < fault.sent:
+            yield invalid(f"{fault.fault} of {fault.target} was reverted before it was sent: the record is damaged")
 
 
 @dataclass(frozen=True)
 class Shown:
-    """What the questions of all series are held against.
+    """The reference times against which all series are validated.
 
     Attributes:
-        steady_since: since when nothing may fail before the fault.
-        sent: when the first fault was sent.
-        undone: when the last one was undone.
-        stopped: when the newest question of all series was due.
-        ended: the record's end.
+        steady_since: the start of the steady state, in which no request may fail.
+        fault_sent: when the first fault was sent.
+        reverted: when the last fault was reverted.
+        stopped: when the last request of any series was due.
+        ended: the end of the record.
     """
 
     steady_since: float
@@ -89,44 +89,36 @@ class Shown:
 
 
 def shown(drill: Drill, collected: Collected, faults: Faults, ended: float) -> Shown:
-    """See ``Shown``. Failures before the time that an entry vouches for were those of probes that had just begun."""
+    """Return the run's reference times. Failures before the steady state count as warm-up."""
     steady = _before(collected.steady, faults)
     since = float("-inf") if steady is None else steady.at - drill.steady_seconds
     return Shown(since, faults.first, faults.undone, _newest(collected), ended)
 
 
 def _newest(collected: Collected) -> float:
-    """When the newest question of all series was due; 0 where there is none."""
-    return max((each.newest for each in collected.questions.values()), default=0.0)
+    return max((packed.newest for packed in collected.questions.values()), default=0.0)
 
 
 def of_series(
     which: Wanted, questions: Sequence[Question], unasked: Sequence[Unasked], why: str, against: Shown
 ) -> Iterator[Finding]:
-    """What makes a series worthless.
-
-    Args:
-        which: the series.
-        questions: in the order in which they were due.
-        unasked: those that did not leave, likewise.
-        why: what the first one that failed said.
-        against: what else is known.
-    """
+    """Yield findings about the validity of a series. ``requests`` and ``skipped`` are sorted by due time."""
     if not questions:
-        yield invalid(f"{which.name} was never asked")
+        yield invalid(f"{which.name} sent no requests")
         return
     yield from _gaps(which, questions, unasked, against)
     yield from _clock(which, questions, unasked)
     if which.probe.kind == CONTROL:
-        failed = sum(not each.ok for each in questions)
+        failed = sum(not request.ok for request in questions)
         if failed:
-            said = f"{failed} of {len(questions)} times{f' ({why})' if why else ''}"
-            yield invalid(f"the control probe failed {said}: this machine was in trouble itself")
-        slow = percentile(sorted(each.at - each.due for each in questions if each.ok), 0.99)
-        if slow >= which.probe.every:
+            detail = f"{failed} of {len(questions)} times{f' ({why})' if why else ''}"
+            yield invalid(f"the control probe failed {detail}: the problem is on this machine")
+        latency = percentile(sorted(request.at - request.due for request in questions if request.ok), 0.99)
+        if latency >= which.probe.every:
             yield note(
-                f"this machine was busy: it answered itself within {length(slow)} (99th percentile), which is longer"
-                " than from one question to the next; where the cluster runs on it as well, windows may be its own"
+                f"this machine was busy: the control probe took {length(latency)} (99th percentile),"
+                " longer than its interval; if the cluster runs on this machine too,"
+                " the load may have caused the outages"
             )
     elif which.judged:
         yield from _before_the_fault(which, questions, against)
@@ -138,10 +130,9 @@ def of_series(
 
 
 def _before(steady: Sequence[Steady], faults: Faults) -> Steady | None:
-    """The last word about the steady state before the first fault."""
     sent = faults.first
     return next(
-        (each for each in reversed(steady) if each.when == BEFORE and (sent is None or each.at <= sent)),
+        (check for check in reversed(steady) if check.when == BEFORE and (sent is None or check.at <= sent)),
         None,
     )
 
@@ -149,103 +140,105 @@ def _before(steady: Sequence[Steady], faults: Faults) -> Steady | None:
 def _before_the_fault(which: Wanted, questions: Sequence[Question], against: Shown) -> Iterator[Finding]:
     if against.sent is None:
         return
-    before = [each for each in questions if each.at <= against.sent]
+    before = [request for request in questions if request.at <= against.sent]
     if not before:
-        yield invalid(f"{which.name} was not asked before the fault: its steady state is not known")
-    failed = [each for each in before if not each.ok]
-    wrong = [each for each in failed if each.due >= against.steady_since]
-    if wrong:
+        yield invalid(f"{which.name} finished no request before the fault: its steady state is unknown")
+    failed = [request for request in before if not request.ok]
+    violations = [request for request in failed if request.due >= against.steady_since]
+    if violations:
         yield invalid(
-            f"the steady state did not hold: {which.name} failed {count(len(wrong), 'time')} before the fault,"
-            f" last {length(against.sent - wrong[-1].due)} before it"
+            f"the steady state did not hold: {which.name} failed {count(len(violations), 'time')}"
+            f" before the fault, last {length(against.sent - violations[-1].due)} before it"
         )
     elif failed:
         yield note(f"{which.name} failed {count(len(failed), 'time')} before its steady state had begun")
 
 
 def _resolution(which: Wanted) -> Iterator[Finding]:
-    window, every = which.probe.window, which.probe.every
-    if window and window < every:
+    window, interval = which.probe.window, which.probe.every
+    if window and window < interval:
         yield invalid(
-            f"{which.name}: a window of {length(window)} cannot be told by questions that leave every {length(every)}"
+            f"{which.name}: a window of {length(window)} cannot be measured"
+            f" with a probe interval of {length(interval)}"
         )
 
 
 def _lateness(which: Wanted, questions: Sequence[Question | Unasked]) -> Iterator[Finding]:
-    late = sorted(each.late for each in questions)
-    usual, worst = percentile(late, 0.99), late[-1]
-    if usual >= LATE_SECONDS:
+    late = sorted(request.late for request in questions)
+    p99, worst = percentile(late, 0.99), late[-1]
+    if p99 >= LATE_SECONDS:
         yield invalid(
-            f"the prober was late: 1 % of the questions of {which.name} left {1000 * usual:.1f} ms late or more,"
-            f" {1000 * LATE_SECONDS:.0f} ms is too much"
+            f"the prober was late: 1 % of the requests of {which.name} were sent {1000 * p99:.1f} ms late or more,"
+            f" the limit is {1000 * LATE_SECONDS:.0f} ms"
         )
     elif worst > max(which.probe.window or 0.0, which.probe.every) and which.judged:
-        # What left so late says nothing of when it was due: an outage of that length would not have been seen.
-        yield invalid(f"the prober starved: a question of {which.name} left {length(worst)} late, more than its window")
+        # An outage of the same length would have gone unnoticed.
+        yield invalid(f"the prober starved: a request of {which.name} was {length(worst)} late, more than its window")
     elif worst > which.probe.every:
-        yield note(f"a question of {which.name} left {length(worst)} late: an outage that short could hide behind it")
+        yield note(f"a request of {which.name} was {length(worst)} late: a shorter outage could have been missed")
 
 
 def _clock(which: Wanted, questions: Sequence[Question], unasked: Sequence[Unasked]) -> Iterator[Finding]:
-    """Times that no clock and no timetable give: an answer before its question, a question off its beat."""
-    begin, every = questions[0], which.probe.every
-    both: list[Question | Unasked] = [*questions, *unasked]
-    wrong = [
-        each.number
-        for each in both
-        if each.late < -_EARLY_SECONDS
-        or abs(each.due - begin.due - (each.number - begin.number) * every) > _EARLY_SECONDS
-        or (isinstance(each, Question) and each.at < each.sent)
+    """Detect impossible times: a response before its request, or a due time that is off schedule."""
+    first, interval = questions[0], which.probe.every
+    scheduled: list[Question | Unasked] = [*questions, *unasked]
+    impossible = [
+        request.number
+        for request in scheduled
+        if request.late < -_EARLY_SECONDS
+        or abs(request.due - first.due - (request.number - first.number) * interval) > _EARLY_SECONDS
+        or (isinstance(request, Question) and request.at < request.sent)
     ]
-    if wrong:
+    if impossible:
         yield invalid(
-            f"{count(len(wrong), 'question')} of {which.name} have times that cannot be, number {wrong[0]} first:"
-            " the record is damaged"
+            f"{count(len(impossible), 'request')} of {which.name} have impossible times,"
+            f" starting at number {impossible[0]}: the record is damaged"
         )
 
 
 def _busy(which: Wanted, questions: Sequence[Question], unasked: Sequence[Unasked]) -> Iterator[Finding]:
-    """What a session was not asked while it waited for an answer: told, since little is known of that time."""
+    """Note skipped requests, because little is known about the target during that time."""
     if not unasked:
         return
-    said = f"{which.name}: {count(len(unasked), 'question')} not asked: session busy"
-    answered = [other.due - one.due for one, other in pairwise(questions) if one.ok and other.number - one.number > 1]
-    if answered:
-        said += f"; up to {length(max(answered))} lay between two that were: a shorter outage could hide there"
-    yield note(said)
+    message = f"{which.name}: {count(len(unasked), 'request')} skipped: session busy"
+    gaps = [later.due - earlier.due for earlier, later in pairwise(questions) if earlier.ok and later.number - earlier.number > 1]
+    if gaps:
+        message += f"; requests were up to {length(max(gaps))} apart: a shorter outage could have been missed"
+    yield note(message)
 
 
 def _gaps(
     which: Wanted, questions: Sequence[Question], unasked: Sequence[Unasked], against: Shown
 ) -> Iterator[Finding]:
-    """Questions that were due and never left, or never came back; and those that came back twice."""
-    missing, example, twice = 0, 0, 0
-    every, timeout = which.probe.every, which.probe.timeout
-    both: list[Question | Unasked] = [*questions, *unasked]
-    ordered = sorted(both, key=lambda each: each.number)
-    for one, other in pairwise(ordered):
-        absent = other.number - one.number - 1
+    """Detect requests that are missing from the record or recorded twice."""
+    missing, first_missing, duplicates = 0, 0, 0
+    interval, timeout = which.probe.every, which.probe.timeout
+    scheduled: list[Question | Unasked] = [*questions, *unasked]
+    ordered = sorted(scheduled, key=lambda request: request.number)
+    for earlier, later in pairwise(ordered):
+        absent = later.number - earlier.number - 1
         if absent < 0:
-            twice += 1
+            duplicates += 1
         elif absent:
-            # Those that were still on their way when the record ends are not missing.
-            known = int((against.ended - timeout - one.due) / every)
-            gone = max(0, min(absent, known))
-            if gone and not missing:
-                example = one.number + 1
-            missing += gone
+            # Requests still in flight at the end of the record are not missing.
+            finished = int((against.ended - timeout - earlier.due) / interval)
+            dropped = max(0, min(absent, finished))
+            if dropped and not missing:
+                first_missing = earlier.number + 1
+            missing += dropped
     if missing:
         yield invalid(
-            f"the prober starved: {count(missing, 'question')} of {which.name} never left, number {example} first"
+            f"the prober starved: {count(missing, 'request')} of {which.name} never sent,"
+            f" starting at number {first_missing}"
         )
-    if twice:
-        yield invalid(f"{count(twice, 'question')} of {which.name} came back twice: the record is damaged")
-    newest = max(each.due for each in both)
-    slack = every + timeout
+    if duplicates:
+        yield invalid(f"{count(duplicates, 'request')} of {which.name} recorded twice: the record is damaged")
+    newest = max(request.due for request in scheduled)
+    slack = interval + timeout
     if against.undone is not None and newest < against.undone - slack:
         yield invalid(
-            f"{which.name} was last asked {length(against.undone - newest)} before the fault was undone:"
-            " what came later is not known"
+            f"{which.name} stopped {length(against.undone - newest)} before the fault was reverted:"
+            " later outages would have been missed"
         )
     elif newest < against.stopped - slack - _STOPPING_SECONDS:
-        yield invalid(f"{which.name} was last asked {length(against.stopped - newest)} before the other probes stopped")
+        yield invalid(f"{which.name} stopped {length(against.stopped - newest)} before the other probes")

@@ -19,65 +19,62 @@ if TYPE_CHECKING:
 
 
 def reached(which: Wanted, questions: Sequence[Question]) -> Sequence[Question]:
-    """Those that say something of their target: all, but for those whose way to it was gone.
+    """Return the requests that did not fail in drkit's own tunnel.
 
-    Of a probe that goes through a node that is hit the way is a part of what is measured.
+    If the probe deliberately passes through the faulted node, the tunnel is part of the measurement and all requests
+    count.
     """
-    through_hit = which.probe.options.get("via") == HIT
-    return questions if through_hit else [each for each in questions if not each.astray]
+    via_faulted_node = which.probe.options.get("via") == HIT
+    return questions if via_faulted_node else [request for request in questions if not request.astray]
 
 
 def lost_on_the_way(which: Wanted, questions: Sequence[Question], since: float) -> Iterator[Finding]:
-    """What is not known of a target, since the node that leads to it was not reached."""
-    known = reached(which, questions)
-    if len(known) == len(questions):
+    """Yield a finding if tunnel failures left the target unobserved."""
+    delivered = reached(which, questions)
+    if len(delivered) == len(questions):
         return
-    dark = _dark([each for each in questions if each.due >= since])
-    said = f"{count(len(questions) - len(known), 'question')} of {which.name} failed for the way there"
-    if which.judged and dark > max(which.probe.window or 0.0, which.probe.every):
-        yield invalid(f"{said}: for {length(dark)}, which is longer than its window, nothing is known of its target")
+    downtime = _dark([request for request in questions if request.due >= since])
+    message = f"{count(len(questions) - len(delivered), 'request')} of {which.name} failed in the tunnel"
+    if which.judged and downtime > max(which.probe.window or 0.0, which.probe.every):
+        yield invalid(f"{message}: the target was unobserved for {length(downtime)}, longer than its window")
     else:
-        yield note(f"{said}, since the node that they go through was not reached: that is no outage of its own")
+        yield note(f"{message} because its node was unreachable: this does not count as an outage")
 
 
 def beside_it(which: Wanted, questions: Sequence[Question], found: Sequence[Outage]) -> Iterator[Finding]:
-    """Outages of which nobody knows whether they were longer than the window, since the way was lost right beside them.
+    """Yield a finding for each outage that an adjacent tunnel failure makes impossible to judge.
 
-    Args:
-        which: the series.
-        questions: all of them, in the order in which they were due.
-        found: its outages, by those that reached it.
+    ``requests`` must include the tunnel failures and be sorted by due time.
     """
     window = which.probe.window
     if not window or not which.judged or len(reached(which, questions)) == len(questions):
         return
-    for each in found:
-        over = questions[-1].due if each.first_success is None else each.first_success
-        before = _lost_until(questions, each.first_failure)
-        after = max(0.0, over - each.last_failure - which.probe.every) if _lost_until(questions, over) else 0.0
-        shortest, longest = each.shown - after, each.seconds + before
+    for outage in found:
+        end = questions[-1].due if outage.first_success is None else outage.first_success
+        before = _lost_until(questions, outage.first_failure)
+        after = max(0.0, end - outage.last_failure - which.probe.every) if _lost_until(questions, end) else 0.0
+        shortest, longest = outage.shown - after, outage.seconds + before
         if shortest <= window < longest:
             yield invalid(
-                f"{which.name} was out for {length(max(0.0, shortest))} to {length(longest)}, and its window is"
-                f" {length(window)}: the way there was lost right beside it"
+                f"{which.name} was down for {length(max(0.0, shortest))} to {length(longest)},"
+                f" and its window is {length(window)}: the tunnel failed just before or after the outage"
             )
 
 
 def _lost_until(questions: Sequence[Question], due: float) -> float:
-    """For how long every question before that one had been lost on the way."""
+    """Return for how many seconds the tunnel had been failing at time ``due``."""
     since = due
-    for each in reversed(questions[: bisect_left(questions, due, key=attrgetter("due"))]):
-        if not each.astray:
+    for request in reversed(questions[: bisect_left(questions, due, key=attrgetter("due"))]):
+        if not request.astray:
             break
-        since = each.due
+        since = request.due
     return due - since
 
 
 def _dark(questions: Sequence[Question]) -> float:
-    """For how long at a time every question went astray."""
-    longest, begun = 0.0, None
-    for each in questions:
-        if begun is not None:
-            longest = max(longest, each.due - begun)
-        begun = (each.due if begun is None else begun) if each.astray else None
+    longest, start = 0.0, None
+    for request in questions:
+        if start is not None:
+            longest = max(longest, request.due - start)
+        start = (request.due if start is None else start) if request.astray else None
     return longest

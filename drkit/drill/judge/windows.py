@@ -18,37 +18,32 @@ if TYPE_CHECKING:
 
 
 def window(name: str, judged: Series) -> Iterator[Finding]:
-    """Whether a series kept its window, and where that is closer than what was measured.
-
-    Args:
-        name: the series, for people.
-        judged: the series.
-    """
+    """Yield findings if a series exceeded its window or came within the measurement error of it."""
     if judged.beyond is None or judged.window is None:
         return
     allowed = length(judged.window)
-    ended = [each for each in judged.outages if each.first_success is not None]
-    unended = next((each for each in judged.outages if each.first_success is None), None)
-    if unended is not None:
+    ended = [outage for outage in judged.outages if outage.first_success is not None]
+    ongoing = next((outage for outage in judged.outages if outage.first_success is None), None)
+    if ongoing is not None:
         yield exceeded(
-            f"{name} was out when the probes stopped, for {length(unended.seconds)} ± {length(unended.error)} by then;"
-            f" its window is {allowed}"
+            f"{name} was still down when the probes stopped, after {length(ongoing.seconds)}"
+            f" ± {length(ongoing.error)}; its window is {allowed}"
         )
-    over = [each for each in ended if each.shown > judged.window]
-    if over:
-        worst = max(over, key=lambda each: each.shown)
-        least = "at least " if worst.hidden else ""
-        others = f"; {len(over) - 1} more of its outages were too long" if len(over) > 1 else ""
+    too_long = [outage for outage in ended if outage.shown > judged.window]
+    if too_long:
+        worst = max(too_long, key=lambda outage: outage.shown)
+        qualifier = "at least " if worst.hidden else ""
+        others = f"; {len(too_long) - 1} more of its outages were too long" if len(too_long) > 1 else ""
         yield exceeded(
-            f"{name} was out for {length(worst.seconds)} ± {length(worst.error)},"
-            f" {least}{length(worst.shown - judged.window)} more than its window of {allowed}{others}"
+            f"{name} was down for {length(worst.seconds)} ± {length(worst.error)},"
+            f" {qualifier}{length(worst.shown - judged.window)} more than its window of {allowed}{others}"
         )
-    close = [each for each in ended if judged.window and abs(each.seconds - judged.window) < each.error]
-    if close:
+    borderline = [outage for outage in ended if judged.window and abs(outage.seconds - judged.window) < outage.error]
+    if borderline:
         yield note(
-            f"{name}: {length(close[0].seconds)} is closer to the window of {allowed} than ± {length(close[0].error)}:"
-            " one run cannot tell, questions that leave more often can"
+            f"{name}: {length(borderline[0].seconds)} is closer to the window of {allowed} than"
+            f" ± {length(borderline[0].error)}: the result is inconclusive, use a shorter probe interval"
         )
-    total = sum(each.seconds for each in judged.outages)
-    if not over and unended is None and total > judged.window:
-        yield note(f"{name} kept its window each time, and was out {len(judged.outages)} times for {length(total)}")
+    total = sum(outage.seconds for outage in judged.outages)
+    if not too_long and ongoing is None and total > judged.window:
+        yield note(f"{name} kept its window each time, but was down {len(judged.outages)} times for {length(total)}")

@@ -1,6 +1,6 @@
-"""What users would notice: a process of its own asks every target at fixed times, and writes down what became of it.
+"""Probes that measure what users would notice during a drill.
 
-``prober`` starts it and is all that a drill needs, with ``wanted`` (what is asked, and how), ``ways`` (to what only the
-nodes reach) and ``ledger`` (which rows every instance has in the end). ``__main__`` is the process itself: ``schedule``
-asks, by the kinds of ``port``, one a file, and ``writer`` writes.
+A separate process, the prober, sends requests to every target at fixed times and records the results. A drill describes
+the probes with ``prober_config``, controls the process through ``prober`` and finally reads the written rows with
+``write_ledger``. Inside the process (``__main__``), ``open_loop`` schedules the requests.
 """

@@ -1,7 +1,8 @@
-"""The prober's process: ``python -P -m drkit.drill.probes``, started by ``drkit.drill.probes.prober`` alone.
+"""The prober process, started by ``drkit.drill.probes.prober`` as ``python -P -m drkit.drill.probes``.
 
-Stdin: the order as one line of JSON; then, line by line, where a way begins now. Its end is the word to stop, and comes
-too when the parent dies. Stdout, line by line: the timetables; that all series have begun; which way is broken.
+It exchanges JSON lines with its parent. Stdin carries the configuration, then the addresses of reopened tunnels. End of
+input stops the prober, which also covers the death of the parent. Stdout carries the timetables, the time by which all
+series had started, and the names of broken tunnels.
 """
 
 from __future__ import annotations
@@ -34,66 +35,63 @@ if TYPE_CHECKING:
     from drkit.drill.probes.wanted import Order
 
 LARGEST_ORDER = 16 * 1024 * 1024
-"""Bytes of the first line."""
 _READY_SECONDS = 0.2
-"""From the timetables to the first question: the loop has nothing else to do by then."""
+"""Delay before the first request, so that the event loop is idle by then."""
 _USED_SECONDS = 1.0
 _GARBAGE = (500, 4, 200)
-"""When garbage is collected (gc.set_threshold): little and often, since everything waits meanwhile. Each connection of
-asyncio's leaves some; what was made at the start never becomes any, and is not looked at."""
+"""Collect garbage often and in small steps, because a collection delays all requests."""
 
 
 def _tell(**words: Any) -> None:
-    """One line to the parent."""
     os.write(1, (json.dumps(words, separators=(",", ":")) + "\n").encode())
 
 
 def _go_first() -> None:
-    """Go before others on this machine, where that is allowed: what leaves late for want of a core proves nothing.
+    """Switch to real-time scheduling if permitted. Requests delayed by CPU contention invalidate a run.
 
-    Threads that are started later do as well, as they have to: this one waits for them (the interpreter's lock).
+    Threads started later inherit the priority. They need it because this thread waits for them to release the GIL.
     """
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
 
 
 def _slept() -> float:
-    """For how many seconds this machine has been suspended since it booted: the monotonic clock does not count them."""
+    """Return the seconds spent suspended since boot, which the monotonic clock does not count."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
 
 
 class _Probing:
-    """All series, from the first question to the last."""
+    """The runner of all series."""
 
     def __init__(self, order: Order, recorder: Recorder) -> None:
         self._loop = asyncio.get_running_loop()
         self._recorder = recorder
         self._trouble: asyncio.Future[None] = self._loop.create_future()
-        self._ways = Ways(dict(order.ways), lambda way: _tell(broken=way))
-        kinds = {each.probe.name: kind_of(each, self._ways, order.control) for each in order.askings}
+        self._ways = Ways(dict(order.ways), lambda tunnel: _tell(broken=tunnel))
+        clients = {spec.probe.name: kind_of(spec, self._ways, order.control) for spec in order.askings}
         _go_first()
         self._writer = Writer(recorder, self._fail_from_outside)
-        self._series = self._made(order, kinds)
+        self._series = self._made(order, clients)
         self._missing = len(self._series)
         self._began = (time.process_time(), time.monotonic(), _slept())
         self._timer: asyncio.TimerHandle | None = None
 
     def _made(self, order: Order, kinds: Mapping[str, Kind]) -> list[Series]:
-        probes = {each.probe.name: each.probe for each in order.askings}
-        which = [(each.probe, kinds[each.probe.name].writes) for each in order.askings]
-        found = timetables(which, self._recorder.at() + _READY_SECONDS)
-        _tell(series=[vars(each) for each in found])
+        probes = {spec.probe.name: spec.probe for spec in order.askings}
+        write_flags = [(spec.probe, kinds[spec.probe.name].writes) for spec in order.askings]
+        schedule = timetables(write_flags, self._recorder.at() + _READY_SECONDS)
+        _tell(series=[vars(timetable) for timetable in schedule])
         return [
             Series(
-                each,
-                kinds[each.probe],
-                probes[each.probe].timeout,
+                timetable,
+                kinds[timetable.probe],
+                probes[timetable.probe].timeout,
                 self._recorder,
                 self._writer,
                 self._fail,
                 self._one_left,
             )
-            for each in found
+            for timetable in schedule
         ]
 
     def _one_left(self) -> None:
@@ -109,20 +107,20 @@ class _Probing:
         self._loop.call_soon_threadsafe(self._fail, error)
 
     def _say_used(self) -> None:
-        processor, wall, slept = self._began
-        used = Used(
+        cpu, wall, suspended = self._began
+        usage = Used(
             self._recorder.at(),
-            round(time.process_time() - processor, 6),
+            round(time.process_time() - cpu, 6),
             round(time.monotonic() - wall, 6),
-            round(max(0.0, _slept() - slept), 3),
+            round(max(0.0, _slept() - suspended), 3),
         )
-        self._writer.put(used)
+        self._writer.put(usage)
         self._timer = self._loop.call_later(_USED_SECONDS, self._say_used)
 
     async def run(self, reader: asyncio.StreamReader) -> None:
-        """Ask until the parent has no more to say. Raises what the prober cannot go on with."""
-        for each in self._series:
-            each.start()
+        """Send requests until stdin closes or a fatal error occurs."""
+        for series in self._series:
+            series.start()
         self._timer = self._loop.call_later(_USED_SECONDS, self._say_used)
         listening = asyncio.create_task(self._listen(reader))
         await asyncio.wait((listening, self._trouble), return_when=asyncio.FIRST_COMPLETED)
@@ -131,16 +129,16 @@ class _Probing:
         if listening.done():
             listening.result()
         listening.cancel()
-        await asyncio.gather(*(each.stop() for each in self._series))
+        await asyncio.gather(*(series.stop() for series in self._series))
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
         while line := await reader.readline():
-            told = json.loads(line)
-            where = told["begins"]
-            self._ways.now[told["way"]] = None if where is None else (where[0], where[1])
+            message = json.loads(line)
+            address = message["begins"]
+            self._ways.now[message["way"]] = None if address is None else (address[0], address[1])
 
     def finish(self) -> None:
-        """Have all written. Raises what the prober could not go on with."""
+        """Flush the record and raise the fatal error, if there was one."""
         self._writer.close()
         if self._trouble.done():
             self._trouble.result()
@@ -151,29 +149,29 @@ async def _main() -> None:
     reader = asyncio.StreamReader(limit=LARGEST_ORDER)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    order = wanted.from_json(json.loads(await reader.readline()))
-    for secret in wanted.registered(order):
+    config = wanted.from_json(json.loads(await reader.readline()))
+    for secret in wanted.registered(config):
         register(secret)
-    with Recorder(order.record, order.start) as recorder:
-        probing = _Probing(order, recorder)
+    with Recorder(config.record, config.start) as recorder:
+        runner = _Probing(config, recorder)
         gc.collect()
         gc.freeze()
         gc.set_threshold(*_GARBAGE)
         try:
-            await probing.run(reader)
+            await runner.run(reader)
         finally:
-            probing.finish()
+            runner.finish()
 
 
 def main() -> int:
-    """Run it. Ends with 0 once it was told to stop and all is written, with 1 and the reason on stderr else."""
-    # A question that waits holds a descriptor; when every target hangs there are some thousands.
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Run the prober. Return 0 after a clean stop, or 1 with the reason on stderr."""
+    # Each pending request holds a file descriptor. If all targets hang, there are thousands.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     try:
         asyncio.run(_main())
     except (OwnTrouble, DrkitError, OSError, ValueError) as error:
-        print(mask(str(error)), file=sys.stderr)  # noqa: T201 - to the parent
+        print(mask(str(error)), file=sys.stderr)  # noqa: T201 - read by the parent
         return 1
     return 0
 

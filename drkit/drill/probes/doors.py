@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 Address = tuple[str, int]
 
 _OWN = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL})
-"""Descriptors, memory and ports are the prober's own to have."""
+"""Errors caused by the prober running out of file descriptors, memory or ports."""
 _SAID = {
     errno.ECONNREFUSED: "refused",
     errno.ECONNRESET: "reset",
@@ -37,16 +37,16 @@ _LONGEST = 80
 
 
 def plain(text: str) -> str:
-    """What a target said, as one short line of printable text. Pure."""
-    kept = "".join(each if each.isprintable() else " " for each in text[: 4 * _LONGEST])
-    return " ".join(kept.split())[:_LONGEST]
+    """Reduce text from a target to one short, printable line."""
+    cleaned = "".join(char if char.isprintable() else " " for char in text[: 4 * _LONGEST])
+    return " ".join(cleaned.split())[:_LONGEST]
 
 
 def said(error: BaseException) -> str:
-    """Why a question failed, shortly. Pure.
+    """Return a short reason for a failed request.
 
     Raises:
-        OwnTrouble: for a reason that is no target's.
+        LocalProberError: the cause lies on this machine and not with the target.
     """
     if isinstance(error, Failed):
         return error.said
@@ -60,44 +60,36 @@ def said(error: BaseException) -> str:
         return "closed"
     if isinstance(error, OSError):
         if error.errno in _OWN:
-            raise OwnTrouble(f"the prober's own machine: {error.strerror}") from None
+            raise OwnTrouble(f"the prober ran out of local resources: {error.strerror}") from error
         return _SAID.get(error.errno or 0) or plain(error.strerror or str(error))
     raise error
 
 
 class Ways:
-    """Where the ways through nodes begin now; the parent says so, and opens anew those that it is told are broken."""
+    """The current local addresses of the tunnels. The parent reopens tunnels that are reported broken."""
 
     def __init__(self, now: dict[str, Address | None], tell: Callable[[str], None]) -> None:
         self.now, self._tell = now, tell
 
     def begin(self, way: str) -> Address:
-        """Where one begins.
-
-        Raises:
-            Failed: nowhere.
-        """
-        where = self.now.get(way)
-        if where is None:
+        """Return the local address of a tunnel. Raises ``RequestFailed`` if the tunnel is broken."""
+        address = self.now.get(way)
+        if address is None:
             raise Failed(TUNNEL)
-        return where
+        return address
 
     def broken(self, way: str, where: Address) -> None:
-        """Nobody was there."""
+        """Report a tunnel to the parent as broken, unless its address has changed in the meantime."""
         if self.now.get(way) == where:
             self.now[way] = None
             self._tell(way)
 
 
 class Door:
-    """A place that can be connected to.
-
-    Args:
-        place: where.
-        ways: where ways begin.
+    """A factory for connections to one target, directly or through a tunnel.
 
     Raises:
-        OwnTrouble: its name has no address.
+        LocalProberError: the host name cannot be resolved.
     """
 
     def __init__(self, place: Place, ways: Ways) -> None:
@@ -105,42 +97,42 @@ class Door:
         self._turns = itertools.cycle([] if place.way else resolved(place.host, place.port))
 
     def address(self) -> Address:
-        """Where the next question goes. Raises ``Failed`` where the way there is broken."""
+        """Return the address for the next request. Raises ``RequestFailed`` if the tunnel is broken."""
         return self._ways.begin(self._way) if self._way else next(self._turns)
 
     async def connect(self, context: ssl.SSLContext | None = None, server_name: str | None = None) -> Stream:
-        """A new TCP connection, with TLS where a context is given.
+        """Open a TCP connection, with TLS if ``context`` is given.
 
         Raises:
-            Failed: the way there is broken.
-            OSError: it does not come about.
+            RequestFailed: the tunnel is broken.
+            OSError: the connection fails.
         """
-        where = self.address()
+        address = self.address()
         try:
-            _, made = await asyncio.get_running_loop().create_connection(
+            _, stream = await asyncio.get_running_loop().create_connection(
                 Stream,
-                *where,
+                *address,
                 ssl=context,
                 server_hostname=server_name,
                 ssl_shutdown_timeout=None if context is None else SHUTDOWN_SECONDS,
             )
-        except ConnectionRefusedError:
+        except ConnectionRefusedError as error:
             if not self._way:
                 raise
-            self._ways.broken(self._way, where)
-            raise Failed(TUNNEL) from None
-        return made
+            self._ways.broken(self._way, address)
+            raise Failed(TUNNEL) from error
+        return stream
 
 
 def resolved(host: str, port: int) -> Sequence[Address]:
-    """The addresses of a name, of the family that this machine would choose.
+    """Return a host's addresses in the address family that this machine prefers.
 
     Raises:
-        OwnTrouble: it has none.
+        LocalProberError: the host name cannot be resolved.
     """
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+        results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     except OSError as error:
-        raise OwnTrouble(f"the name {host} has no address: {error.strerror}; give one to connect to") from None
-    family = found[0][0]
-    return list(dict.fromkeys((str(where[0]), int(where[1])) for kind, _, _, _, where in found if kind == family))
+        raise OwnTrouble(f"cannot resolve {host}: {error.strerror}; configure an address to connect to") from error
+    family = results[0][0]
+    return list(dict.fromkeys((str(address[0]), int(address[1])) for kind, _, _, _, address in results if kind == family))

@@ -20,11 +20,11 @@ class _Server(socketserver.ThreadingTCPServer):
     request_queue_size = 128
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A question that was given up: the prober's own record says so."""
+        """Ignore abandoned requests. The prober records them itself."""
 
 
 class Echo:
-    """A server on loopback, for the time of the body."""
+    """A context manager that runs the loopback echo server for the control probe."""
 
     def __init__(self) -> None:
         self._server = _Server(("127.0.0.1", 0), _Handler)
@@ -34,7 +34,6 @@ class Echo:
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where it listens."""
         host, port = self._server.server_address[:2]
         return str(host), port
 

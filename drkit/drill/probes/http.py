@@ -1,4 +1,4 @@
-"""Probes of kind ``http``: one ``GET`` for each question, answered whole and with a status that is as it should be."""
+"""Clients for the probe kinds ``http``, ``kube-api``, ``tcp``, ``control`` and ``dns``."""
 
 from __future__ import annotations
 
@@ -23,22 +23,20 @@ if TYPE_CHECKING:
 
 _LARGEST_HEAD = 64 * 1024
 _KEPT = "%/?:@!$&'()*+,;=~[]"
-"""What stands in a URL for itself (RFC 3986), and escapes that are there already."""
+"""Characters that need no escaping in a URL (RFC 3986), plus ``%`` to preserve existing escapes."""
 
 
 class HttpKind:
-    """One URL. Browsers and libraries open another connection by themselves where a server ended an idle one.
+    """Client of ``http`` probes: sends ``GET`` and expects a complete response with an accepted status.
 
     Args:
-        wanted: what is asked.
-        ways: where ways begin.
-        context: TLS, where it is another one than ``wanted`` says.
-        server_name: the name that the certificate must have; the URL's host where it is left out.
-        headers: more of them, such as who asks: a secret.
+        context: overrides the TLS settings of ``request``.
+        server_name: the name that the certificate must have. Defaults to the URL's host.
+        headers: additional headers, which may contain credentials.
 
     Raises:
-        OwnTrouble: the host has no address.
-        ValueError: the authority is no PEM, or the URL none.
+        LocalProberError: the host name cannot be resolved.
+        ValueError: the certificate authority or the URL is invalid.
     """
 
     writes = False
@@ -60,7 +58,7 @@ class HttpKind:
         self._server_name = (server_name or host) if secure else None
         self._accept = wanted.accept
         self._secured = b"" if secure else f"https://{host}".encode()
-        given = {
+        all_headers = {
             "Host": parts.netloc.rpartition("@")[2],
             "User-Agent": f"drkit/{__version__}",
             "Accept": "*/*",
@@ -68,12 +66,11 @@ class HttpKind:
         }
         target = quote((parts.path or "/") + (f"?{parts.query}" if parts.query else ""), safe=_KEPT)
         try:
-            self._request = h11.Request(method="GET", target=target, headers=list(given.items()))
+            self._request = h11.Request(method="GET", target=target, headers=list(all_headers.items()))
         except (h11.LocalProtocolError, UnicodeError) as error:
-            raise ValueError(f"{wanted.url}: cannot be asked for: {error}") from None
+            raise ValueError(f"{wanted.url}: cannot build the request: {error}") from None
 
     async def open(self) -> HttpLine:
-        """A new connection, with TLS where the URL says so."""
         stream = await self._door.connect(self._context, self._server_name)
         return HttpLine(stream, self._request, self._accept, self._secured)
 
@@ -82,10 +79,8 @@ class HttpLine(StreamLine):
     """A connection to a web server.
 
     Args:
-        stream: the bytes.
-        request: what is asked, again and again.
-        accept: the first and the last status that is as it should be.
-        secured: how the same host's URLs with TLS begin; empty where this is one.
+        accept: the lowest and highest accepted status.
+        https_prefix: the prefix of the same host's HTTPS URLs. Empty if this connection uses TLS.
     """
 
     def __init__(self, stream: Stream, request: h11.Request, accept: tuple[int, int], secured: bytes) -> None:
@@ -95,11 +90,10 @@ class HttpLine(StreamLine):
 
     @property
     def ended(self) -> bool:
-        """Also where the server said ``Connection: close``."""
+        """Whether the server closed the connection or sent ``Connection: close``."""
         return super().ended or self._state.our_state is h11.MUST_CLOSE
 
-    async def ask(self, row: int | None) -> Reply:  # noqa: ARG002 - see the port
-        """Put the request and read the whole answer."""
+    async def ask(self, row: int | None) -> Reply:  # noqa: ARG002 - required by the protocol
         try:
             if self._state.our_state is h11.DONE:
                 self._state.start_next_cycle()
@@ -107,20 +101,20 @@ class HttpLine(StreamLine):
             self._stream.write(head + (self._state.send(h11.EndOfMessage()) or b""))
             status, location = await self._answer()
         except h11.RemoteProtocolError as error:
-            # Its words for an end in the middle are many; what came is not HTTP in every other case.
+            # h11 has many messages for a truncated response, so check the stream instead.
             if self._stream.ended:
-                raise EOFError from None
-            raise Failed(plain(f"no HTTP: {error}")) from None
+                raise EOFError from error
+            raise Failed(plain(f"invalid HTTP: {error}")) from error
         first, last = self._accept
         if not first <= status <= last:
             raise Failed(str(status))
         if self._secured and location.lower().startswith(self._secured):
-            # An ingress says so by itself, whether there is anything behind it or not.
+            # An ingress sends this redirect even if its backend is down.
             raise Failed(f"{status} to https")
         return ANSWERED
 
     async def _answer(self) -> tuple[int, bytes]:
-        """Status, and where it leads to."""
+        """Read a complete response and return its status and ``Location`` header."""
         status, location = 0, b""
         while True:
             event = self._state.next_event()
@@ -134,7 +128,7 @@ class HttpLine(StreamLine):
                 raise EOFError
 
     async def _feed(self) -> None:
-        """Hand over what came; where nothing will, that is the end, which some answers have."""
+        """Pass received data to the parser. Empty data signals EOF, which terminates some responses."""
         if not self._stream.held and not self._stream.ended:
             with suppress(EOFError):
                 await self._stream.more()

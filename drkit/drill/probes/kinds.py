@@ -1,4 +1,9 @@
-"""Which kind a probe is, made for the prober."""
+"""The prober process, started by ``drkit.drill.probes.prober`` as ``python -P -m drkit.drill.probes``.
+
+It exchanges JSON lines with its parent. Stdin carries the configuration, then the addresses of reopened tunnels. End of
+input stops the prober, which also covers the death of the parent. Stdout carries the timetables, the time by which all
+series had started, and the names of broken tunnels.
+"""
 
 from __future__ import annotations
 
@@ -20,27 +25,22 @@ if TYPE_CHECKING:
 
 
 def kind_of(asking: Asking, ways: Ways, parent: Address) -> Kind:
-    """The kind of a probe, ready to ask.
-
-    Args:
-        asking: what is asked, and how.
-        ways: where ways begin.
-        parent: where the control probe is answered.
+    """Return the client for a probe. ``parent`` is the address of the control probe's echo server.
 
     Raises:
-        OwnTrouble: a name has no address.
-        ConfigurationError: it cannot be asked so.
-        ValueError: a certificate is none.
+        LocalProberError: a host name cannot be resolved.
+        ConfigurationError: the connection settings are not supported.
+        ValueError: a certificate is invalid.
     """
-    probe, how = asking.probe, asking.how
-    if isinstance(how, Http):
-        return HttpKind(how, ways)
-    if isinstance(how, Tcp):
-        return TcpKind(how, ways, probe.timeout)
-    if isinstance(how, KubeApi):
-        return kube_api(how, ways)
-    if isinstance(how, Dns):
-        return DnsKind(how, ways)
-    if isinstance(how, Control):
+    probe, request = asking.probe, asking.how
+    if isinstance(request, Http):
+        return HttpKind(request, ways)
+    if isinstance(request, Tcp):
+        return TcpKind(request, ways, probe.timeout)
+    if isinstance(request, KubeApi):
+        return kube_api(request, ways)
+    if isinstance(request, Dns):
+        return DnsKind(request, ways)
+    if isinstance(request, Control):
         return control(parent, ways, probe.timeout)
-    return sql_write(how, probe.name, ways) if probe.kind == SQL_WRITE else sql_read(how, ways)
+    return sql_write(request, probe.name, ways) if probe.kind == SQL_WRITE else sql_read(request, ways)

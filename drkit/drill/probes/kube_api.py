@@ -21,16 +21,18 @@ _ACCEPT = (200, 299)
 
 
 def kube_api(wanted: KubeApi, ways: Ways) -> HttpKind:
-    """The kind.
+    """Return a client that checks whether an API server is ready.
+
+    See https://kubernetes.io/docs/reference/using-api/health-checks/.
 
     Raises:
-        ConfigurationError: the credentials of the kubeconfig cannot be had, or are none.
+        ConfigurationError: the kubeconfig's credentials are unavailable or invalid.
     """
-    reached = Transport(wanted.access, SystemClock()).connection()
+    connection = Transport(wanted.access, SystemClock()).connection()
     return HttpKind(
         Http(wanted.access.server + _PATH, wanted.connect, accept=_ACCEPT),
         ways,
-        context=reached.context,
-        server_name=reached.server_name,
-        headers=reached.headers,
+        context=connection.context,
+        server_name=connection.server_name,
+        headers=connection.headers,
     )

@@ -1,7 +1,7 @@
-"""Writes that can be accounted for: the table that they go to, and which rows every instance has in the end.
+"""The table that write probes fill, and the reading of its rows from every instance.
 
-Each row carries the drill and the probe that wrote it, and a number. Nothing keeps a number from being there twice:
-what a pooler or a client sent again must show.
+Each row holds the drill's id, the probe's name and a number. There is deliberately no unique constraint: a write that a
+pooler or client repeats must be visible.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ SETUP = (
     run text not null, probe text not null, number bigint not null,
     written timestamptz not null default pg_catalog.clock_timestamp())""",
 )
-"""Makes what probes read and write, in a database of their own, as the user that they come as."""
+"""Statements that create the table. Run them in the probes' database, as the probes' user."""
 
 _LOOK_SECONDS, _AGAIN_SECONDS = 0.2, 1.0
 _PRIMARY, _REPLICA = "primary", "replica"
 
 
 class Reached(Protocol):
-    """How one instance's database is reached, by ``drkit.cluster.server.InPod`` or ``drkit.postgres.access.ByDsn``."""
+    """Access to one instance's database, inside its pod or by connection string."""
 
     def connect(self) -> OwnSession:
-        """A new session. Raises ``SourceFailed``."""
+        """Open a session. Raises ``SourceFailed``."""
         ...
 
 
 @dataclass(frozen=True)
 class Instance:
-    """One instance: what the record calls it, and how its database ``DATABASE`` is reached."""
+    """A PostgreSQL instance: its name in the record and access to the probes' database."""
 
     name: str
     reached: Reached
@@ -56,7 +56,7 @@ class Instance:
 
 @dataclass
 class _Asked:
-    """An instance while it is read."""
+    """The session and role of an instance, or the reason why it cannot be read."""
 
     name: str
     session: OwnSession | None = None
@@ -65,80 +65,78 @@ class _Asked:
 
 
 def compacted(counted: Iterable[tuple[int, int]]) -> tuple[tuple[tuple[int, int], ...], dict[str, int]]:
-    """Numbers as closed ranges, and those that are there more than once, and how often. Pure.
+    """Return row numbers as closed ranges, and the counts of duplicated numbers.
 
     Args:
-        counted: each number once, in order, and how often it is there.
+        counts: pairs of row number and count, sorted by number.
     """
     ranges: list[tuple[int, int]] = []
-    twice: dict[str, int] = {}
+    duplicates: dict[str, int] = {}
     for number, count in counted:
         if count > 1:
-            twice[str(number)] = count
+            duplicates[str(number)] = count
         if ranges and number == ranges[-1][1] + 1:
             ranges[-1] = ranges[-1][0], number
         else:
             ranges.append((number, number))
-    return tuple(ranges), twice
+    return tuple(ranges), duplicates
 
 
 def read_everywhere(
     recorder: Recorder, run: str, probes: Sequence[str], instances: Sequence[Instance], *, patience: float
 ) -> list[Rows]:
-    """Which rows every instance has, as entries for the record; to be called once all have rejoined and nobody writes.
+    """Return record entries with the rows of every instance.
 
-    A replica is read when it has replayed all that the primary has written. One that cannot be asked has an entry with
-    the reason.
+    Call this after all instances have rejoined and the probes have stopped. A replica is read once it has caught up
+    with the primary. An instance that cannot be read gets an entry with the reason.
 
     Args:
-        recorder: for the time; nothing is written.
+        recorder: used only as a clock.
         run: the drill's id.
-        probes: the names of those that wrote.
-        instances: all that there are.
-        patience: seconds to wait for all of them together, until they can be asked and replicas have all; they are read
-            as they are then.
+        probes: the names of the write probes.
+        timeout: total seconds to wait for connections and replication.
     """
-    until = time.monotonic() + patience
+    deadline = time.monotonic() + patience
     with ExitStack() as stack:
-        asked = [_connected(each, stack, until) for each in instances]
-        _await_replay(asked, until)
-        return [_read(recorder.at(), run, probe, each) for probe in probes for each in asked]
+        states = [_connected(instance, stack, deadline) for instance in instances]
+        _await_replay(states, deadline)
+        return [_read(recorder.at(), run, probe, state) for probe in probes for state in states]
 
 
 def _connected(instance: Instance, stack: ExitStack, until: float) -> _Asked:
-    """Connect, again and again: a kubelet that has just begun anew takes no commands yet, though its node is Ready."""
-    while (made := _connect(instance, stack)).session is None and time.monotonic() < until:
+    """Retry until the deadline: a restarted kubelet may refuse exec although its node is Ready."""
+    while (state := _connect(instance, stack)).session is None and time.monotonic() < until:
         process.pause(_AGAIN_SECONDS)
-    return made
+    return state
 
 
 def _connect(instance: Instance, stack: ExitStack) -> _Asked:
-    made = _Asked(instance.name)
+    state = _Asked(instance.name)
     try:
         session = instance.reached.connect()
         stack.callback(session.close)
         row = session.execute("select pg_catalog.pg_is_in_recovery()").fetchone()
-        made.role = _REPLICA if row is not None and row[0] else _PRIMARY
-        made.session = session
+        state.role = _REPLICA if row is not None and row[0] else _PRIMARY
+        state.session = session
     except (SourceFailed, StatementFailed) as error:
-        made.said = process.tail(str(error))
-    return made
+        state.said = process.tail(str(error))
+    return state
 
 
 def _await_replay(asked: Sequence[_Asked], until: float) -> None:
-    """Wait until the replicas have all that the primary has. Of one that has not by then nothing is known."""
-    written = next((_written(each) for each in asked if each.role == _PRIMARY), None)
-    waiting = [each for each in asked if each.role == _REPLICA]
-    while written is not None and (waiting := [each for each in waiting if not _has_replayed(each, written)]):
+    """Wait for the replicas to catch up, and mark those that miss the deadline as unreadable."""
+    lsn = next((_written(state) for state in asked if state.role == _PRIMARY), None)
+    waiting = [state for state in asked if state.role == _REPLICA]
+    while lsn is not None and (waiting := [state for state in waiting if not _has_replayed(state, lsn)]):
         if time.monotonic() > until:
-            for each in waiting:
-                each.session, each.said = None, "it has not caught up with the primary"
+            for state in waiting:
+                state.session, state.said = None, "it has not caught up with the primary"
             return
         process.pause(_LOOK_SECONDS)
 
 
 def _written(primary: _Asked) -> str | None:
-    assert primary.session is not None  # noqa: S101 - it has a role
+    assert primary.session is not None  # noqa: S101 - a role implies a session
     try:
         row = primary.session.execute("select pg_catalog.pg_current_wal_lsn()::text").fetchone()
     except StatementFailed:
@@ -147,8 +145,8 @@ def _written(primary: _Asked) -> str | None:
 
 
 def _has_replayed(replica: _Asked, written: str) -> bool:
-    """Whether it has; a replica that says nothing is not waited for."""
-    assert replica.session is not None  # noqa: S101 - it has a role
+    """Return whether the replica has reached ``lsn``. A failed query also ends the wait."""
+    assert replica.session is not None  # noqa: S101 - a role implies a session
     difference = f"pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_last_wal_replay_lsn(), {literal(written)})"
     try:
         row = replica.session.execute(f"select coalesce({difference} >= 0, false)").fetchone()
@@ -160,10 +158,10 @@ def _has_replayed(replica: _Asked, written: str) -> bool:
 def _read(at: float, run: str, probe: str, asked: _Asked) -> Rows:
     if asked.session is None:
         return Rows(at, probe, asked.name, asked.role, said=asked.said)
-    whose = f"run = {literal(run)} and probe = {literal(probe)}"
-    query = f"select number, count(*) from {TABLE} where {whose} group by number"  # noqa: S608 - literals
+    condition = f"run = {literal(run)} and probe = {literal(probe)}"
+    query = f"select number, count(*) from {TABLE} where {condition} group by number"  # noqa: S608 - literals
     try:
-        counted = sorted((int(number), int(count)) for number, count in asked.session.execute(query))
+        counts = sorted((int(number), int(count)) for number, count in asked.session.execute(query))
     except StatementFailed as error:
         return Rows(at, probe, asked.name, asked.role, said=process.tail(str(error)))
-    return Rows(at, probe, asked.name, asked.role, *compacted(counted))
+    return Rows(at, probe, asked.name, asked.role, *compacted(counts))

@@ -1,4 +1,4 @@
-"""The port: one kind of probe. A question is put over a connection; who keeps it has a session, who does not, none."""
+"""The interface of probe clients, and the connections and errors that all of them share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Protocol
 
 
 class Failed(Exception):
-    """A question that failed, and why, shortly: ``refused``, ``503``."""
+    """A failed probe request, with a short reason such as ``refused`` or ``503``."""
 
     def __init__(self, said: str) -> None:
         super().__init__(said)
@@ -15,16 +15,16 @@ class Failed(Exception):
 
 
 class OwnTrouble(Exception):
-    """The prober cannot go on: what failed is its own, and no target's."""
+    """A fatal error that lies with the prober and not with a target."""
 
 
 @dataclass(frozen=True)
 class Reply:
-    """A question that was answered as it should be.
+    """The result of a successful request.
 
     Attributes:
-        server: of SQL: the server that answered, as ``10.42.1.5``.
-        timeline: of SQL, where it was a primary: its timeline.
+        server: for SQL, the address of the server that responded.
+        timeline: for SQL, the server's timeline if it is a primary.
     """
 
     server: str = ""
@@ -32,51 +32,51 @@ class Reply:
 
 
 ANSWERED = Reply()
-"""Of kinds that have no more to say."""
+"""The reply of all probes other than SQL."""
 
 
 class Line(Protocol):
-    """A connection over which one question follows another. All calls can be cut off at any point."""
+    """A connection that carries one request at a time. Any call may be canceled."""
 
     @property
     def in_doubt(self) -> bool:
-        """Whether what was asked last may have been done, although no answer to it came."""
+        """Whether the last request may have taken effect although no response arrived."""
         ...
 
     @property
     def ended(self) -> bool:
-        """Whether the other side has ended it, or said that it is about to."""
+        """Whether the peer has closed the connection or announced that it will."""
         ...
 
     async def ask(self, row: int | None) -> Reply:
-        """Put one question, and wait for its whole answer.
+        """Send one request and wait for the complete response.
 
         Args:
-            row: of kinds that write: the row's number.
+            row: the row number, if the probe writes.
 
         Raises:
-            Failed: the answer is not as it should be, or no whole one came. So do ``OSError`` and ``EOFError``.
+            RequestFailed, OSError, EOFError: the response is wrong or incomplete.
         """
         ...
 
     def close(self) -> None:
-        """End it, at once."""
+        """Close the connection immediately."""
         ...
 
 
 class Kind(Protocol):
-    """One target of one kind."""
+    """A client for one probe's target."""
 
     @property
     def writes(self) -> bool:
-        """Whether each question writes a row."""
+        """Whether each request writes a row."""
         ...
 
     @property
     def reopens(self) -> bool:
-        """Whether every client opens another connection by itself where the other side ended an idle one."""
+        """Whether real clients reconnect transparently when the peer closes an idle connection."""
         ...
 
     async def open(self) -> Line:
-        """A new connection, ready for a question. Raises what ``Line.ask`` does."""
+        """Open a connection. Raises the same errors as ``ProbeConnection.request``."""
         ...

@@ -1,4 +1,7 @@
-"""The prober, as a drill sees it: started, looked at, stopped. It never outlives its parent."""
+"""The parent's side of the prober: the child process, its tunnels and the control probe's server.
+
+The prober never outlives its parent.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +28,16 @@ if TYPE_CHECKING:
 
 _BEGIN_SECONDS = 30.0
 _AGAIN_SECONDS = 1.0
-"""Between two tries to open a way anew."""
 _MORE_SECONDS = 10.0
-"""Beside the longest timeout, for the last questions and the disk."""
+"""Time allowed on top of the longest probe timeout to finish and flush the record."""
 
 
 class Prober:
-    """A running prober. Made by ``start``; use it as a context, or ``stop`` it."""
+    """A running prober process from ``start_prober``. Use it as a context manager or call ``stop``."""
 
     def __init__(self, order: Order, child: subprocess.Popen[bytes], ways: Ways, held: ExitStack) -> None:
         self._order, self._child, self._ways, self._held = order, child, ways, held
-        assert child.stdin is not None  # noqa: S101 - pipes, all three
+        assert child.stdin is not None  # noqa: S101 - all three are pipes
         assert child.stdout is not None  # noqa: S101
         assert child.stderr is not None  # noqa: S101
         self._last_words = process.TailReader(child.stderr)
@@ -50,48 +52,47 @@ class Prober:
 
     @property
     def pid(self) -> int:
-        """The process."""
         return self._child.pid
 
     def begin(self) -> None:
-        """Give it its order. Raises ``ProberFailed``."""
+        """Start listening to the process and send it the configuration."""
         self._listener.start()
         self._say(self._order.as_json())
 
     def begun(self, seconds: float = _BEGIN_SECONDS) -> float:
-        """Wait until every series' first question has left; when that was, in seconds since the record's begin.
+        """Wait until every series has sent a request, and return that time on the record's clock.
 
         Raises:
-            ProberFailed: it died, or took longer.
-            KeyboardInterrupt: a signal came.
+            ProberFailed: the process died or did not start in time.
+            KeyboardInterrupt: a signal was received.
         """
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         while self._begun is None:
             self.see()
             process.see_interrupt()
-            if time.monotonic() > until:
-                raise ProberFailed(f"the prober has not begun within {seconds:.0f} s", "is this machine overloaded?")
+            if time.monotonic() > deadline:
+                raise ProberFailed(f"the prober did not start within {seconds:.0f} s", "is this machine overloaded?")
             with self._news:
                 self._news.wait(0.1)
         return self._begun
 
     def see(self) -> None:
-        """See that it still asks. Raises ``ProberFailed`` where it does not."""
+        """Raise ``ProberFailed`` if the process has exited unexpectedly."""
         if self._child.poll() is not None and not self._stopped:
             raise self._failure()
 
     def stop(self) -> None:
-        """Let it ask no more, wait for what is on its way, and see that all is in the record.
+        """Stop the prober and wait until the requests in flight are recorded.
 
-        Where it died, the writes that it may have tried are recorded as unknown.
+        If the process died, the writes that it may have attempted are recorded as unknown.
 
         Raises:
-            ProberFailed: it did not end well.
+            ProberFailed: the process did not exit cleanly.
         """
         if self._stopped:
             return
         self._stopped = True
-        timeouts = [each.probe.timeout for each in self._order.askings]
+        timeouts = [spec.probe.timeout for spec in self._order.askings]
         try:
             with self._speaking:
                 assert self._child.stdin is not None  # noqa: S101 - see __init__
@@ -113,20 +114,19 @@ class Prober:
         self._held.close()
 
     def _settle(self) -> None:
-        """Say of each write that may have been tried, and was not heard of, that its outcome is unknown."""
-        if all(each.row is None for each in self._series):
+        if all(timetable.row is None for timetable in self._series):
             return
         with record.Recorder(self._order.record, self._order.start) as recorder:
-            gone = recorder.at() if self._gone is None else round(self._gone, 6)
-            for entry in list(unheard(record.read(recorder.path), self._series, gone)):
+            exited_at = recorder.at() if self._gone is None else round(self._gone, 6)
+            for entry in list(unheard(record.read(recorder.path), self._series, exited_at)):
                 recorder.write(entry)
 
     def _failure(self) -> ProberFailed:
         status = self._child.returncode
-        how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
+        reason = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         return ProberFailed(
-            "\n".join(["the prober " + how, process.tail(self._last_words.text())]).strip(),
-            "what was seen until then is in the record; run the drill again",
+            "\n".join(["the prober " + reason, process.tail(self._last_words.text())]).strip(),
+            "the results up to that point are in the record; run the drill again",
         )
 
     def _say(self, words: dict[str, Any]) -> None:
@@ -136,24 +136,24 @@ class Prober:
             try:
                 stdin.write(json.dumps(words).encode() + b"\n")
                 stdin.flush()
-            except (BrokenPipeError, ValueError):  # it died, or was stopped: whoever looks at it is told
+            except (BrokenPipeError, ValueError):  # check_alive and stop report a dead process
                 return
 
     def _listen(self) -> None:
         assert self._child.stdout is not None  # noqa: S101 - see __init__
         for line in self._child.stdout:
             if not line.endswith(b"\n"):
-                break  # it was killed while it spoke
-            told = json.loads(line)
-            if "series" in told:
+                break  # killed in the middle of a line
+            message = json.loads(line)
+            if "series" in message:
                 self._series = [
-                    Timetable(**{**each, "row": None if each["row"] is None else tuple(each["row"])})
-                    for each in told["series"]
+                    Timetable(**{**timetable, "row": None if timetable["row"] is None else tuple(timetable["row"])})
+                    for timetable in message["series"]
                 ]
-            elif "begun" in told:
-                self._begun = told["begun"]
-            elif "broken" in told:
-                threading.Thread(target=self._reopen, args=(told["broken"],), name="way", daemon=True).start()
+            elif "begun" in message:
+                self._begun = message["begun"]
+            elif "broken" in message:
+                threading.Thread(target=self._reopen, args=(message["broken"],), name="tunnel", daemon=True).start()
             with self._news:
                 self._news.notify_all()
         self._gone = time.monotonic() - self._order.start
@@ -163,11 +163,11 @@ class Prober:
     def _reopen(self, way: str) -> None:
         while not self._ended.is_set():
             try:
-                where = self._ways.reopen(way)
+                address = self._ways.reopen(way)
             except (DrkitError, process.DeadlineExceeded):
                 self._ended.wait(_AGAIN_SECONDS)
             else:
-                self._say({"way": way, "begins": where})
+                self._say({"way": way, "begins": address})
                 return
 
     def __enter__(self) -> Self:
@@ -184,33 +184,32 @@ class Prober:
 
 
 def start(path: Path, began: float, askings: Sequence[Asking], ways: Ways | None = None) -> Prober:
-    """Start asking; returns once every series' first question has left.
+    """Start the prober and wait until every series has sent a request.
 
     Args:
-        path: the record, which it appends to.
-        began: what the machine's monotonic clock said at the record's begin (``Recorder.start``).
-        askings: what is asked, each probe once.
-        ways: those that places name; whoever opened them closes them, after the prober has stopped.
+        path: the record to append to.
+        record_start: the monotonic time at the start of the record.
+        tunnels: the tunnels that ``specs`` refer to. The caller closes them after the prober has stopped.
 
     Raises:
-        ProberFailed: it cannot ask; the reason is in the message.
+        ProberFailed: the prober could not start.
     """
-    through = Ways() if ways is None else ways
+    pool = Ways() if ways is None else ways
     with ExitStack() as stack:
         echo = stack.enter_context(Echo())
-        order = Order(path.absolute(), began, tuple(askings), through.now, echo.address)
+        config = Order(path.absolute(), began, tuple(askings), pool.now, echo.address)
         child = process.spawn(
-            # -P: a directory that happens to be the current one holds no modules of ours.
+            # -P prevents imports from the current directory.
             [sys.executable, "-P", "-m", "drkit.drill.probes"],
             env=process.clean_environment(),
             stdin=subprocess.PIPE,
         )
         stack.callback(process.stop, child)
-        made = Prober(order, child, through, stack.pop_all())
+        prober = Prober(config, child, pool, stack.pop_all())
     try:
-        made.begin()
-        made.begun()
+        prober.begin()
+        prober.begun()
     except BaseException:
-        with made:
+        with prober:
             raise
-    return made
+    return prober

@@ -1,21 +1,16 @@
-"""Asks one series of questions in time, whatever becomes of them: an open loop.
+"""Open-loop scheduling: requests are sent and recorded at fixed times, regardless of earlier results.
 
-Question k is due at a fixed time, and leaves then. It has its own task and its own end, ``timeout`` seconds after it
-was due: so no more than ``timeout / every`` of a series are ever on their way, and none waits for another one's target.
+Each request runs in its own task and is canceled ``timeout`` seconds after it was due. So at most ``timeout / every``
+requests of a series are in flight, and none waits for another.
 
-A session is one connection that is kept, over which one question follows another. One that is due while the session
-still waits for an answer does not leave, and is written down as not asked: a queue would be the prober's own doing, its
-waiting would be added to every answer after it, and a target that is merely slow would look as if it were gone. The
-judge takes into account what was not asked; it is never left out. What counts is whether somebody who has a session
-sees an error:
+A session sends its requests one after another over a single connection. A request that is due while the session is busy
+is recorded as skipped. Queueing it would add the wait to all later responses and make a slow target look dead. A
+session fails whenever a real client would see an error:
 
-- A session that broke costs every question that was on it, and the next one opens another; what fails until that comes
-  about, fails.
-- One that the other side had ended between two questions costs the next question (``session ended``): to who speaks
-  SQL or TCP that is an error. It costs nothing over HTTP and DNS, whose clients all open another connection by
-  themselves (RFC 9110, 9.2.2; RFC 7766, 6.2.3), nor where it was announced (``Connection: close``).
-- A question that is not answered in time takes its connection with it: an answer that comes later would be taken for
-  the next one's.
+- If the connection breaks, the current request fails and the next one reconnects.
+- If the peer closes the connection between requests, the next SQL or TCP request fails with ``session ended``. HTTP and
+  DNS clients reconnect transparently (RFC 9110, 9.2.2; RFC 7766, 6.2.3).
+- A timeout closes the connection, because a late response would be mistaken for the next one.
 """
 
 from __future__ import annotations
@@ -37,11 +32,11 @@ if TYPE_CHECKING:
 
 ENDED = "session ended"
 _RESOLUTION = 1e-6
-"""Seconds; times in the record have six digits."""
+"""The record stores times to the microsecond."""
 
 
 class _Question:
-    """One question on its way: the line that it is on, and whether it may have been done."""
+    """A request in flight, which tracks whether it may have taken effect."""
 
     def __init__(self) -> None:
         self.line: Line | None = None
@@ -52,16 +47,13 @@ class _Question:
 
 
 class Series:
-    """One series of questions.
+    """The sender of one series of requests.
 
     Args:
-        timetable: when they leave.
-        kind: how they are asked.
-        timeout: seconds after which one has failed.
-        recorder: for the time.
-        writer: takes what became of them.
-        on_trouble: takes what is no target's fault; asking cannot go on.
-        on_left: is called once, when the first one has left.
+        timeout: seconds from a request's due time until it fails.
+        recorder: used only as a clock.
+        on_error: called with a fatal error of the prober itself.
+        on_started: called when the first request is sent.
     """
 
     def __init__(
@@ -87,11 +79,11 @@ class Series:
         self._kept: Line | None = None
 
     def start(self) -> None:
-        """Begin; the first question leaves when it is due."""
+        """Schedule the first request."""
         self._timer = self._loop.call_at(self._when(0), self._leave)
 
     async def stop(self) -> None:
-        """Let no more leave, and wait for those that have; none takes longer than its timeout."""
+        """Stop sending, and wait until the requests in flight finish or time out."""
         if self._timer is not None:
             self._timer.cancel()
         if self._tasks:
@@ -100,18 +92,18 @@ class Series:
             self._kept.close()
 
     def _when(self, number: int) -> float:
-        """By the loop's clock, which is the machine's monotonic one."""
+        """Return a request's due time on the event loop's monotonic clock."""
         return self._recorder.start + self._timetable.due(number)
 
     def _leave(self) -> None:
-        # Where the loop was held up, all that are due leave now, each with the time that it was due at.
+        # If the event loop was delayed, send all overdue requests now, with their original due times.
         while self._when(self._number) <= self._loop.time() + _RESOLUTION:
-            behind = self._busy_with()
-            if behind is None:
+            blocker = self._busy_with()
+            if blocker is None:
                 self._newest = self._number, self._begin(self._number)
             else:
                 due = self._timetable.due(self._number)
-                self._writer.put(NotAsked(self._recorder.at(), self._timetable.probe, self._number, due, behind))
+                self._writer.put(NotAsked(self._recorder.at(), self._timetable.probe, self._number, due, blocker))
             self._number += 1
         self._timer = self._loop.call_at(self._when(self._number), self._leave)
 
@@ -122,12 +114,12 @@ class Series:
         return task
 
     def _busy_with(self) -> int | None:
-        """The question whose answer a session still waits for; none where its time is over, and it ends just now."""
+        """Return the number of the request that occupies the session, unless it has just timed out."""
         if self._newest is None or not self._timetable.session:
             return None
         number, task = self._newest
-        over = self._when(number) + self._timeout <= self._loop.time() + _RESOLUTION
-        return None if over or task.done() else number
+        timed_out = self._when(number) + self._timeout <= self._loop.time() + _RESOLUTION
+        return None if timed_out or task.done() else number
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -139,12 +131,12 @@ class Series:
         if number == 0:
             self._on_left()
         row = self._timetable.row_of(number)
-        outcome, why, reply, asked = OK, "", None, _Question()
+        outcome, reason, reply, pending = OK, "", None, _Question()
         try:
             async with asyncio.timeout_at(self._when(number) + self._timeout):
-                reply = await self._ask(asked, row)
+                reply = await self._ask(pending, row)
         except (Failed, OSError, EOFError) as error:
-            outcome, why = UNKNOWN if asked.in_doubt else FAILED, said(error)
+            outcome, reason = UNKNOWN if pending.in_doubt else FAILED, said(error)
         entry = Asked(
             self._recorder.at(),
             self._timetable.probe,
@@ -153,12 +145,12 @@ class Series:
             sent,
             outcome,
             self._timetable.session,
-            why,
+            reason,
             row,
             "" if reply is None else reply.server,
             None if reply is None else reply.timeline,
         )
-        # An acknowledgement counts once it cannot be lost with this machine.
+        # The record of an acknowledged write must survive a crash of this machine.
         self._writer.put(entry, durably=row is not None and outcome == OK)
 
     async def _ask_anew(self, asked: _Question, row: int | None) -> Reply:

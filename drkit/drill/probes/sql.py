@@ -1,4 +1,4 @@
-"""What both kinds of SQL have in common: a connection string, and a session that asks one statement at a time."""
+"""Clients for the probe kinds ``sql-read`` and ``sql-write``."""
 
 from __future__ import annotations
 
@@ -25,25 +25,22 @@ _PORT = 5432
 _WHO = "pg_catalog.host(pg_catalog.inet_server_addr())"
 _TIMELINE = "pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8)"
 SERVER = f"{_WHO}, case when pg_catalog.pg_is_in_recovery() then null else {_TIMELINE} end"
-"""Which server this is, and a primary's timeline: the first eight hexadecimal digits of the names of its WAL files."""
+"""The server's address and, on a primary, its timeline: the first eight hex digits of the WAL file name."""
 
 _IGNORED = frozenset({"application_name", "connect_timeout", "client_encoding", "fallback_application_name"})
 _UNDERSTOOD = frozenset({"host", "hostaddr", "port", "user", "dbname", "sslmode", "sslrootcert", "sslcert", "sslkey"})
 _DEFAULTS: Mapping[str, str] = {"target_session_attrs": "any", "gssencmode": "disable", "channel_binding": "prefer"}
-"""Others of their values would be promises that are not kept here."""
+"""Parameters that are supported only with these values."""
 
 
 class SqlKind:
-    """One database, asked one statement.
+    """A client that runs one statement per request.
 
     Args:
-        wanted: which, and how it is reached.
-        ways: where ways begin.
-        statement: what is asked, of a row's number.
-        writes: whether that writes it.
+        statement: returns the SQL for a row number.
 
     Raises:
-        ConfigurationError: the connection string asks for what is not done here.
+        ConfigurationError: the connection string is not supported.
     """
 
     reopens = False
@@ -51,78 +48,75 @@ class SqlKind:
     def __init__(self, wanted: Sql, ways: Ways, statement: Callable[[int | None], str], *, writes: bool) -> None:
         self.writes = writes
         self._statement = statement
-        self._login, place = understood(connection.parse(wanted.dsn, "dsn"))
-        self._door = Door(wanted.connect or place, ways)
+        self._login, address = understood(connection.parse(wanted.dsn, "dsn"))
+        self._door = Door(wanted.connect or address, ways)
 
     async def open(self) -> SqlLine:
-        """A new session."""
         return SqlLine(await connected(self._door, self._login), self._statement, writes=self.writes)
 
 
 class SqlLine:
-    """A session."""
+    """A PostgreSQL session."""
 
     def __init__(self, wire: Wire, statement: Callable[[int | None], str], *, writes: bool) -> None:
         self._wire, self._statement, self._writes = wire, statement, writes
 
     @property
     def in_doubt(self) -> bool:
-        """A write that was sent and not answered, or not by a server that has to know."""
+        """Whether a write was sent without a definite response."""
         return self._writes and self._wire.in_doubt
 
     @property
     def ended(self) -> bool:
-        """The server has ended it."""
         return self._wire.ended
 
     async def ask(self, row: int | None) -> Reply:
-        """Run the statement; its commit is part of it."""
-        found = await self._wire.query(self._statement(row))
+        """Run the statement in autocommit mode."""
+        columns = await self._wire.query(self._statement(row))
         try:
-            server, timeline = found
+            server, timeline = columns
             return Reply(server or "", None if timeline is None else int(timeline, 16))
-        except ValueError:
-            raise Failed("another answer") from None
+        except ValueError as error:
+            raise Failed("unexpected response") from error
 
     def close(self) -> None:
-        """End it."""
         self._wire.close()
 
 
 def understood(dsn: connection.Dsn) -> tuple[Login, Place]:
-    """Who asks and where, by a connection string.
+    """Return the login and the address of a connection string.
 
     Raises:
-        ConfigurationError: it asks for what is not done here.
+        ConfigurationError: the connection string is not supported.
     """
-    given = dict(dsn.parameters)
-    strange = [
+    parameters = dict(dsn.parameters)
+    unsupported = [
         name
-        for name, value in given.items()
+        for name, value in parameters.items()
         if name not in _IGNORED and name not in _UNDERSTOOD and _DEFAULTS.get(name) != value
     ]
-    host, port = given.get("host", ""), given.get("port", str(_PORT))
-    if strange or "," in host or "/" in host or not (host or given.get("hostaddr")) or not port.isdecimal():
+    host, port = parameters.get("host", ""), parameters.get("port", str(_PORT))
+    if unsupported or "," in host or "/" in host or not (host or parameters.get("hostaddr")) or not port.isdecimal():
         raise ConfigurationError(
-            f"{dsn.shown}: a probe cannot connect so" + (f": {', '.join(strange)}" if strange else ""),
-            "expected one host, reached over TCP, and of its parameters sslmode, sslrootcert, sslcert and sslkey alone",
+            f"{dsn.shown}: connection string not supported by probes" + (f": {', '.join(unsupported)}" if unsupported else ""),
+            "use a single TCP host and no parameters other than sslmode, sslrootcert, sslcert and sslkey",
         )
-    context, needs_tls = _tls(given)
-    user = given.get("user", "")
+    context, needs_tls = _tls(parameters)
+    user = parameters.get("user", "")
     login = Login(
         user,
-        given.get("dbname") or user,
+        parameters.get("dbname") or user,
         APPLICATION,
         dsn.password or "",
         context,
         needs_tls,
-        host or given.get("hostaddr", ""),
+        host or parameters.get("hostaddr", ""),
     )
-    return login, Place(given.get("hostaddr") or host, int(port))
+    return login, Place(parameters.get("hostaddr") or host, int(port))
 
 
 def _tls(given: Mapping[str, str]) -> tuple[ssl.SSLContext | None, bool]:
-    """TLS as libpq's ``sslmode`` has it (libpq, "SSL Support"), and whether it has to be."""
+    """Return the TLS context for ``sslmode`` (libpq, "SSL Support"), and whether TLS is required."""
     mode, root = given.get("sslmode", "prefer"), given.get("sslrootcert", "")
     if mode in {"disable", "allow"}:
         return None, False
@@ -137,5 +131,5 @@ def _tls(given: Mapping[str, str]) -> tuple[ssl.SSLContext | None, bool]:
         if given.get("sslcert"):
             context.load_cert_chain(given["sslcert"], given.get("sslkey"))
     except (OSError, ValueError) as error:
-        raise ConfigurationError(f"the certificates of a probe's connection string: {error}") from None
+        raise ConfigurationError(f"cannot load the certificates of a probe's connection string: {error}") from error
     return context, mode != "prefer"

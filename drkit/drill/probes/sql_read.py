@@ -11,10 +11,10 @@ if TYPE_CHECKING:
     from drkit.drill.probes.doors import Ways
     from drkit.drill.probes.wanted import Sql
 
-# The table is read too: a server whose disk is gone still knows its own address.
+# Read the table too: a server that has lost its disk can still return its own address.
 _STATEMENT = f"select {SERVER} from (select pg_catalog.count(*) from (select from {TABLE} limit 1) as few) as seen"  # noqa: S608 - constants
 
 
 def sql_read(wanted: Sql, ways: Ways) -> SqlKind:
-    """The kind. Raises ``ConfigurationError`` as ``SqlKind`` does."""
+    """Return a client that runs a query which replicas can serve too."""
     return SqlKind(wanted, ways, lambda _: _STATEMENT, writes=False)

@@ -14,16 +14,10 @@ if TYPE_CHECKING:
 
 
 def sql_write(wanted: Sql, probe: str, ways: Ways) -> SqlKind:
-    """The kind. Raises ``ConfigurationError`` as ``SqlKind`` does.
-
-    Args:
-        wanted: where.
-        probe: its name, which its rows carry.
-        ways: where ways begin.
-    """
-    whose = f"{literal(wanted.run)}, {literal(probe)}"
+    """Return a client that commits one row per request, tagged with the name ``probe``."""
+    tags = f"{literal(wanted.run)}, {literal(probe)}"
 
     def statement(row: int | None) -> str:
-        return f"insert into {TABLE} (run, probe, number) values ({whose}, {row}) returning {SERVER}"  # noqa: S608 - literals
+        return f"insert into {TABLE} (run, probe, number) values ({tags}, {row}) returning {SERVER}"  # noqa: S608 - literals
 
     return SqlKind(wanted, ways, statement, writes=True)

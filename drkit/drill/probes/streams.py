@@ -10,17 +10,19 @@ import asyncio
 import ssl
 
 SHUTDOWN_SECONDS = 1.0
-"""For the other side's last word of TLS; asyncio would wait half a minute."""
+"""Timeout for the peer's TLS shutdown. asyncio's default is 30 seconds."""
 _LARGEST_HELD = 16 * 1024 * 1024
-"""Bytes that came and that nobody has taken."""
 
 
 class Stream(asyncio.Protocol):
-    """A connection. Made by ``Door.connect``.
+    """A buffered TCP connection, with or without TLS. Created by ``Dialer.connect``.
+
+    asyncio's own streams do not report a closed connection while unread data remains, which is exactly the case after a
+    server's final error message.
 
     Attributes:
-        held: what came and was not taken yet.
-        ended: whether the other side has ended it, or it broke.
+        buffer: bytes received and not yet consumed.
+        ended: whether the peer closed the connection or it broke.
     """
 
     def __init__(self) -> None:
@@ -32,29 +34,24 @@ class Stream(asyncio.Protocol):
 
     @property
     def transport(self) -> asyncio.Transport:
-        """What is below."""
-        assert self._transport is not None  # noqa: S101 - whoever has a stream has a connection
+        assert self._transport is not None  # noqa: S101 - set before the stream is handed out
         return self._transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The connection is there."""
-        assert isinstance(transport, asyncio.Transport)  # noqa: S101 - asyncio's promise
+        assert isinstance(transport, asyncio.Transport)  # noqa: S101 - guaranteed by asyncio
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """Something came."""
         self.held += data
         if len(self.held) > _LARGEST_HELD:
             self.transport.abort()
         self._wake()
 
     def eof_received(self) -> None:
-        """The other side has no more to say."""
         self.ended = True
         self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
         self.ended, self._broke = True, exc
         self._wake()
 
@@ -63,14 +60,14 @@ class Stream(asyncio.Protocol):
             self._waiting.set_result(None)
 
     def write(self, data: bytes) -> None:
-        """Send; what cannot be sent is noticed by whoever waits for an answer."""
+        """Send data. Errors surface on the next receive."""
         self.transport.write(data)
 
     async def more(self) -> None:
-        """Wait until more has come than is held.
+        """Wait until more data arrives.
 
         Raises:
-            EOFError: nothing will.
+            EOFError: the peer closed the connection.
             OSError: the connection broke.
         """
         if not self.ended:
@@ -82,32 +79,32 @@ class Stream(asyncio.Protocol):
         raise self._broke or EOFError
 
     async def need(self, size: int) -> None:
-        """Wait until so many bytes are held. Raises what ``more`` does."""
+        """Wait until the buffer holds ``size`` bytes. Raises the same errors as ``receive``."""
         while len(self.held) < size:
             await self.more()
 
     def take(self, size: int | None = None) -> bytes:
-        """The first bytes of what is held, or all of them, which are then held no more."""
-        taken = self.held if size is None else self.held[:size]
-        self.held = self.held[len(taken) :]
-        return taken
+        """Remove and return the first ``size`` bytes of the buffer, or all of it."""
+        data = self.held if size is None else self.held[:size]
+        self.held = self.held[len(data) :]
+        return data
 
     async def secure(self, context: ssl.SSLContext, server_name: str) -> None:
-        """Go on with TLS. Raises ``OSError``."""
-        made = await asyncio.get_running_loop().start_tls(
+        """Upgrade the connection to TLS. Raises ``OSError``."""
+        tls_transport = await asyncio.get_running_loop().start_tls(
             self.transport, self, context, server_hostname=server_name, ssl_shutdown_timeout=SHUTDOWN_SECONDS
         )
-        if made is None:
+        if tls_transport is None:
             raise EOFError
-        self._transport = made
+        self._transport = tls_transport
 
     def close(self) -> None:
-        """End it. What the other side does not take is thrown away, so that one that hangs holds nothing here."""
+        """Abort the connection and discard unsent data, so that a hanging peer ties up no resources."""
         self.transport.abort()
 
 
 class StreamLine:
-    """A line that is never in doubt; ``ask`` is its kind's."""
+    """Base class of probe connections over a stream whose requests have no side effects."""
 
     in_doubt = False
 
@@ -116,24 +113,22 @@ class StreamLine:
 
     @property
     def ended(self) -> bool:
-        """The other side has ended it."""
         return self._stream.ended
 
     def close(self) -> None:
-        """End it, at once."""
         self._stream.close()
 
 
 def verified(authority: str = "") -> ssl.SSLContext:
-    """TLS with the other side's certificate verified: by this authority (PEM), or by the machine's own list.
+    """Return a TLS context that verifies peers against ``authority`` (PEM) or the system trust store.
 
     Raises:
-        ValueError: it is no PEM.
+        ValueError: ``authority`` is not valid PEM.
     """
     try:
         context = ssl.create_default_context(cadata=authority or None)
     except ssl.SSLError as error:
-        raise ValueError(f"the certificate authority is no PEM: {error.reason}") from None
-    # Clusters' own authorities often lack the key identifiers that newer Pythons ask for.
+        raise ValueError(f"the certificate authority is not valid PEM: {error.reason}") from error
+    # Cluster CAs often omit the key identifiers that newer Python versions require.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

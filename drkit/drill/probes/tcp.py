@@ -20,12 +20,10 @@ _ECHO = "drkit\n"
 
 
 class TcpKind:
-    """One port.
+    """Client of ``tcp`` probes.
 
     Args:
-        wanted: what is asked.
-        ways: where ways begin.
-        timeout: seconds after which a session's other side that acknowledges nothing is taken for gone.
+        timeout: seconds without a TCP acknowledgement after which a session counts as broken.
     """
 
     writes = False
@@ -37,42 +35,40 @@ class TcpKind:
         self._timeout = timeout
 
     async def open(self) -> TcpLine:
-        """A new connection."""
         stream = await self._door.connect()
         _notice_silence(stream.transport.get_extra_info("socket"), self._timeout)
         return TcpLine(stream, self._say, self._expect)
 
 
 class TcpLine(StreamLine):
-    """A connection. Where nothing is said over it, a question asks whether it is still there."""
+    """A TCP connection. With nothing to send, a request only checks that it is still open."""
 
     def __init__(self, stream: Stream, say: bytes, expect: bytes) -> None:
         super().__init__(stream)
         self._say, self._expect = say, expect
 
-    async def ask(self, row: int | None) -> Reply:  # noqa: ARG002 - see the port
-        """Say what there is to say, and wait for what has to come back."""
+    async def ask(self, row: int | None) -> Reply:  # noqa: ARG002 - required by the protocol
         if self._say:
             self._stream.write(self._say)
         while self._expect not in self._stream.held:
             if len(self._stream.held) > _MOST_BYTES:
-                raise Failed("another answer")
+                raise Failed("unexpected response")
             await self._stream.more()
         self._stream.take()
         if not self._say:
-            self._expect = b""  # a greeting comes once
+            self._expect = b""  # a greeting is sent only once
         if self.ended:
             raise EOFError
         return ANSWERED
 
 
 def control(where: Address, ways: Ways, timeout: float) -> TcpKind:
-    """The kind that asks the prober's parent."""
+    """Return a client for the echo server in the prober's parent."""
     return TcpKind(Tcp(Place(*where), say=_ECHO, expect=_ECHO), ways, timeout)
 
 
 def _notice_silence(connection: socket.socket, timeout: float) -> None:
-    """Let the kernel ask every second whether the other side is there: an idle session would not notice (tcp(7))."""
+    """Send a keepalive every second, so that an idle session detects a dead peer (tcp(7))."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)

@@ -14,19 +14,18 @@ if TYPE_CHECKING:
     from drkit.drill.record import Entry
     from drkit.drill.values import Probe
 
-_LOST = "the prober ended first"
+_LOST = "the prober exited before recording the result"
 
 
 @dataclass(frozen=True)
 class Timetable:
-    """One series of questions: a probe's over new connections, or over its long-lived one.
+    """The schedule of one series. Times are in seconds since the start of the record.
 
     Attributes:
-        probe: its name.
-        session: whether it is the long-lived one.
-        first: when the first question leaves, in seconds since the record's begin.
-        every: seconds from one to the next.
-        row: of a probe that writes: the first question's row, and by how much the next one's is higher.
+        session: whether the series uses a long-lived connection.
+        first: when the first request is due.
+        every: the interval between requests.
+        row: the first row number and the increment, if the probe writes.
     """
 
     probe: str
@@ -36,65 +35,65 @@ class Timetable:
     row: tuple[int, int] | None = None
 
     def due(self, number: int) -> float:
-        """When a question is to leave, in seconds since the record's begin, to the microsecond."""
+        """Return when a request is due."""
         return round(self.first + number * self.every, 6)
 
     def row_of(self, number: int) -> int | None:
-        """The row that a question writes."""
+        """Return the row number that a request writes, if any."""
         if self.row is None:
             return None
         first, step = self.row
         return first + number * step
 
     def left(self, at: float) -> int:
-        """How many questions have left by then."""
+        """Return how many requests are due by time ``at``."""
         return max(0, math.floor((at - self.first) / self.every) + 1)
 
 
 def timetables(probes: Sequence[tuple[Probe, bool]], begin: float) -> list[Timetable]:
-    """When everything is asked.
+    """Return the timetables of all series.
 
-    Series begin one after the other within the time between two questions of theirs, so that those of equal pace never
-    leave together. Rows of all series that write are numbered through: none is written twice.
+    Start times are staggered within one interval, so that series with equal intervals never send at once. Row numbers
+    are unique across all series.
 
     Args:
         probes: each probe, and whether it writes.
-        begin: when the first question may leave, in seconds since the record's begin.
+        start: the earliest due time, in seconds since the start of the record.
     """
     series = [
         (probe, session, writes)
         for probe, writes in probes
         for session in ((False, True) if probe.session else (False,))
     ]
-    writing = [each for each in series if each[2]]
-    rows = {id(each): (place, len(writing)) for place, each in enumerate(writing)}
+    writers = [item for item in series if item[2]]
+    rows = {id(item): (index, len(writers)) for index, item in enumerate(writers)}
     return [
         Timetable(
-            each[0].name,
-            each[1],
-            round(begin + each[0].every * place / len(series), 6),
-            each[0].every,
-            rows.get(id(each)),
+            item[0].name,
+            item[1],
+            round(begin + item[0].every * index / len(series), 6),
+            item[0].every,
+            rows.get(id(item)),
         )
-        for place, each in enumerate(series)
+        for index, item in enumerate(series)
     ]
 
 
 def unheard(entries: Iterable[Entry], series: Sequence[Timetable], until: float) -> Iterator[Asked]:
-    """The writes that may have been tried and are not in the record, as unknown: their rows are no strangers.
+    """Yield an entry with unknown outcome for each write that was due but not recorded.
+
+    Without these entries, the judge would report the rows as unexpected.
 
     Args:
-        entries: the record.
-        series: what the prober said it would ask.
-        until: when it was seen to have ended, in seconds since the record's begin.
+        until: when the prober exited, in seconds since the start of the record.
     """
-    writing = {(each.probe, each.session): each for each in series if each.row is not None}
-    heard: dict[tuple[str, bool], set[int]] = {which: set() for which in writing}
+    writers = {(timetable.probe, timetable.session): timetable for timetable in series if timetable.row is not None}
+    recorded: dict[tuple[str, bool], set[int]] = {key: set() for key in writers}
     for entry in entries:
-        if isinstance(entry, Asked | NotAsked) and (entry.probe, entry.session) in heard:
-            heard[entry.probe, entry.session].add(entry.number)
-    for which, each in writing.items():
-        for number in range(each.left(until)):
-            if number not in heard[which]:
-                due = each.due(number)
-                yield Asked(until, each.probe, number, due, due, UNKNOWN, each.session, _LOST, each.row_of(number))
+        if isinstance(entry, Asked | NotAsked) and (entry.probe, entry.session) in recorded:
+            recorded[entry.probe, entry.session].add(entry.number)
+    for key, timetable in writers.items():
+        for number in range(timetable.left(until)):
+            if number not in recorded[key]:
+                due = timetable.due(number)
+                yield Asked(until, timetable.probe, number, due, due, UNKNOWN, timetable.session, _LOST, timetable.row_of(number))

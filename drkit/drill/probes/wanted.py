@@ -1,6 +1,6 @@
-"""What the prober is told: each probe, and how its kind asks. Plain frozen values; some hold secrets.
+"""The prober's configuration: each probe and the request that it sends.
 
-They go to the prober as one JSON document through a pipe; nothing else may see them.
+Some values are secrets, so they are passed to the prober only as JSON through a pipe.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 
 
 SHORTEST = 0.001
-"""Seconds from one question to the next, and for its answer."""
+"""The lower limit of a probe's interval and timeout."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where to connect to.
+    """The address that a probe connects to.
 
     Attributes:
-        host: an address, which keeps DNS out of it; or a name, which is looked up once, before the first question.
-            Where it has several addresses (of one family), questions take turns.
-        way: the name of a way through a node (``drkit.drill.probes.ways``), which is taken instead.
+        host: an IP address, or a name that is resolved once before the first request. Requests rotate through the
+            name's addresses of one family.
+        tunnel: the name of a tunnel in the ``TunnelPool`` to connect through instead.
     """
 
     host: str
@@ -38,14 +38,14 @@ class Place:
 
 @dataclass(frozen=True)
 class Http:
-    """``GET``.
+    """An HTTP ``GET`` request.
 
     Attributes:
-        url: ``http`` or ``https``; its host is the ``Host`` header, and the name that a certificate must have.
-        connect: where else to connect to; the URL's own host and port where it is left out.
-        authority: PEM of the certificate authority; empty where the machine's own list is meant.
-        accept: the first and the last status that is as it should be. Redirections are not followed, and one to the
-            same host by HTTPS is a failure: an ingress answers so whether there is anything behind it or not.
+        url: an ``http`` or ``https`` URL. Its host is used for the ``Host`` header and certificate verification.
+        connect: overrides the address to connect to.
+        authority: the CA certificate as PEM. Empty for the system trust store.
+        accept: the lowest and highest accepted status. Redirects are not followed. A redirect to HTTPS on the same host
+            is a failure, because an ingress sends it even if its backend is down.
     """
 
     url: str
@@ -56,14 +56,12 @@ class Http:
 
 @dataclass(frozen=True)
 class Tcp:
-    """A connection, and where more is asked for, what is said over it.
-
-    Without ``expect`` it is enough that the connection comes about: not over a way, whose near end always answers.
+    """A TCP connection with an optional exchange of text.
 
     Attributes:
-        connect: where.
-        say: what is sent, each time; text.
-        expect: what has to come back, each time, or where nothing is sent, once: the greeting.
+        send: the text sent with each request.
+        expect: the text required in each response, or once as a greeting if nothing is sent. If empty, connecting is
+            enough. Required with a tunnel, whose local end always accepts connections.
     """
 
     connect: Place
@@ -73,12 +71,11 @@ class Tcp:
 
 @dataclass(frozen=True)
 class Sql:
-    """A PostgreSQL database; see ``drkit.drill.probes.ledger`` for what it has to hold.
+    """A statement on the PostgreSQL table defined in ``drkit.drill.probes.ledger``.
 
     Attributes:
-        dsn: a connection string.
-        run: the drill's id, which rows carry.
-        connect: where else to connect to; the connection string's host and port where it is left out.
+        run: the drill's id, stored in each row.
+        connect: overrides the host and port of ``dsn``.
     """
 
     dsn: str = field(repr=False)
@@ -88,11 +85,10 @@ class Sql:
 
 @dataclass(frozen=True)
 class KubeApi:
-    """``GET /readyz``, as the user of a kubeconfig. The credentials in force at the start serve to the end.
+    """A ``GET /readyz`` request with a kubeconfig's credentials, which are not refreshed during the drill.
 
     Attributes:
-        access: what the kubeconfig says.
-        connect: where else to connect to; the server's own host and port where it is left out.
+        connect: overrides the address to connect to.
     """
 
     access: Access
@@ -101,13 +97,11 @@ class KubeApi:
 
 @dataclass(frozen=True)
 class Dns:
-    """One question to one DNS server.
+    """A DNS query.
 
     Attributes:
-        server: which; over a way it has to be asked over TCP.
-        name: what is looked up.
-        record: the type of the record.
-        tcp: over TCP, not UDP.
+        record: the record type.
+        tcp: use TCP instead of UDP. Required with a tunnel.
     """
 
     server: Place
@@ -118,7 +112,7 @@ class Dns:
 
 @dataclass(frozen=True)
 class Control:
-    """The prober's own parent, which answers over loopback: shows what is the fault of no target."""
+    """A loopback request to the prober's parent, which reveals problems on the local machine."""
 
 
 How = Http | Tcp | Sql | KubeApi | Dns | Control
@@ -136,38 +130,31 @@ _HOW: Mapping[str, type[How]] = {
 
 @dataclass(frozen=True)
 class Asking:
-    """A probe, and how it asks: as its kind does."""
+    """A probe and its request. Raises ``ValueError`` if the combination is invalid."""
 
     probe: Probe
     how: How
 
     def __post_init__(self) -> None:
-        """See that they fit.
-
-        Raises:
-            ValueError: they do not.
-        """
         if not isinstance(self.how, _HOW.get(self.probe.kind, ())):
-            raise ValueError(f"{self.probe.name}: a probe of kind {self.probe.kind} does not ask so")  # noqa: TRY004 - the pair is wrong, no type
+            raise ValueError(f"{self.probe.name}: wrong request type for a probe of kind {self.probe.kind}")  # noqa: TRY004 - a mismatch of values
         if self.probe.every < SHORTEST or self.probe.timeout < SHORTEST:
-            raise ValueError(f"{self.probe.name}: every and timeout are at least {SHORTEST} seconds")
-        place = self.how.connect if isinstance(self.how, Tcp) else None
-        if place is not None and place.way and not self.how.expect:  # type: ignore[union-attr]
-            raise ValueError(f"{self.probe.name}: a way's near end always answers: say what to expect behind it")
+            raise ValueError(f"{self.probe.name}: every and timeout must be at least {SHORTEST} seconds")
+        address = self.how.connect if isinstance(self.how, Tcp) else None
+        if address is not None and address.way and not self.how.expect:  # type: ignore[union-attr]
+            raise ValueError(f"{self.probe.name}: a tunnel always accepts connections: set the response to expect")
         if isinstance(self.how, Dns) and self.how.server.way and not self.how.tcp:
-            raise ValueError(f"{self.probe.name}: a way takes no UDP: ask over TCP")
+            raise ValueError(f"{self.probe.name}: a tunnel cannot carry UDP: use TCP")
 
 
 @dataclass(frozen=True)
 class Order:
-    """All that the prober is told at its start.
+    """Everything that the prober receives at startup.
 
     Attributes:
-        record: the record's path.
-        start: what the machine's monotonic clock said at the record's begin.
-        askings: what is asked.
-        ways: where each way begins now; nothing of one that is broken.
-        control: where the parent answers the control probe.
+        start: the monotonic time at the start of the record.
+        tunnels: the local address of each tunnel, or None if it is broken.
+        control: the address of the parent's echo server.
     """
 
     record: Path
@@ -177,60 +164,59 @@ class Order:
     control: tuple[str, int] = ("127.0.0.1", 0)
 
     def as_json(self) -> dict[str, Any]:
-        """For the pipe; ``from_json`` is the inverse."""
         return {
             "record": str(self.record),
             "start": self.start,
-            "askings": [{"probe": asdict(each.probe), "how": _to_json(each.how)} for each in self.askings],
+            "askings": [{"probe": asdict(spec.probe), "how": _to_json(spec.how)} for spec in self.askings],
             "ways": self.ways,
             "control": self.control,
         }
 
 
 def from_json(data: Mapping[str, Any]) -> Order:
-    """The inverse of ``Order.as_json``."""
+    """Parse the output of ``ProberConfig.as_json``."""
     return Order(
         Path(data["record"]),
         data["start"],
-        tuple(_asking(each) for each in data["askings"]),
-        {name: None if where is None else _where(where) for name, where in data["ways"].items()},
+        tuple(_asking(spec) for spec in data["askings"]),
+        {name: None if address is None else _where(address) for name, address in data["ways"].items()},
         _where(data["control"]),
     )
 
 
 def _asking(data: Mapping[str, Any]) -> Asking:
     probe = Probe(**data["probe"])
-    kind, given = _HOW[probe.kind], dict(data["how"])
+    kind, arguments = _HOW[probe.kind], dict(data["how"])
     for name in ("connect", "server"):
-        if isinstance(given.get(name), dict):
-            given[name] = Place(**given[name])
-    if "accept" in given:
-        given["accept"] = tuple(given["accept"])
-    if "access" in given:
-        given["access"] = _access(given["access"])
-    return Asking(probe, kind(**given))
+        if isinstance(arguments.get(name), dict):
+            arguments[name] = Place(**arguments[name])
+    if "accept" in arguments:
+        arguments["accept"] = tuple(arguments["accept"])
+    if "access" in arguments:
+        arguments["access"] = _access(arguments["access"])
+    return Asking(probe, kind(**arguments))
 
 
 def _to_json(how: How) -> dict[str, Any]:
-    made = asdict(how)
+    document = asdict(how)
     if isinstance(how, KubeApi):
-        made["access"] = _access_to_json(how.access)
-    return made
+        document["access"] = _access_to_json(how.access)
+    return document
 
 
 def _access_to_json(access: Access) -> dict[str, Any]:
-    known = access.credentials
+    credentials = access.credentials
     return {
         "server": access.server,
         "authority": access.authority.decode(errors="replace"),
         "server_name": access.server_name,
-        "certificate": known.certificate.decode(errors="replace"),
-        "key": known.key.decode(errors="replace"),
-        "token": known.token,
-        "token_file": None if known.token_file is None else str(known.token_file),
+        "certificate": credentials.certificate.decode(errors="replace"),
+        "key": credentials.key.decode(errors="replace"),
+        "token": credentials.token,
+        "token_file": None if credentials.token_file is None else str(credentials.token_file),
         "plugin": None
-        if known.plugin is None
-        else {each.name: getattr(known.plugin, each.name) for each in fields(Plugin)},
+        if credentials.plugin is None
+        else {attribute.name: getattr(credentials.plugin, attribute.name) for attribute in fields(Plugin)},
     }
 
 
@@ -257,10 +243,10 @@ def _where(pair: Sequence[Any]) -> tuple[str, int]:
 
 
 def registered(order: Order) -> list[str]:
-    """What of an order must be shown nowhere, beside what is in connection strings."""
-    found = []
-    for each in order.askings:
-        if isinstance(each.how, KubeApi):
-            known = each.how.access.credentials
-            found += [known.token, known.key.decode(errors="replace")]
-    return [each for each in found if each]
+    """Return the secrets to redact, apart from those in connection strings."""
+    secrets = []
+    for spec in order.askings:
+        if isinstance(spec.how, KubeApi):
+            credentials = spec.how.access.credentials
+            secrets += [credentials.token, credentials.key.decode(errors="replace")]
+    return [secret for secret in secrets if secret]

@@ -24,72 +24,65 @@ class _Way:
         self.begins: Address | None = None
 
     def open(self) -> Address:
-        """Through the first node that lets drkit in."""
-        said: list[str] = []
+        """Open the tunnel through the first node that accepts the connection."""
+        errors: list[str] = []
         for node in self.nodes:
             with ExitStack() as stack:
                 try:
                     self.begins = stack.enter_context(node.forward(self.host, self.port))
                 except (SourceFailed, DeadlineExceeded) as error:
-                    said.append(str(error))
+                    errors.append(str(error))
                     continue
                 self.held = stack.pop_all()
                 return self.begins
         raise NodeUnreachable(
-            "\n".join([f"no node leads to {self.host}:{self.port}:", *said]),
-            "see cluster.servers and cluster.ssh: drkit check",
+            "\n".join([f"cannot open a tunnel to {self.host}:{self.port}:", *errors]),
+            "check cluster.servers and cluster.ssh with drkit check",
         )
 
     def close(self) -> None:
         self.begins = None
-        with suppress(SourceFailed, DeadlineExceeded):  # it is broken, mostly
+        with suppress(SourceFailed, DeadlineExceeded):  # usually broken already
             self.held.close()
 
 
 class Ways:
-    """Forwarded ports, by a name each. Safe to use from several threads."""
+    """Named SSH tunnels to targets that only the nodes can reach. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._ways: dict[str, _Way] = {}
 
     def open(self, name: str, nodes: Sequence[Node], host: str, port: int) -> None:
-        """Open a way; a ``Place`` names it.
-
-        Args:
-            name: what it is called.
-            nodes: through which of them it may go, the best first.
-            host: where to, as these nodes see it.
-            port: likewise.
+        """Open a tunnel to ``host:port`` through the first of ``nodes`` that works.
 
         Raises:
-            NodeUnreachable: none of the nodes leads there.
+            NodeUnreachable: no node can forward the port.
         """
-        way = _Way(nodes, host, port)
-        way.open()
+        tunnel = _Way(nodes, host, port)
+        tunnel.open()
         with self._lock:
-            self._ways[name] = way
+            self._ways[name] = tunnel
 
     @property
     def now(self) -> dict[str, Address | None]:
-        """Where each begins now."""
+        """The current local address of each tunnel."""
         with self._lock:
-            return {name: way.begins for name, way in self._ways.items()}
+            return {name: tunnel.begins for name, tunnel in self._ways.items()}
 
     def reopen(self, name: str) -> Address:
-        """Open one anew that is broken, and return where it begins. Raises what ``open`` does."""
+        """Reopen a broken tunnel and return its local address. Raises ``NodeUnreachable``."""
         with self._lock:
-            way = self._ways.get(name)
-            if way is None:
-                raise NodeUnreachable(f"the way {name} was closed")
-            way.close()
-            return way.open()
+            tunnel = self._ways.get(name)
+            if tunnel is None:
+                raise NodeUnreachable(f"the tunnel {name} was closed")
+            tunnel.close()
+            return tunnel.open()
 
     def close(self) -> None:
-        """End all of them."""
         with self._lock:
-            for way in self._ways.values():
-                way.close()
+            for tunnel in self._ways.values():
+                tunnel.close()
             self._ways.clear()
 
     def __enter__(self) -> Self:

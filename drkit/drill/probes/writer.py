@@ -14,15 +14,14 @@ if TYPE_CHECKING:
 
 
 _GATHER_SECONDS = 0.02
-"""Some entries at a time: to wake up for each one would take as long as to ask the question."""
+"""Entries are batched, because waking the thread for each one would cost as much as the request."""
 
 
 class Writer:
-    """Entries are written in the order in which they come; close it, and all of them are there.
+    """A thread that writes entries in order, so that a slow disk delays no request.
 
     Args:
-        recorder: what they are written with.
-        on_trouble: is called, in the thread, where that cannot be done.
+        on_error: called from the thread if a write fails.
     """
 
     def __init__(self, recorder: Recorder, on_trouble: Callable[[OSError], None]) -> None:
@@ -32,11 +31,11 @@ class Writer:
         self._thread.start()
 
     def put(self, entry: Entry, *, durably: bool = False) -> None:
-        """Have an entry written, and where it has to outlive a crash, let it be on the disk before the next one."""
+        """Queue an entry. With ``durably``, its batch is synced to disk."""
         self._queue.put((entry, durably))
 
     def close(self) -> None:
-        """Wait until all is written."""
+        """Wait until all entries are written."""
         self._queue.put(None)
         self._thread.join()
 
@@ -44,22 +43,22 @@ class Writer:
         try:
             while batch := self._batch():
                 last = len(batch) - 1
-                # One wait for the disk serves all that came meanwhile.
-                durably = any(each[1] for each in batch)
-                for place, (entry, _) in enumerate(batch):
-                    self._recorder.write(entry, durably=durably and place == last)
+                # One fsync covers the whole batch.
+                durably = any(item[1] for item in batch)
+                for index, (entry, _) in enumerate(batch):
+                    self._recorder.write(entry, durably=durably and index == last)
         except OSError as error:
             self._on_trouble(error)
 
     def _batch(self) -> list[tuple[Entry, bool]]:
-        """What has come, at least one; nothing at the end."""
-        found: list[tuple[Entry, bool]] = []
+        """Wait for queued entries and return them. Return an empty list after ``close``."""
+        batch: list[tuple[Entry, bool]] = []
         while True:
-            if (each := self._queue.get()) is None:
+            if (item := self._queue.get()) is None:
                 self._queue.put(None)
-                return found
-            if not found:
+                return batch
+            if not batch:
                 time.sleep(_GATHER_SECONDS)
-            found.append(each)
+            batch.append(item)
             if self._queue.empty():
-                return found
+                return batch

@@ -1,1 +1,1 @@
-"""How a drill went, for people and for programs: text, JSON, JUnit XML, one HTML page; and many drills over time."""
+"""Drill reports as text, JSON, JUnit XML and HTML, and trends across runs."""

@@ -14,14 +14,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Demand:
-    """One demand.
+    """A window, expected event or invariant of a drill, and whether it was met.
 
     Attributes:
-        name: what was demanded, in words.
-        met: whether it was.
-        said: what shows it.
-        data: whether data was lost where it was not met.
-        seconds: of a window: how long its probe was out.
+        data_lost: whether the failure involves lost data.
+        seconds: for a window, the probe's longest outage.
     """
 
     name: str
@@ -32,42 +29,42 @@ class Demand:
 
 
 def of(made: Verdict) -> list[Demand]:
-    """All of them: windows first, in the order of the probes."""
-    windows = [_window(each) for each in made.series if each.window is not None]
-    return [*windows, *(_happens(each, made) for each in made.expect), *(_HOLDS[each](made) for each in made.hold)]
+    """Return all requirements of a drill, starting with the windows in probe order."""
+    windows = [_window(series) for series in made.series if series.window is not None]
+    return [*windows, *(_happens(name, made) for name in made.expect), *(_HOLDS[name](made) for name in made.hold)]
 
 
 def _window(series: Series) -> Demand:
     name = f"{words.name(series)} within {words.window(series.window)}"
-    said = f"{words.length(words.longest(series))}, {words.by_how_much(series)}"
-    return Demand(name, (series.beyond or 0.0) <= 0, said, seconds=series.longest)
+    evidence = f"{words.length(words.longest(series))}, {words.by_how_much(series)}"
+    return Demand(name, (series.beyond or 0.0) <= 0, evidence, seconds=series.longest)
 
 
 def _happens(what: str, made: Verdict) -> Demand:
-    seen = [words.happened(each) for each in made.happened if each.what == what]
-    return Demand(what, bool(seen), "; ".join(seen) or "it did not happen")
+    observed = [words.happened(recovery) for recovery in made.happened if recovery.what == what]
+    return Demand(what, bool(observed), "; ".join(observed) or "not observed")
 
 
 def _nothing_lost(made: Verdict) -> Demand:
-    said = "; ".join(f"{each.probe}: {'; '.join(words.ledger(each))}" for each in made.ledgers)
-    whole = not any(each.lost or each.unchecked for each in made.ledgers)
-    return Demand(NOTHING_LOST, whole and bool(made.ledgers), said or "nothing was written", data=_lost(made.ledgers))
+    evidence = "; ".join(f"{ledger.probe}: {'; '.join(words.ledger(ledger))}" for ledger in made.ledgers)
+    intact = not any(ledger.lost or ledger.unchecked for ledger in made.ledgers)
+    return Demand(NOTHING_LOST, intact and bool(made.ledgers), evidence or "nothing was written", data=_lost(made.ledgers))
 
 
 def _lost(ledgers: tuple[Ledger, ...]) -> bool:
-    return any(each.lost for each in ledgers)
+    return any(ledger.lost for ledger in ledgers)
 
 
 def _one_primary(made: Verdict) -> Demand:
-    both = [each.two_primaries for each in made.ledgers if each.two_primaries]
-    return Demand(ONE_PRIMARY, not both, "; ".join(both) or "no two acknowledged at once")
+    conflicts = [ledger.two_primaries for ledger in made.ledgers if ledger.two_primaries]
+    return Demand(ONE_PRIMARY, not conflicts, "; ".join(conflicts) or "no two servers acknowledged writes at once")
 
 
 def _patches_kept(made: Verdict) -> Demand:
-    seen = made.patches
-    if seen is None or seen.said:
-        return Demand(PATCHES_KEPT, met=False, said=(seen.said if seen else "") or "nothing says so")
-    return Demand(PATCHES_KEPT, not seen.lost, seen.lost or f"{seen.before} of {seen.declared} were there, and are")
+    status = made.patches
+    if status is None or status.said:
+        return Demand(PATCHES_KEPT, met=False, said=(status.said if status else "") or "not recorded")
+    return Demand(PATCHES_KEPT, not status.lost, status.lost or f"{status.before} of {status.declared} present before and after")
 
 
 _HOLDS = {NOTHING_LOST: _nothing_lost, ONE_PRIMARY: _one_primary, PATCHES_KEPT: _patches_kept}

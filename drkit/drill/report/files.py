@@ -1,4 +1,4 @@
-"""Where the reports of a drill go: beside its record. What reads and writes them; all else here is pure."""
+"""The report files stored next to a drill's record: JSON verdict, HTML page and JUnit XML."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _VERDICTS = TypeAdapter(Verdict)
 
 @dataclass(frozen=True)
 class Files:
-    """The record of a drill, and what is told of it."""
+    """The paths of a drill's record and reports."""
 
     record: Path
     verdict: Path
@@ -35,7 +35,6 @@ class Files:
     junit: Path
 
     def as_json(self) -> dict[str, str]:
-        """For scripts, under ``files``."""
         return {
             "record": str(self.record),
             "verdict": str(self.verdict),
@@ -45,20 +44,16 @@ class Files:
 
 
 def beside(path: Path) -> Files:
-    """The places of the reports of a record."""
+    """Return the report paths for the record at ``path``."""
     name = path.name.removesuffix(RECORD)
-    return Files(path, *(path.with_name(f"{name}{ending}") for ending in (VERDICT, ".html", ".junit.xml")))
+    return Files(path, *(path.with_name(f"{name}{suffix}") for suffix in (VERDICT, ".html", ".junit.xml")))
 
 
 def write(path: Path, made: Verdict) -> Files:
-    """Write all reports of a drill, each whole or not at all, and tell where they are.
-
-    Args:
-        path: the record that the verdict is of.
-        made: the verdict.
+    """Write each report for the record at ``path`` atomically, and return the paths.
 
     Raises:
-        OSError: the record cannot be read, or there is no room.
+        OSError: the record cannot be read or a report cannot be written.
     """
     files = beside(path)
     _write(files.verdict, json.dumps(made.as_json(), indent=2, ensure_ascii=False) + "\n")
@@ -68,23 +63,23 @@ def write(path: Path, made: Verdict) -> Files:
 
 
 def document(made: Verdict, files: Files) -> dict[str, Any]:
-    """A verdict for ``--json``, with the paths of what was written."""
+    """Return the ``--json`` output: the verdict and the report paths."""
     return {**made.as_json(), "files": files.as_json()}
 
 
 def write_trend(directory: Path, trend: Trend) -> Path:
-    """Write a trend's page beside the records, and tell where it is."""
+    """Write a trend's HTML page and return its path."""
     path = directory / f"{trend.scenario}.trend.html"
     _write(path, trend_page.html(trend))
     return path
 
 
 def write_total(directory: Path, name: str, total: Total) -> tuple[Path, Path]:
-    """Write a suite's JSON and JUnit XML under this name beside the records, and tell where they are."""
-    as_json, xml = directory / f"{name}.suite.json", directory / f"{name}.junit.xml"
-    _write(as_json, json.dumps(total.as_json(), indent=2, ensure_ascii=False) + "\n")
-    _write(xml, junit.xml(total.verdicts, total.unrun))
-    return as_json, xml
+    """Write a suite's JSON and JUnit XML, and return their paths."""
+    json_path, xml_path = directory / f"{name}.suite.json", directory / f"{name}.junit.xml"
+    _write(json_path, json.dumps(total.as_json(), indent=2, ensure_ascii=False) + "\n")
+    _write(xml_path, junit.xml(total.verdicts, total.unrun))
+    return json_path, xml_path
 
 
 def _write(path: Path, text: str) -> None:
@@ -92,33 +87,33 @@ def _write(path: Path, text: str) -> None:
 
 
 def read(path: Path) -> Verdict:
-    """The verdict of a file that ``write`` made.
+    """Read a verdict written by ``write_reports``.
 
     Raises:
-        ValueError: it has none.
-        OSError: it cannot be read.
+        ValueError: the file contains no valid verdict.
+        OSError: the file cannot be read.
     """
     try:
-        made = _VERDICTS.validate_json(path.read_bytes())
+        verdict = _VERDICTS.validate_json(path.read_bytes())
     except ValidationError as error:
         first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        raise ValueError(f"{path.name} has no verdict: {where}: {first['msg']}") from None
-    if made.outcome not in EXIT_CODES:
-        raise ValueError(f"{path.name} has no verdict: outcome {made.outcome!r}")
-    return made
+        location = ".".join(map(str, first["loc"]))
+        raise ValueError(f"{path.name} has no verdict: {location}: {first['msg']}") from error
+    if verdict.outcome not in EXIT_CODES:
+        raise ValueError(f"{path.name} has no verdict: outcome {verdict.outcome!r}")
+    return verdict
 
 
 def past(directory: Path) -> tuple[list[Verdict], list[str]]:
-    """The verdicts of all drills whose records are there, and what is wrong with those that cannot be read."""
-    found: list[Verdict] = []
-    wrong: list[str] = []
+    """Return all verdicts in a directory, and an error message for each unreadable one."""
+    verdicts: list[Verdict] = []
+    errors: list[str] = []
     for path in _verdicts(directory):
         try:
-            found.append(read(path))
+            verdicts.append(read(path))
         except (ValueError, OSError) as error:
-            wrong.append(str(error))
-    return found, wrong
+            errors.append(str(error))
+    return verdicts, errors
 
 
 def _verdicts(directory: Path) -> Sequence[Path]:

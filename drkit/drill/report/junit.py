@@ -24,19 +24,18 @@ if TYPE_CHECKING:
 WHOLE = "the drill as a whole"
 _FAILURE, _ERROR, _SKIPPED = "failure", "error", "skipped"
 _COUNTED = {_FAILURE: "failures", _ERROR: "errors", _SKIPPED: "skipped"}
-_PROVES_NOTHING = "the drill is invalid: it proves nothing"
+_PROVES_NOTHING = "the drill is invalid: its results are inconclusive"
 
 
 def xml(verdicts: Iterable[Verdict], unrun: Iterable[Unrun] = ()) -> str:
-    """The document.
+    """Render JUnit XML with a test suite for each drill and a test case for each requirement.
 
-    Args:
-        verdicts: of the drills that came to one.
-        unrun: those that did not.
+    The format has no standard, so this follows the junit-4 and junit-10 schemas of Jenkins' xunit plugin. An unmet
+    requirement is a ``failure``. An invalid drill is an ``error``, and its requirements are ``skipped``.
     """
     root = ET.Element("testsuites", name="drkit drill")
-    root.extend(_suite(each) for each in verdicts)
-    root.extend(_unrun(each) for each in unrun)
+    root.extend(_suite(verdict) for verdict in verdicts)
+    root.extend(_unrun(skipped) for skipped in unrun)
     for attribute in ("tests", "failures", "errors"):
         root.set(attribute, str(sum(int(suite.get(attribute, "0")) for suite in root)))
     ET.indent(root)
@@ -48,12 +47,12 @@ def _suite(made: Verdict) -> ET.Element:
     properties = ET.SubElement(suite, "properties")
     for name, value in (("run", made.run), ("cluster", made.cluster), ("outcome", made.outcome), ("title", made.title)):
         ET.SubElement(properties, "property", name=name, value=printable(value))
-    whole = _case(suite, made.scenario, WHOLE, made.ended)
+    overall = _case(suite, made.scenario, WHOLE, made.ended)
     if made.outcome != KEPT:
         kind = _ERROR if made.outcome == INVALID else _FAILURE
-        _tell(whole, kind, made.outcome, words.verdict(made), made.reasons)
-    for demand in demands.of(made):
-        _demand(_case(suite, made.scenario, demand.name, demand.seconds or 0.0), demand, made)
+        _tell(overall, kind, made.outcome, words.verdict(made), made.reasons)
+    for requirement in demands.of(made):
+        _demand(_case(suite, made.scenario, requirement.name, requirement.seconds or 0.0), requirement, made)
     ET.SubElement(suite, "system-out").text = "\n".join(text.of_verdict(made))
     _count(suite, made.ended)
     return suite
@@ -74,16 +73,16 @@ def _unrun(each: Unrun) -> ET.Element:
 
 
 def _case(suite: ET.Element, scenario: str, name: str, seconds: float) -> ET.Element:
-    place = printable(f"drkit.drill.{scenario}")
-    return ET.SubElement(suite, "testcase", name=printable(name), classname=place, time=f"{seconds:.3f}")
+    classname = printable(f"drkit.drill.{scenario}")
+    return ET.SubElement(suite, "testcase", name=printable(name), classname=classname, time=f"{seconds:.3f}")
 
 
 def _tell(case: ET.Element, kind: str, what: str, said: str, more: Iterable[str] = ()) -> None:
-    found = ET.SubElement(case, kind)
-    if kind != _SKIPPED:  # which is a text alone in junit-4
-        found.set("message", printable(said))
-        found.set("type", what)
-    found.text = "\n".join(map(printable, (said, *more)))
+    element = ET.SubElement(case, kind)
+    if kind != _SKIPPED:  # junit-4 allows no attributes on <skipped>
+        element.set("message", printable(said))
+        element.set("type", what)
+    element.text = "\n".join(map(printable, (said, *more)))
 
 
 def _count(suite: ET.Element, seconds: float) -> None:

@@ -1,4 +1,8 @@
-"""The marks of a timeline: what was seen in the cluster, drawn together where it was at once, each in a lane. Pure."""
+"""A drill's timeline as SVG: faults and cluster events on top, then a row for each probe. Pure.
+
+Colors and strokes come from CSS classes, which the page defines for light and dark themes. Failures are drawn taller
+than successes, so the chart does not rely on color alone.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +35,16 @@ _WORDS = {
     record.POD_CREATED: (RECOVERY, "created", "pods created"),
     record.POD_READY: (RECOVERY, "ready", "pods ready"),
 }
-"""What each event is, how it is said of one, and of several; the most telling first."""
-_URGENCY = {what: place for place, what in enumerate(_WORDS)}
+"""CSS class, singular label and plural label of each event kind, most important first."""
+_URGENCY = {kind: rank for rank, kind in enumerate(_WORDS)}
 _LONGEST = 22
 _TOGETHER = 6.0
-"""Pixels within which events of one kind are one mark."""
+"""Events of one kind within this distance share a marker."""
 
 
 @dataclass(frozen=True)
 class Mark:
-    """One mark: where it is (pixels), its look, its label, and the events that it stands for."""
+    """A marker for one or more events, at pixel position ``x``."""
 
     x: float
     look: str
@@ -49,13 +53,13 @@ class Mark:
 
     @property
     def urgency(self) -> int:
-        """The smaller, the sooner it gets a label."""
+        """The rank for label placement. Lower values go first."""
         return _URGENCY.get(self.events[0].what, len(_URGENCY))
 
 
 @dataclass(frozen=True)
 class Placed:
-    """A mark in its lane, from 0; its label to the right of it, to the left, or nowhere where there is no room."""
+    """A marker with its lane and SVG text anchor. The anchor is empty if the label does not fit."""
 
     mark: Mark
     lane: int
@@ -63,10 +67,10 @@ class Placed:
 
 
 def of(events: Iterable[Event], x: Callable[[float], float]) -> list[Mark]:
-    """Events as marks. ``x``: where a moment is, of seconds since the record's begin."""
+    """Group events into markers. ``x`` converts record time to pixels."""
     groups: list[list[Event]] = []
     latest: dict[str, list[Event]] = {}
-    for event in sorted(events, key=lambda each: each.at):
+    for event in sorted(events, key=lambda event: event.at):
         group = latest.get(event.what)
         if group is not None and x(event.at) - x(group[0].at) <= _TOGETHER:
             group.append(event)
@@ -77,47 +81,42 @@ def of(events: Iterable[Event], x: Callable[[float], float]) -> list[Mark]:
 
 
 def _mark(group: Sequence[Event], x: float) -> Mark:
-    look, one, several = _WORDS.get(group[0].what, (DECISION, group[0].what, group[0].what))
-    who = {each.who for each in group}
-    label = f"{short(_subject(group[0]))} {one}" if len(who) == 1 else f"{len(group)} {several}"
-    return Mark(x, look, label, tuple(group))
+    css_class, singular, plural = _WORDS.get(group[0].what, (DECISION, group[0].what, group[0].what))
+    subjects = {event.who for event in group}
+    label = f"{short(_subject(group[0]))} {singular}" if len(subjects) == 1 else f"{len(group)} {plural}"
+    return Mark(x, css_class, label, tuple(group))
 
 
 def _subject(event: Event) -> str:
-    """Who: of a promotion the new primary."""
+    """Return the event's subject, or the new primary for a promotion."""
     return str(event.more.get("to", event.who)) if event.what == record.NEW_PRIMARY else event.who
 
 
 def short(name: str) -> str:
-    """The last part of a name, as long as a label may be."""
+    """Return the last component of a name, truncated to fit a label."""
     last = name.rpartition("/")[2]
     return last if len(last) <= _LONGEST else f"{last[: _LONGEST - 1]}…"
 
 
 def place(marks: Sequence[Mark], lanes: int, character: float, left: float, right: float) -> list[Placed]:
-    """Find each mark a lane in which its label meets no other; the most telling first.
+    """Assign markers to lanes, most important first, so that no labels overlap.
 
-    Args:
-        marks: all of them.
-        lanes: how many there are; one more, the last, takes marks whose label had no room.
-        character: how wide one of a label is, pixels.
-        left: no label begins before.
-        right: no label ends behind.
+    Labels stay between ``left`` and ``right`` (pixels). Markers whose label does not fit go into one extra lane.
     """
-    taken: list[list[tuple[float, float]]] = [[] for _ in range(lanes)]
-    found = []
-    for mark in sorted(marks, key=lambda each: (each.urgency, each.x)):
-        width = 12 + character * len(mark.label)
-        spans = {"start": (mark.x - 6, mark.x + width), "end": (mark.x - width, mark.x + 6)}
+    occupied: list[list[tuple[float, float]]] = [[] for _ in range(lanes)]
+    placed = []
+    for marker in sorted(marks, key=lambda marker: (marker.urgency, marker.x)):
+        width = 12 + character * len(marker.label)
+        spans = {"start": (marker.x - 6, marker.x + width), "end": (marker.x - width, marker.x + 6)}
         inside = {anchor: span for anchor, span in spans.items() if span[0] >= left - 6 and span[1] <= right + 6}
         free = (
             (lane, anchor, span)
-            for lane, others in enumerate(taken)
+            for lane, others in enumerate(occupied)
             for anchor, span in inside.items()
             if all(span[1] <= other[0] or other[1] <= span[0] for other in others)
         )
         lane, anchor, span = next(free, (lanes, "", (0.0, 0.0)))
         if anchor:
-            taken[lane].append(span)
-        found.append(Placed(mark, lane, anchor))
-    return found
+            occupied[lane].append(span)
+        placed.append(Placed(marker, lane, anchor))
+    return placed

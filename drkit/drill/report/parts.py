@@ -25,7 +25,7 @@ _CHARACTER = 6.75
 
 @dataclass(frozen=True)
 class Piece:
-    """A part of a bar: its name, and where it begins and ends, in seconds of the outage."""
+    """A segment of an outage bar. Times are in seconds since the start of the outage."""
 
     name: str
     began: float
@@ -35,7 +35,7 @@ class Piece:
 
 @dataclass(frozen=True)
 class Split:
-    """An outage (known up to ``error``) and its parts, and what was predicted: in parts, as a whole, or not at all."""
+    """The measured and predicted segments of an outage whose duration is known to within ``error``."""
 
     series: Series
     error: float
@@ -44,31 +44,26 @@ class Split:
 
     @property
     def longest(self) -> float:
-        """Seconds of the longer of both, the prediction's error included."""
+        """The longer of the measured duration and the prediction's upper bound, in seconds."""
         return max(self.series.longest, (self.series.predicted or 0.0) + (self.series.predicted_error or 0.0))
 
 
 def of(made: Verdict, predicted: Mapping[str, Any]) -> list[Split]:
-    """Of each series that had an outage whose parts are known.
-
-    Args:
-        made: the verdict.
-        predicted: as the record's first entry has it.
-    """
-    found = []
+    """Return a breakdown of each series' longest outage. ``predicted`` comes from the begin entry."""
+    breakdowns = []
     for series in made.series:
         outage = words.longest(series)
         if outage is not None and outage.parts:
             began = outage.first_failure
-            measured = [Piece(each.name, each.began - began, each.ended - began, each.why) for each in outage.parts]
-            found.append(
+            measured = [Piece(part.name, part.began - began, part.ended - began, part.why) for part in outage.parts]
+            breakdowns.append(
                 Split(series, outage.error, tuple(measured), tuple(_predicted(series, predicted.get(series.probe))))
             )
-    return found
+    return breakdowns
 
 
 def _predicted(series: Series, said: Any) -> Iterator[Piece]:
-    """Its parts one after the other; as one piece where they were not told."""
+    """Yield the predicted segments, or a single one if the prediction has no parts."""
     if series.predicted is None:
         return
     at = 0.0
@@ -80,7 +75,7 @@ def _predicted(series: Series, said: Any) -> Iterator[Piece]:
 
 
 def _named(said: Any) -> list[tuple[str, float]]:
-    """The record is a file like any other: what is not in the form of a prediction is none."""
+    """Return the names and durations of a prediction's parts. Ignore a malformed prediction."""
     try:
         return [(str(name), float(seconds)) for name, seconds in said["parts"]]
     except (TypeError, KeyError, ValueError):
@@ -88,12 +83,12 @@ def _named(said: Any) -> list[tuple[str, float]]:
 
 
 def look(name: str) -> str:
-    """The class of a part: ``part-0`` and so on."""
+    """Return the CSS class of a segment, such as ``part-0``."""
     return f"part-{PARTS.index(name if name in PARTS else OTHER)}" if name else "part-whole"
 
 
 def svg(splits: Sequence[Split]) -> str:
-    """The picture of at least one of them, all to one scale."""
+    """Render one or more breakdowns as SVG bars on a common scale."""
     return "\n".join(_lines(splits))
 
 
@@ -104,23 +99,23 @@ class _Whole:
 
 
 def _lines(splits: Sequence[Split]) -> Iterator[str]:
-    axis = Axis([_Whole(0.0, max(each.longest for each in splits) * 1.02)], _LEFT, _RIGHT)
-    heights = [_ROW if each.series.predicted is None else _WITH_PREDICTION for each in splits]
+    axis = Axis([_Whole(0.0, max(breakdown.longest for breakdown in splits) * 1.02)], _LEFT, _RIGHT)
+    heights = [_ROW if breakdown.series.predicted is None else _WITH_PREDICTION for breakdown in splits]
     height = _TOP + sum(heights)
     yield (
         f'<svg viewBox="0 0 {WIDTH:g} {height:g}" width="{WIDTH:g}" height="{height:g}" role="img" '
         'aria-labelledby="parts-title parts-text">'
     )
-    yield '<title id="parts-title">Where the seconds of the longest outages went</title>'
+    yield '<title id="parts-title">Breakdown of the longest outages</title>'
     yield '<desc id="parts-text">The same figures are in the table below.</desc>'
     tops = [_TOP + sum(heights[:number]) for number in range(len(splits))]
-    for y, high in list(zip(tops, heights, strict=True))[::2]:
-        yield f'<rect class="band" x="0" y="{y:g}" width="{WIDTH:g}" height="{high:g}"/>'
+    for y, row_height in list(zip(tops, heights, strict=True))[::2]:
+        yield f'<rect class="band" x="0" y="{y:g}" width="{WIDTH:g}" height="{row_height:g}"/>'
     for x, seconds in axis.ticks():
         yield f'<line class="grid" x1="{x:.1f}" y1="{_TOP - 6:g}" x2="{x:.1f}" y2="{height:g}"/>'
         yield f'<text class="tick" x="{x:.1f}" y="{_TOP - 13:g}" text-anchor="middle">{seconds:g} s</text>'
-    for split, y in zip(splits, tops, strict=True):
-        yield from _split(split, axis, y)
+    for breakdown, y in zip(splits, tops, strict=True):
+        yield from _split(breakdown, axis, y)
     yield "</svg>"
 
 
@@ -137,7 +132,10 @@ def _split(split: Split, axis: Axis, y: float) -> Iterator[str]:
         return
     low = y + 11 + _BAR + 7
     yield f'<text class="tick" x="16" y="{low + 10:g}">predicted</text>'
-    yield f'<text class="tick" x="{WIDTH - 16:g}" y="{low + 10:g}" text-anchor="end">{words.predicted(series)}</text>'
+    yield (
+        f'<text class="tick" x="{WIDTH - 16:g}" y="{low + 10:g}" text-anchor="end">'
+        f"{words.predicted(series)}</text>"
+    )
     yield from _bar(split.predicted, axis, low, _THIN)
     error = series.predicted_error or 0.0
     first, last = axis.x(max(series.predicted - error, 0.0)), axis.x(series.predicted + error)
@@ -146,14 +144,14 @@ def _split(split: Split, axis: Axis, y: float) -> Iterator[str]:
 
 
 def _bar(pieces: Sequence[Piece], axis: Axis, y: float, height: float) -> Iterator[str]:
-    for piece in pieces:
-        left, right = axis.x(piece.began), axis.x(piece.ended)
-        # A hair's breadth between two pieces, as long as both can be seen.
+    for segment in pieces:
+        left, right = axis.x(segment.began), axis.x(segment.ended)
+        # Leave a one-pixel gap between segments, as long as they stay visible.
         width = max(right - left - 1, min(right - left, 1.0), 0.5)
-        text = f"{piece.name} {piece.ended - piece.began:.1f} s"
-        yield f'<g class="piece {look(piece.name)}">'
+        text = f"{segment.name} {segment.ended - segment.began:.1f} s"
+        yield f'<g class="piece {look(segment.name)}">'
         yield f'<rect x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{height:g}" rx="1.5"/>'
         if height == _BAR and _CHARACTER * len(text) + 14 <= width:
             yield f'<text class="inside" x="{left + 7:.1f}" y="{y + 15:g}">{markup(text)}</text>'
-        said = f"{text}\n{piece.why}" if piece.why else text
-        yield f"<title>{markup(said.strip())}</title></g>"
+        tooltip = f"{text}\n{segment.why}" if segment.why else text
+        yield f"<title>{markup(tooltip.strip())}</title></g>"

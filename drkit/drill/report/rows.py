@@ -1,4 +1,4 @@
-"""One row of a drill's timeline: a probe's label, latency, strip, its outages against their window. Pure: SVG text."""
+"""One probe's row in the SVG timeline: label, latency, request strip and outages. Pure."""
 
 from __future__ import annotations
 
@@ -17,30 +17,29 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Outage, Series
 
 LABEL_FITS = 32
-"""Characters of a label."""
 _MARGIN = 16.0
 _FIGURES = 1064.0
 _STRIP, _BASE = 18.0, 44.0
-"""How high a strip is, and where in its row it stands (pixels from the row's top)."""
+"""The strip's height and its baseline, in pixels from the top of the row."""
 _HEIGHTS = {OK: 9.0, NOT_ASKED: 4.0, UNKNOWN: 13.0, FAILED: _STRIP}
 _RULER, _RULER_HEIGHT = 50.0, 7.0
 _PLAIN, _WITH_OUTAGES = 56.0, 70.0
 _LATENCY_BASE, _LATENCY_HEIGHT = 24.0, 16.0
 _QUICKEST, _SLOWEST = 0.001, 10.0
-"""Seconds at the bottom and at the top of the latency's line: it is logarithmic."""
+"""The range of the logarithmic latency scale, in seconds."""
 _GAP_FROM = 4.0
-"""Pixels from which a question is wide enough for a gap behind it."""
+"""Cells at least this many pixels wide are separated by a gap."""
 _SMALL = 6.75
 
 
 def shortened(name: str) -> str:
-    """A name that fits, with a mark where it was cut."""
+    """Truncate a label with an ellipsis if it is too long."""
     return name if len(name) <= LABEL_FITS else f"{name[: LABEL_FITS - 1]}…"
 
 
 @dataclass(frozen=True)
 class Row:
-    """A row: where it is and what it is drawn by."""
+    """The position and SVG lines of a rendered row."""
 
     top: float
     height: float
@@ -55,18 +54,16 @@ def row(
     plot: tuple[float, float],
     origin: float,
 ) -> Row:
-    """The row of one series.
+    """Render the row of one series.
 
     Args:
-        series: what the judge says of it.
-        asked: its questions.
-        top: where it begins, in pixels.
-        x: where a moment is, of seconds since the record's begin.
-        plot: where time begins and ends, in pixels.
-        origin: when the report's clock stands at 0.
+        top: the row's upper edge, in pixels.
+        x: converts record time to pixels.
+        plot: the ends of the time axis, in pixels.
+        origin: the record time that the report shows as 0.
     """
-    drawn = _Row(series, asked, top, x, plot, origin)
-    return Row(top, _WITH_OUTAGES if series.outages else _PLAIN, tuple(drawn.lines()))
+    renderer = _Row(series, asked, top, x, plot, origin)
+    return Row(top, _WITH_OUTAGES if series.outages else _PLAIN, tuple(renderer.lines()))
 
 
 class _Row:
@@ -95,28 +92,28 @@ class _Row:
     def _label(self) -> Iterator[str]:
         series, y = self._series, self._top
         name = words.name(series)
-        shown, title = shortened(name), markup(f"{name}\n{series.kind}, every {series.every:g} s\n{series.where}")
-        yield f'<text class="label" x="{_MARGIN:g}" y="{y + 28:g}">{markup(shown)}<title>{title}</title></text>'
-        where = markup(shortened(series.where))
-        yield f'<text class="tick" x="{_MARGIN:g}" y="{y + 44:g}">{where}</text>'
+        label, title = shortened(name), markup(f"{name}\n{series.kind}, every {series.every:g} s\n{series.where}")
+        yield f'<text class="label" x="{_MARGIN:g}" y="{y + 28:g}">{markup(label)}<title>{title}</title></text>'
+        target = markup(shortened(series.where))
+        yield f'<text class="tick" x="{_MARGIN:g}" y="{y + 44:g}">{target}</text>'
         outage = words.longest(series)
         longest = "no outage" if outage is None else words.about(outage.seconds, outage.error)
         longest = longest if outage is None or outage.first_success is not None else f"≥ {outage.seconds:.1f} s"
-        look = "" if series.beyond is None else " good" if series.beyond <= 0 else " bad"
+        css_class = "" if series.beyond is None else " good" if series.beyond <= 0 else " bad"
         yield f'<text class="figure" x="{_FIGURES:g}" y="{y + 28:g}" text-anchor="end">{longest}</text>'
-        judged = words.by_how_much(series)
-        yield f'<text class="tick{look}" x="{_FIGURES:g}" y="{y + 44:g}" text-anchor="end">{judged}</text>'
+        margin = words.by_how_much(series)
+        yield f'<text class="tick{css_class}" x="{_FIGURES:g}" y="{y + 44:g}" text-anchor="end">{margin}</text>'
 
     def _strip(self) -> Iterator[str]:
         left, right = self._plot
         base = self._top + _BASE
-        said = f"{words.name(self._series)}: {words.failures(self._series)} failed"
-        yield f'<g class="strip"><title>{markup(said)}</title>'
+        tooltip = f"{words.name(self._series)}: {words.failures(self._series)} failed"
+        yield f'<g class="strip"><title>{markup(tooltip)}</title>'
         yield f'<rect class="ground" x="{left:g}" y="{base - _STRIP:g}" width="{right - left:g}" height="{_STRIP:g}"/>'
         wide = len(self._cells) > 0 and (right - left) / len(self._cells) >= _GAP_FROM
-        drawn = self._cells if wide else list(strips.runs(self._cells))
+        cells = self._cells if wide else list(strips.runs(self._cells))
         for outcome, height in _HEIGHTS.items():
-            path = "".join(self._block(each, height, 1.0 if wide else 0.0) for each in drawn if each.outcome == outcome)
+            path = "".join(self._block(cell, height, 1.0 if wide else 0.0) for cell in cells if cell.outcome == outcome)
             if path:
                 yield f'<path class="{outcome}" d="{path}"/>'
         yield "</g>"
@@ -127,25 +124,25 @@ class _Row:
         return f"M{left:.1f} {self._top + _BASE:g}v{-height:g}h{width:.1f}v{height:g}z"
 
     def _latency(self) -> Iterator[str]:
-        path, down = [], False
+        path, pen_down = [], False
         for cell in self._cells:
             if cell.latency is None:
-                down = down and cell.outcome == NOT_ASKED  # the line leads on to the next answer
+                pen_down = pen_down and cell.outcome == NOT_ASKED  # continue the line across skipped requests
                 continue
             share = math.log(max(cell.latency, _QUICKEST) / _QUICKEST) / math.log(_SLOWEST / _QUICKEST)
             y = self._top + _LATENCY_BASE - _LATENCY_HEIGHT * min(share, 1.0)
             middle = self._x((cell.began + cell.ended) / 2)
-            path.append(f"{'L' if down else 'M'}{middle:.1f} {y:.1f}")
-            down = True
+            path.append(f"{'L' if pen_down else 'M'}{middle:.1f} {y:.1f}")
+            pen_down = True
         if path:
             series = self._series
-            median, slow = (words.latency(series, each) for each in (series.latency_p50, series.latency_p99))
-            said = f"latency of successes: median {median}, 99th percentile {slow}"
-            yield f'<path class="latency" d="{"".join(path)}"><title>{said}</title></path>'
+            median, p99 = (words.latency(series, seconds) for seconds in (series.latency_p50, series.latency_p99))
+            tooltip = f"latency of successes: median {median}, 99th percentile {p99}"
+            yield f'<path class="latency" d="{"".join(path)}"><title>{tooltip}</title></path>'
 
     def _shade(self, outage: Outage) -> Iterator[str]:
         left, right = self._span(outage)
-        # Not to the row's edges: those of two rows are told apart.
+        # Leave a margin, so that outages in adjacent rows stay distinct.
         yield (
             f'<rect class="outage" x="{left:.1f}" y="{self._top + 3:g}" width="{right - left:.1f}" '
             f'height="{_WITH_OUTAGES - 6:g}" rx="3"><title>{markup(self._said(outage))}</title></rect>'
@@ -159,9 +156,9 @@ class _Row:
             ("first success", outage.first_success),
         )
         lines = [
-            f"{words.name(self._series)}: out for {words.length(outage)}",
-            ", ".join(f"{what} {words.moment(at, self._origin)}" for what, at in moments),
-            f"{outage.failed} of {outage.sent} failed; {outage.flapped} succeeded before it was over",
+            f"{words.name(self._series)}: down for {words.length(outage)}",
+            ", ".join(f"{label} {words.moment(at, self._origin)}" for label, at in moments),
+            f"{outage.failed} of {outage.sent} failed; {outage.flapped} succeeded during the outage",
             self._asked.reasons(outage.first_failure, end),
         ]
         return "\n".join(filter(None, lines))
@@ -171,15 +168,15 @@ class _Row:
         return left, max(self._x(outage.first_failure + outage.seconds), left + 1)
 
     def _ruler(self, outage: Outage) -> Iterator[str]:
-        """How much of the window an outage took, to the same scale, and what it took beyond."""
+        """Draw how much of the window an outage used, and by how much it exceeded it."""
         y = self._top + _RULER
         left, right = self._span(outage)
         window = self._series.window
         allowed = right if window is None else self._x(outage.first_failure + window)
-        for look, start, end in (("within", left, min(right, allowed)), ("beyond", allowed, right)):
+        for css_class, start, end in (("within", left, min(right, allowed)), ("beyond", allowed, right)):
             if end > start:
                 yield (
-                    f'<rect class="{look}" x="{start:.1f}" y="{y:g}" width="{end - start:.1f}" '
+                    f'<rect class="{css_class}" x="{start:.1f}" y="{y:g}" width="{end - start:.1f}" '
                     f'height="{_RULER_HEIGHT:g}"/>'
                 )
         if window is not None:
@@ -187,9 +184,9 @@ class _Row:
             yield f'<path class="window" d="M{left:.1f} {bottom + 0.5:g}H{allowed:.1f}M{allowed:.1f} {y - 3:g}v13"/>'
 
     def _lengths(self) -> Iterator[str]:
-        """How long the outages were, the longest first, where there is room beside their rulers."""
-        taken = [self._ruled(each) for each in self._series.outages]
-        for outage in sorted(self._series.outages, key=lambda each: -each.seconds):
+        """Label the outages with their durations where there is room, longest first."""
+        occupied = [self._ruled(outage) for outage in self._series.outages]
+        for outage in sorted(self._series.outages, key=lambda outage: -outage.seconds):
             text = words.of_window(self._series, outage)
             left, right = self._ruled(outage)
             width = _SMALL * len(text)
@@ -197,9 +194,9 @@ class _Row:
                 ("start", right + 7, (right + 1, right + 7 + width)),
                 ("end", left - 7, (left - 7 - width, left - 1)),
             ):
-                free = all(span[1] <= other[0] or other[1] <= span[0] for other in taken)
+                free = all(span[1] <= other[0] or other[1] <= span[0] for other in occupied)
                 if free and self._plot[0] <= span[0] and span[1] <= self._plot[1]:
-                    taken.append(span)
+                    occupied.append(span)
                     y = self._top + _RULER + _RULER_HEIGHT
                     yield f'<text class="said" x="{at:.1f}" y="{y:g}" text-anchor="{anchor}">{markup(text)}</text>'
                     break

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from drkit.drill.record import Entry
 
 MOST = 640
-"""Cells of a strip: more would be narrower than a pixel of a small screen."""
+"""More cells per strip would be narrower than a pixel on a small screen."""
 _BADNESS = {OK: 0, NOT_ASKED: 1, UNKNOWN: 2, FAILED: 3}
 _WORST = 3
 _REASONS = 4
@@ -23,13 +23,12 @@ _REASONS = 4
 
 @dataclass(frozen=True)
 class Cell:
-    """One question, or several that are drawn as one: the worst outcome of them wins.
+    """One or more requests drawn as a single cell, with their worst outcome.
 
     Attributes:
-        began: when the first of them was to leave, in seconds since the record's begin.
-        ended: likewise the one after the last of them.
-        outcome: of ``record.py``.
-        latency: seconds, the longest of those that succeeded; None where none did.
+        began: when the first request was due, in seconds since the start of the record.
+        ended: one interval after the last request was due.
+        latency: the highest latency of a successful request in seconds, or None.
     """
 
     began: float
@@ -40,50 +39,50 @@ class Cell:
 
 @dataclass
 class Questions:
-    """Those of one series, in the order in which they were to leave."""
+    """The requests of one series, sorted by due time."""
 
     asked: list[Asked | NotAsked] = field(default_factory=list)
 
     def cells(self, every: float) -> list[Cell]:
-        """The strip. ``every``: seconds from one question to the next."""
-        together = -(-len(self.asked) // MOST)
-        return [_cell(list(group), every) for _, group in groupby(self.asked, key=lambda each: each.number // together)]
+        """Group the requests, which are ``interval`` seconds apart, into cells."""
+        per_cell = -(-len(self.asked) // MOST)
+        return [_cell(list(group), every) for _, group in groupby(self.asked, key=lambda request: request.number // per_cell)]
 
     def reasons(self, began: float, ended: float) -> str:
-        """Why those failed, or were not asked, that were to leave between: ``60 × timeout, 11 × session busy``."""
-        found = Counter(
-            each.said or each.outcome for each in self.asked if each.outcome != OK and began <= each.due <= ended
+        """Summarize the errors in a time span: ``60 × timeout, 11 × session busy``."""
+        counts = Counter(
+            request.said or request.outcome for request in self.asked if request.outcome != OK and began <= request.due <= ended
         )
-        shown = [f"{count} × {said}" for said, count in found.most_common(_REASONS)]
-        return ", ".join(shown) + (", …" if len(found) > _REASONS else "")
+        parts = [f"{count} × {reason}" for reason, count in counts.most_common(_REASONS)]
+        return ", ".join(parts) + (", …" if len(counts) > _REASONS else "")
 
 
 def of(entries: Iterable[Entry]) -> dict[tuple[str, bool], Questions]:
-    """The questions of each probe, those over its long-lived connection apart."""
-    found: defaultdict[tuple[str, bool], Questions] = defaultdict(Questions)
-    for each in entries:
-        if isinstance(each, Asked | NotAsked):
-            found[each.probe, each.session].asked.append(each)
-    for questions in found.values():
-        questions.asked.sort(key=lambda each: each.due)
-    return dict(found)
+    """Group the requests by probe name and by whether they used the long-lived session."""
+    strips: defaultdict[tuple[str, bool], Questions] = defaultdict(Questions)
+    for entry in entries:
+        if isinstance(entry, Asked | NotAsked):
+            strips[entry.probe, entry.session].asked.append(entry)
+    for strip in strips.values():
+        strip.asked.sort(key=lambda entry: entry.due)
+    return dict(strips)
 
 
 def _cell(asked: Sequence[Asked | NotAsked], every: float) -> Cell:
-    latencies = [each.at - each.due for each in asked if each.outcome == OK]
-    worst = max((each.outcome for each in asked), key=lambda outcome: _BADNESS.get(outcome, _WORST))
+    latencies = [request.at - request.due for request in asked if request.outcome == OK]
+    worst = max((request.outcome for request in asked), key=lambda outcome: _BADNESS.get(outcome, _WORST))
     return Cell(asked[0].due, asked[-1].due + every, worst, max(latencies, default=None))
 
 
 def runs(cells: Iterable[Cell]) -> Iterator[Cell]:
-    """Cells of one outcome that touch, as one: what a strip without gaps is drawn from."""
-    held: Cell | None = None
+    """Merge adjacent cells that have the same outcome."""
+    current: Cell | None = None
     for cell in cells:
-        if held is not None and cell.outcome == held.outcome and cell.began - held.ended < cell.ended - cell.began:
-            held = Cell(held.began, cell.ended, held.outcome, None)
+        if current is not None and cell.outcome == current.outcome and cell.began - current.ended < cell.ended - cell.began:
+            current = Cell(current.began, cell.ended, current.outcome, None)
             continue
-        if held is not None:
-            yield held
-        held = cell
-    if held is not None:
-        yield held
+        if current is not None:
+            yield current
+        current = cell
+    if current is not None:
+        yield current

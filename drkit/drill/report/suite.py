@@ -1,4 +1,4 @@
-"""What several drills come to together: the worst of them is the total. Pure."""
+"""Terminal output for a drill's verdict and for the combined result of a suite. Pure."""
 
 from __future__ import annotations
 
@@ -15,12 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Unrun:
-    """A scenario of a suite that came to no verdict, as one whose preflight was refused: it proves nothing.
-
-    Attributes:
-        scenario: its name.
-        why: what was said.
-    """
+    """A scenario of a suite that produced no verdict, for example because its preflight failed."""
 
     scenario: str
     why: str
@@ -28,13 +23,7 @@ class Unrun:
 
 @dataclass(frozen=True)
 class Total:
-    """A suite.
-
-    Attributes:
-        name: as it was asked for.
-        verdicts: in the order of the drills.
-        unrun: the scenarios that came to none.
-    """
+    """The verdicts of a suite in run order, and the scenarios that were not run."""
 
     name: str
     verdicts: tuple[Verdict, ...]
@@ -42,39 +31,37 @@ class Total:
 
     @property
     def outcome(self) -> str:
-        """The worst; a suite without any drill is invalid."""
-        found = [each.outcome for each in self.verdicts] + [INVALID] * len(self.unrun)
-        return max(found, key=OUTCOMES.index, default=INVALID)
+        """The worst outcome. An empty suite is invalid."""
+        outcomes = [verdict.outcome for verdict in self.verdicts] + [INVALID] * len(self.unrun)
+        return max(outcomes, key=OUTCOMES.index, default=INVALID)
 
     @property
     def exit_code(self) -> int:
-        """What the command ends with."""
         return EXIT_CODES[self.outcome]
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return {
             "suite": self.name,
             "outcome": self.outcome,
             "exit_code": self.exit_code,
-            "verdicts": [each.as_json() for each in self.verdicts],
-            "unrun": [asdict(each) for each in self.unrun],
+            "verdicts": [verdict.as_json() for verdict in self.verdicts],
+            "unrun": [asdict(skipped) for skipped in self.unrun],
         }
 
 
 def text(total: Total) -> list[str]:
-    """The lines that a suite ends with: the total first."""
+    """Return the lines that summarize a suite, starting with the overall outcome."""
     rows = [
-        [printable(each.scenario), each.outcome, duration(each.ended), words.verdict(each).partition(": ")[2]]
-        for each in total.verdicts
+        [printable(verdict.scenario), verdict.outcome, duration(verdict.ended), words.verdict(verdict).partition(": ")[2]]
+        for verdict in total.verdicts
     ]
-    rows += [[printable(each.scenario), "not run", words.NOTHING, printable(each.why)] for each in total.unrun]
-    return [_headline(total), "", *columns(("SCENARIO", "VERDICT", "TOOK", "WHY"), rows)]
+    rows += [[printable(skipped.scenario), "not run", words.NOTHING, printable(skipped.why)] for skipped in total.unrun]
+    return [_headline(total), "", *columns(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
 
 
 def _headline(total: Total) -> str:
-    counts = [(outcome, sum(each.outcome == outcome for each in total.verdicts)) for outcome in reversed(OUTCOMES)]
-    said = [f"{count} {outcome}" for outcome, count in [*counts, ("not run", len(total.unrun))] if count]
+    counts = [(outcome, sum(verdict.outcome == outcome for verdict in total.verdicts)) for outcome in reversed(OUTCOMES)]
+    tallies = [f"{count} {outcome}" for outcome, count in [*counts, ("not run", len(total.unrun))] if count]
     drills = len(total.verdicts) + len(total.unrun)
-    shown = f"{drills} {'drill' if drills == 1 else 'drills'}"
-    return printable(f"{total.outcome}: suite {total.name}, {shown}{': ' if said else ''}{', '.join(said)}")
+    size = f"{drills} {'drill' if drills == 1 else 'drills'}"
+    return printable(f"{total.outcome}: suite {total.name}, {size}{': ' if tallies else ''}{', '.join(tallies)}")

@@ -13,22 +13,22 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Ledger, Series, Verdict
 
 _PROBES = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99", "PREDICTED")
-_FAULTS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "UNDONE")
+_FAULTS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
 
 
 def of_verdict(made: Verdict) -> list[str]:
-    """The lines that a drill ends with: the verdict first."""
-    lines = [words.verdict(made), *(f"  because {printable(each)}" for each in _more_reasons(made))]
+    """Return the lines that summarize a drill, starting with the verdict."""
+    lines = [words.verdict(made), *(f"  because {printable(reason)}" for reason in _more_reasons(made))]
     lines += [printable(f"drill {made.run} on {made.cluster}: {made.title}"), ""]
-    lines += columns(_PROBES, [_probe(each) for each in made.series])
-    for part in (_faults(made), _happened(made), _where(made), _ledgers(made.ledgers), _notes(made.notes)):
-        found = list(part)
-        lines += ["", *found] if found else []
+    lines += columns(_PROBES, [_probe(series) for series in made.series])
+    for section in (_faults(made), _happened(made), _where(made), _ledgers(made.ledgers), _notes(made.notes)):
+        section_lines = list(section)
+        lines += ["", *section_lines] if section_lines else []
     return lines
 
 
 def _more_reasons(made: Verdict) -> Sequence[str]:
-    """The reasons, where the first line does not say them all."""
+    """Return the reasons, unless the headline already covers them."""
     return made.reasons if len(made.reasons) > 1 else ()
 
 
@@ -50,19 +50,19 @@ def _faults(made: Verdict) -> Iterator[str]:
         return
     origin = words.zero(made.faults)
     rows = [
-        [printable(each.fault), printable(each.target)]
-        + [words.moment(at, origin) for at in (each.sent, each.acknowledged, each.observed, each.undone)]
-        for each in made.faults
+        [printable(fault.fault), printable(fault.target)]
+        + [words.moment(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.undone)]
+        for fault in made.faults
     ]
     yield from columns(_FAULTS, rows)
-    yield from (f"{printable(each.fault)}: {printable(each.said)}" for each in made.faults if each.said)
+    yield from (f"{printable(fault.fault)}: {printable(fault.said)}" for fault in made.faults if fault.said)
 
 
 def _happened(made: Verdict) -> Iterator[str]:
-    yield from (printable(words.happened(each)) for each in made.happened)
-    for demand in demands.of(made):
-        if demand.seconds is None and not demand.met:
-            yield printable(f"not met: {demand.name}: {demand.said}")
+    yield from (printable(words.happened(recovery)) for recovery in made.happened)
+    for requirement in demands.of(made):
+        if requirement.seconds is None and not requirement.met:
+            yield printable(f"not met: {requirement.name}: {requirement.said}")
 
 
 def _where(made: Verdict) -> Iterator[str]:
@@ -71,22 +71,22 @@ def _where(made: Verdict) -> Iterator[str]:
         list(
             map(
                 printable,
-                (words.name(each), part.name, words.moment(part.began, origin), f"{part.seconds:.1f} s", part.why),
+                (words.name(series), part.name, words.moment(part.began, origin), f"{part.seconds:.1f} s", part.why),
             )
         )
-        for each in made.series
-        if (outage := words.longest(each)) is not None
+        for series in made.series
+        if (outage := words.longest(series)) is not None
         for part in outage.parts
     ]
     if rows:
-        yield "where the seconds of the longest outages went:"
-        yield from columns(("PROBE", "PART", "BEGAN", "TOOK", "SHOWN BY"), rows)
+        yield "breakdown of the longest outages:"
+        yield from columns(("PROBE", "PART", "BEGAN", "TOOK", "EVIDENCE"), rows)
 
 
 def _ledgers(ledgers: Sequence[Ledger]) -> Iterator[str]:
-    for each in ledgers:
-        yield f"writes of {printable(each.probe)}: {printable('; '.join(words.ledger(each)))}"
+    for ledger in ledgers:
+        yield f"writes of {printable(ledger.probe)}: {printable('; '.join(words.ledger(ledger)))}"
 
 
 def _notes(notes: Sequence[str]) -> Iterator[str]:
-    yield from (f"note: {printable(each)}" for each in notes)
+    yield from (f"note: {printable(note)}" for note in notes)

@@ -1,4 +1,4 @@
-"""One scenario over time: how long each probe was out in each run, and in the last few by median and worst. Pure."""
+"""The outages of one scenario across its runs, as text and as an HTML page. Pure."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Series, Verdict
 
 LAST = 5
-"""Runs that median and worst are of."""
+"""How many recent valid runs the median and the worst value cover."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """One drill: its id, when it began (RFC 3339, UTC), and what it came to."""
+    """A drill's id, start time (RFC 3339, UTC) and outcome."""
 
     run: str
     started: str
@@ -30,15 +30,14 @@ class Run:
 
 @dataclass(frozen=True)
 class Point:
-    """What one run says of one probe.
+    """The result of one probe in one run.
 
     Attributes:
-        place: the run's, among all of the trend.
-        seconds: of its longest outage, 0 where there was none; ``error`` to either side.
-        window: what it was allowed.
-        over: whether the outage came to its end.
-        kept: whether the window was.
-        counts: whether the run was valid: others prove nothing.
+        place: the run's index in the trend.
+        seconds: the longest outage (± ``error``), or 0 if there was none.
+        over: whether the outage ended.
+        kept: whether the outage stayed within the window.
+        counts: whether the run was valid.
     """
 
     place: int
@@ -52,12 +51,12 @@ class Point:
 
 @dataclass(frozen=True)
 class Line:
-    """One probe over time.
+    """The results of one probe over time.
 
     Attributes:
-        median: seconds, of its last valid runs; None where there was none; likewise ``worst``.
-        of: how many runs these two are of.
-        at_least: whether an outage of one of them had not ended: it was longer than what is known.
+        median: seconds, over the recent valid runs, like ``worst``. None if there are no such runs.
+        of: how many runs ``median`` and ``worst`` cover.
+        at_least: whether the values are lower bounds, because an outage did not end.
     """
 
     probe: str
@@ -68,17 +67,16 @@ class Line:
     at_least: bool = False
 
     def figure(self, seconds: float | None) -> str:
-        """One of the two, for people."""
         return words.NOTHING if seconds is None else f"{'≥ ' if self.at_least else ''}{seconds:.1f} s"
 
 
 @dataclass(frozen=True)
 class Trend:
-    """A scenario's runs on one cluster, the oldest first, and what each probe with a window was out for in them.
+    """A scenario's runs on one cluster, oldest first, with a line for each probe that has a window.
 
     Attributes:
-        stand_ins: parts that were not the real ones in any of these runs.
-        elsewhere: other clusters with runs of the scenario, which are left out.
+        stand_ins: components that were simulated in any of the runs.
+        elsewhere: other clusters whose runs of the scenario are excluded.
     """
 
     scenario: str
@@ -89,87 +87,86 @@ class Trend:
     elsewhere: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return asdict(self)
 
 
 def of(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
-    """The trend of a scenario on the cluster of its newest run; verdicts of other scenarios are left out.
+    """Return a scenario's trend on the cluster of its newest run.
 
-    Two clusters are no trend: a lab and the cluster that it stands for have windows of their own.
+    Other clusters are excluded, because a lab and the real cluster have different outage times.
     """
-    every = sorted((each for each in verdicts if each.scenario == scenario), key=lambda each: (each.started, each.run))
-    cluster = every[-1].cluster if every else ""
-    made = [each for each in every if each.cluster == cluster]
-    judged = [(place, each) for place, one in enumerate(made) for each in one.series if each.window is not None]
-    names = dict.fromkeys(words.name(each) for _, each in judged)
+    all_runs = sorted((verdict for verdict in verdicts if verdict.scenario == scenario), key=lambda verdict: (verdict.started, verdict.run))
+    cluster = all_runs[-1].cluster if all_runs else ""
+    runs = [verdict for verdict in all_runs if verdict.cluster == cluster]
+    judged = [(index, series) for index, verdict in enumerate(runs) for series in verdict.series if series.window is not None]
+    names = dict.fromkeys(words.name(series) for _, series in judged)
     lines = []
     for name in names:
-        points = [_point(place, each, counts=made[place].proves) for place, each in judged if words.name(each) == name]
+        points = [_point(index, series, counts=runs[index].proves) for index, series in judged if words.name(series) == name]
         lines.append(_line(name, points))
     return Trend(
         scenario,
-        tuple(Run(each.run, each.started, each.outcome) for each in made),
+        tuple(Run(verdict.run, verdict.started, verdict.outcome) for verdict in runs),
         tuple(lines),
         cluster,
-        tuple(sorted({name for each in made for name in each.stand_ins})),
-        tuple(sorted({each.cluster for each in every} - {cluster})),
+        tuple(sorted({name for verdict in runs for name in verdict.stand_ins})),
+        tuple(sorted({verdict.cluster for verdict in all_runs} - {cluster})),
     )
 
 
 def _point(place: int, series: Series, *, counts: bool) -> Point:
     outage = words.longest(series)
-    over = outage is None or outage.first_success is not None
-    error, kept = (outage.error if outage else 0.0), (series.beyond or 0.0) <= 0
-    return Point(place, series.longest, error, series.window, over, kept, counts)
+    ended = outage is None or outage.first_success is not None
+    error, within_window = (outage.error if outage else 0.0), (series.beyond or 0.0) <= 0
+    return Point(place, series.longest, error, series.window, ended, within_window, counts)
 
 
 def _line(name: str, points: Sequence[Point]) -> Line:
-    last = [each for each in points if each.counts][-LAST:]
-    seconds = [each.seconds for each in last]
-    middle, most = (median(seconds), max(seconds)) if seconds else (None, None)
-    return Line(name, tuple(points), middle, most, len(last), at_least=not all(each.over for each in last))
+    recent = [point for point in points if point.counts][-LAST:]
+    seconds = [point.seconds for point in recent]
+    middle, worst = (median(seconds), max(seconds)) if seconds else (None, None)
+    return Line(name, tuple(points), middle, worst, len(recent), at_least=not all(point.over for point in recent))
 
 
 def text(trend: Trend) -> list[str]:
-    """The lines of ``drill report --trend``: a row for each run, the newest last, then what the last few come to."""
-    headings = ["RUN", "VERDICT", *(printable(each.probe.upper()) for each in trend.lines)]
+    """Return the lines of ``drill report --trend``: a row per run, newest last, then the statistics."""
+    headings = ["RUN", "VERDICT", *(printable(line.probe.upper()) for line in trend.lines)]
     rows = [
-        [printable(run.run), run.outcome, *(_cell(line, place) for line in trend.lines)]
-        for place, run in enumerate(trend.runs)
+        [printable(run.run), run.outcome, *(_cell(line, index) for line in trend.lines)]
+        for index, run in enumerate(trend.runs)
     ]
     rows += [
-        ["median", "", *(each.figure(each.median) for each in trend.lines)],
-        ["worst", "", *(each.figure(each.worst) for each in trend.lines)],
-        ["window", "", *(words.window(each.points[-1].window) for each in trend.lines)],
+        ["median", "", *(line.figure(line.median) for line in trend.lines)],
+        ["worst", "", *(line.figure(line.worst) for line in trend.lines)],
+        ["window", "", *(words.window(line.points[-1].window) for line in trend.lines)],
     ]
-    first = f"{trend.scenario} on {trend.cluster}: {headline(trend)}"
-    return [printable(first), *map(printable, remarks(trend)), "", *columns(headings, rows)]
+    title = f"{trend.scenario} on {trend.cluster}: {headline(trend)}"
+    return [printable(title), *map(printable, remarks(trend)), "", *columns(headings, rows)]
 
 
 def remarks(trend: Trend) -> list[str]:
-    """What has to be known of the figures."""
-    left_out = f"left out: runs on {', '.join(trend.elsewhere)}" if trend.elsewhere else ""
-    return [each for each in (of_stand_ins(trend.stand_ins), left_out) if each]
+    """Return the caveats that apply to a trend."""
+    excluded = f"excluded: runs on {', '.join(trend.elsewhere)}" if trend.elsewhere else ""
+    return [note for note in (of_stand_ins(trend.stand_ins), excluded) if note]
 
 
 def _cell(line: Line, place: int) -> str:
-    point = next((each for each in line.points if each.place == place), None)
+    point = next((point for point in line.points if point.place == place), None)
     if point is None:
         return words.NOTHING
     return length(point) + ("" if point.kept else " exceeded")
 
 
 def length(point: Point) -> str:
-    """How long a probe was out in one run."""
+    """Format the outage duration of one point."""
     if not point.seconds:
         return "no outage"
     return words.about(point.seconds, point.error) if point.over else f"≥ {point.seconds:.1f} s"
 
 
 def headline(trend: Trend) -> str:
-    """How many runs, and what they came to; median and worst are of the last valid ones."""
-    counts = {outcome: sum(each.outcome == outcome for each in trend.runs) for outcome in OUTCOMES}
-    said = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
+    """Return a one-line summary of the runs and their outcomes."""
+    counts = {outcome: sum(run.outcome == outcome for run in trend.runs) for outcome in OUTCOMES}
+    tallies = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
     runs = f"{len(trend.runs)} {'run' if len(trend.runs) == 1 else 'runs'}"
-    return f"{runs}: {said}; median and worst are of the last {LAST} valid ones"
+    return f"{runs}: {tallies}; median and worst cover the last {LAST} valid runs"

@@ -1,1 +1,1 @@
-"""What a drill must not do to a cluster, and to which one: its blast radius."""
+"""Safety checks that limit the blast radius of a drill."""

@@ -15,45 +15,43 @@ if TYPE_CHECKING:
 
 
 def relied_on(catalogue: Catalogue, limit: float | None, wanted: Collection[str] = ()) -> Backup:
-    """The oldest of the sources' newest verified backups: a drill may cost any of them.
+    """Return the oldest among the newest verified backups of each source, since a drill risks them all.
 
-    What is backed up now is what the newest point with a source of the same kind has, or failed to have: databases and
-    the cluster itself have points of their own.
+    Databases and the cluster have separate recovery points. The current sources of a kind are therefore those that the
+    newest point of that kind stored or failed to store.
 
     Args:
-        catalogue: what the vaults hold.
-        limit: as ``Backup``.
-        wanted: sources, and servers of databases, that are to be backed up: of what is in no point no point tells.
+        configured_sources: the sources and database servers to back up, to detect those that never were.
     """
-    found_in = {source.name: source.kind for point in catalogue.points for source in point.summary.sources}
-    kinds = set(found_in.values())
-    missing = next((each for each in sorted(wanted) if not any(_is_of(name, each) for name in found_in)), "")
+    kind_by_source = {source.name: source.kind for point in catalogue.points for source in point.summary.sources}
+    kinds = set(kind_by_source.values())
+    missing = next((configured for configured in sorted(wanted) if not any(_is_of(name, configured) for name in kind_by_source)), "")
     if missing or not kinds:
-        said = f"{missing} is in no recovery point" if kinds else "there is no recovery point"
-        why = f": {catalogue.problems[0].message}" if catalogue.problems else ""
-        return Backup(said=said + why, limit=limit)
-    found = []
+        reason = f"{missing} is not in any recovery point" if kinds else "there is no recovery point"
+        cause = f": {catalogue.problems[0].message}" if catalogue.problems else ""
+        return Backup(said=reason + cause, limit=limit)
+    times = []
     for name in sorted({name for kind in kinds for name in _newest_of(catalogue.points, kind)}):
-        proven = [each for each in catalogue.points if name in each.proofs()]
-        newest = next((each for each in proven if _can_be_had(each, name)), None)
+        verified = [point for point in catalogue.points if name in point.proofs()]
+        newest = next((point for point in verified if _can_be_had(point, name)), None)
         if newest is None:
-            said = "is in no vault that answers" if proven else "is in no verified one (drkit verify)"
-            return Backup(said=f"{name} {said}", limit=limit)
-        found.append(newest.created)
-    return Backup(min(found), limit=limit)
+            reason = "is not in a reachable vault" if verified else "has no verified recovery point (drkit verify)"
+            return Backup(said=f"{name} {reason}", limit=limit)
+        times.append(newest.created)
+    return Backup(min(times), limit=limit)
 
 
 def _is_of(name: str, configured: str) -> bool:
-    """Whether a source is this one, or of this server."""
+    """Return whether a source is the configured one or a database of the configured server."""
     return name == configured or ("/" in configured and changes.below(name, configured))
 
 
 def _can_be_had(point: Point, name: str) -> bool:
-    return any(each.name == name and each.vault not in point.silent for each in point.whole_sources)
+    return any(source.name == name and source.vault not in point.silent for source in point.whole_sources)
 
 
 def _newest_of(points: Iterable[Point], kind: str) -> set[str]:
-    """The sources of this kind in the newest point that has one."""
+    """Return the sources of a kind in the newest point that has any."""
     for point in points:
         names = {source.name for source in point.summary.sources if source.kind == kind}
         if names:

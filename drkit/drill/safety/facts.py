@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Member:
-    """A server's member of the cluster's etcd, and whether it is well."""
+    """The health of one etcd member."""
 
     name: str
     well: bool
@@ -25,7 +25,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Budget:
-    """A PodDisruptionBudget: how many of its pods may be taken away now, and how many it has on each node."""
+    """A PodDisruptionBudget: the disruptions it currently allows, and its pod count per node."""
 
     name: str
     allowed: int
@@ -34,12 +34,12 @@ class Budget:
 
 @dataclass(frozen=True)
 class Backup:
-    """The newest verified recovery point; of several that a restore would need together, the oldest.
+    """The newest verified recovery point, or the oldest of several that a restore needs together.
 
     Attributes:
-        created: when it was made; None where there is none.
-        said: why there is none, or nobody knows, such as a vault that does not answer.
-        limit: how old it may be, in seconds; None where any age will do.
+        created: None if there is no such point.
+        error: why none was found, such as an unreachable vault.
+        limit: the maximum age in seconds; None for no limit.
     """
 
     created: datetime | None = None
@@ -49,27 +49,22 @@ class Backup:
 
 @dataclass(frozen=True)
 class Facts:
-    """All of it.
+    """The input of the safety checks.
 
     Attributes:
-        now: the time.
-        lab: whether the cluster is a lab, which takes every scenario.
-        allowed: the scenarios that another one takes.
-        prepared: what each fault said of itself, in the order of the drill's injections.
-        problems: what is not whole now.
-        members: etcd's; none where the cluster has none, and with one there is no quorum that could be lost.
-        held: who works on the cluster already.
-        restores: those that are at work from this machine, or have not ended in the cluster, described.
-        hours: when drills may begin; None for always.
-        watchdog: the host that undoes what befell another; empty where there is none.
-        backup: see there.
-        budgets: those of all namespaces.
-        nodes: the machines that probes may go through.
-        here: the node that drkit itself runs on; empty where it runs on none.
-        silent: what does not answer its probes on their way through these, described.
-        strangers: machines of the provider that may be another cluster's, though they are called as those that are hit.
-        asynchronous: PostgreSQL's clusters that acknowledge a commit before a replica has it, by name, and the node
-            that each one's primary is on.
+        lab: whether the cluster is a lab, where every scenario is allowed.
+        allowed: the scenarios that are allowed otherwise.
+        assessments: in the order of the drill's injections.
+        members: the etcd members; empty without embedded etcd.
+        lease_holder: another process that holds the cluster's lease.
+        hours: when drills may start; None for any time.
+        watchdog: the watchdog's host, if any.
+        nodes: the nodes that probes can tunnel through.
+        restores: descriptions of running or unfinished restores.
+        unreachable: descriptions of the services that probes cannot reach.
+        local_node: the node that drkit runs on, if any.
+        mismatched_servers: provider servers that have a target's name but may belong to another cluster.
+        asynchronous: the primary's node for each PostgreSQL cluster with asynchronous replication.
     """
 
     now: datetime

@@ -1,7 +1,8 @@
-"""Why a drill is refused, each reason under a name that ``--force`` knows. Pure.
+"""The safety rules that refuse a drill, as pure functions. Each refusal has a name for ``--force``.
 
-What no force overrides: a scenario that a real cluster does not take (the configuration decides that, where it can be
-read again afterwards), a fault that cannot be done, and another drkit that works on the cluster.
+Four refusals cannot be overridden: the scenario is not allowed on this cluster, a fault is impossible, another drkit
+process is working on the cluster, or the probes have no route. Allowing a scenario takes a configuration change, so
+that the decision stays on record.
 """
 
 from __future__ import annotations
@@ -28,26 +29,24 @@ PROBE_WAY, BUDGET, ASYNCHRONOUS = "probe-way", "disruption-budget", "asynchronou
 FORCEABLE = (RESTORING, UNHEALTHY, QUORUM, SEVERAL_NODES, BACKUP_AGE, HOURS, NO_WATCHDOG, STRANGER)
 FINAL = (NOT_ALLOWED, IMPOSSIBLE, BUSY, PROBE_WAY)
 ALL = "all"
-"""In place of a refusal's name: every one that may be forced."""
+"""Stands for all of ``FORCEABLE``."""
 DRAIN, DELETE_POD = "drain", "delete-pod"
 _SPARES_ETCD = frozenset({DELETE_POD, DRAIN, "cordon", "detach", "block-client", "isolate-from-api"})
-"""Faults that leave a server's member of etcd with its peers."""
 INSIDE = frozenset({SQL_READ, SQL_WRITE, DNS})
-"""Probes of what the outside does not reach."""
+"""The probe kinds whose endpoints are internal to the cluster."""
 _BOOT_SECONDS = 60.0
-"""A machine that has its power again boots, and its member of etcd joins; until then it is as good as hit."""
+"""A server counts as affected for this long after power-on, until its etcd member has rejoined."""
 _MANY = 5
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """A reason.
+    """A reason not to run a drill.
 
     Attributes:
-        name: one of the words above.
-        sentence: with the values that matter.
-        may_be_forced: whether ``--force`` overrides it.
-        warns: whether it is only told.
+        name: as accepted by ``--force``.
+        sentence: the message for the user.
+        warns: whether this is only a warning.
     """
 
     name: str
@@ -57,11 +56,11 @@ class Refusal:
 
 
 def refusals(drill: Drill, facts: Facts) -> tuple[Refusal, ...]:
-    """All reasons against a drill now, the final ones first; warnings last."""
-    found = [
+    """Return all reasons to refuse a drill, with warnings last."""
+    reasons = [
         *_allowed(drill, facts),
         *_possible(drill, facts),
-        *(Refusal(STRANGER, f"it may be another cluster's: {each}") for each in facts.strangers),
+        *(Refusal(STRANGER, f"the server may belong to another cluster: {server}") for server in facts.strangers),
         *_alone(facts),
         *_healthy(facts),
         *_quorum(drill, facts),
@@ -73,98 +72,94 @@ def refusals(drill: Drill, facts: Facts) -> tuple[Refusal, ...]:
         *_budgets(drill, facts),
         *_asynchronous(drill, facts),
     ]
-    return tuple(found)
+    return tuple(reasons)
 
 
 def standing(found: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
-    """Those that still refuse it where these names are forced."""
-    return tuple(each for each in found if not each.warns and not (each.may_be_forced and each.name in forced))
+    """Return the refusals that still block the drill after ``--force``."""
+    return tuple(refusal for refusal in found if not refusal.warns and not (refusal.may_be_forced and refusal.name in forced))
 
 
 def overridden(found: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
-    """Those that would refuse it, were they not forced: what ``--force`` names."""
-    return tuple(each for each in found if not each.warns and each.may_be_forced and each.name in forced)
+    """Return the refusals that ``--force`` overrides."""
+    return tuple(refusal for refusal in found if not refusal.warns and refusal.may_be_forced and refusal.name in forced)
 
 
 def check_names(forced: Iterable[str]) -> None:
-    """See that these can be forced; ``ALL`` can.
-
-    Raises:
-        UsageError: one of them cannot.
-    """
+    """Raise ``UsageError`` unless every name is a valid argument of ``--force``."""
     for name in set(forced) - {ALL}:
         if name == NOT_ALLOWED:
             raise UsageError(f"--force {name}: only the configuration allows it", "add the scenario to drills.allow")
         if name not in FORCEABLE:
-            what = "cannot be forced" if name in FINAL else "is no reason"
-            raise UsageError(f"--force {name}: {name} {what}", f"expected {ALL} or one of {', '.join(FORCEABLE)}")
+            problem = "cannot be forced" if name in FINAL else "is not a known check"
+            raise UsageError(f"--force {name}: {name} {problem}", f"expected {ALL} or one of {', '.join(FORCEABLE)}")
 
 
 def _allowed(drill: Drill, facts: Facts) -> Iterator[Refusal]:
     if facts.lab:
         return
     if drill.lab_only:
-        said = f"this is no lab, and {drill.scenario} is for labs alone (lab_only in its file)"
-        yield Refusal(NOT_ALLOWED, said, may_be_forced=False)
+        message = f"this cluster is not a lab, and {drill.scenario} is for labs only (lab_only in its file)"
+        yield Refusal(NOT_ALLOWED, message, may_be_forced=False)
     elif drill.scenario not in facts.allowed:
         yield Refusal(
             NOT_ALLOWED,
-            f"this is no lab, and {drill.scenario} is not in drills.allow of drkit.yaml",
+            f"this cluster is not a lab, and {drill.scenario} is not in drills.allow of drkit.yaml",
             may_be_forced=False,
         )
 
 
 def _possible(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    for injection, prepared in _faults(drill, facts):
-        if prepared.impossible:
-            said = f"{injection.fault} of {injection.target}: {prepared.impossible}"
-            yield Refusal(IMPOSSIBLE, said, may_be_forced=False)
-        elif facts.here in prepared.hits and (prepared.dies or prepared.disturbs_hosts):
-            # It would measure its own loss; and a watchdog that is this machine would be lost as well.
-            said = f"{injection.fault} of {injection.target}: drkit itself runs there"
-            yield Refusal(IMPOSSIBLE, said, may_be_forced=False)
+    for injection, assessment in _faults(drill, facts):
+        if assessment.impossible:
+            message = f"{injection.fault} of {injection.target}: {assessment.impossible}"
+            yield Refusal(IMPOSSIBLE, message, may_be_forced=False)
+        elif facts.here in assessment.hits and (assessment.dies or assessment.disturbs_hosts):
+            # drkit would measure its own outage, and a local watchdog would go down too.
+            message = f"{injection.fault} of {injection.target}: drkit itself runs there"
+            yield Refusal(IMPOSSIBLE, message, may_be_forced=False)
 
 
 def _alone(facts: Facts) -> Iterator[Refusal]:
     if facts.held is not None:
-        # A look at the Lease cannot tell who died; a run watches it for as long as it lasts.
-        said = f"another drkit works on this cluster: {facts.held}; if it died, a run finds that out and goes on"
-        yield Refusal(BUSY, said, may_be_forced=False)
-    for each in facts.restores:
-        # Where it leads is not always known to be another cluster: who knows that it is, says --force.
-        yield Refusal(RESTORING, f"a restore is at work: {each}")
+        # A single read cannot detect a dead holder. A real run waits for the lease to expire.
+        message = f"another drkit process is working on this cluster: {facts.held}; a run takes over if it has died"
+        yield Refusal(BUSY, message, may_be_forced=False)
+    for restore in facts.restores:
+        # The restore may target another cluster. A user who knows that can pass --force.
+        yield Refusal(RESTORING, f"a restore is in progress: {restore}")
 
 
 def _healthy(facts: Facts) -> Iterator[Refusal]:
     if facts.problems:
-        shown = first_lines([str(each) for each in facts.problems], _MANY)
-        yield Refusal(UNHEALTHY, f"the cluster is not whole: {'; '.join(shown)}")
+        lines = first_lines([str(problem) for problem in facts.problems], _MANY)
+        yield Refusal(UNHEALTHY, f"the cluster is not healthy: {'; '.join(lines)}")
 
 
 def _quorum(drill: Drill, facts: Facts) -> Iterator[Refusal]:
     members = facts.members
-    if len(members) < 2:  # noqa: PLR2004 - one has no majority to lose; what it holds stays on its disk
+    if len(members) < 2:  # noqa: PLR2004 - a single member has no quorum to lose
         return
     needed = len(members) // 2 + 1
-    for together in _together(drill, facts):
-        hit = {node for injection, each in together if injection.fault not in _SPARES_ETCD for node in each.hits}
-        left = [each.name for each in members if each.well and each.name not in hit]
-        lost = sorted(hit & {each.name for each in members})
-        if lost and len(left) < needed:
+    for concurrent in _together(drill, facts):
+        affected = {node for injection, assessment in concurrent if injection.fault not in _SPARES_ETCD for node in assessment.hits}
+        remaining = [member.name for member in members if member.well and member.name not in affected]
+        lost = sorted(affected & {member.name for member in members})
+        if lost and len(remaining) < needed:
             yield Refusal(
                 QUORUM,
-                f"etcd would lose its quorum: without {', '.join(lost)} there are {len(left)} healthy members left of"
-                f" {len(members)}, and {needed} are needed",
+                f"etcd would lose its quorum: without {', '.join(lost)} there are {len(remaining)}"
+                f" healthy members left of {len(members)}, and {needed} are needed",
             )
             return
 
 
 def _one_node(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    """Pods that are deleted take no node with them, wherever they are."""
-    for together in _together(drill, facts):
-        hit = sorted({node for injection, each in together if injection.fault != DELETE_POD for node in each.hits})
-        if len(hit) > 1:
-            yield Refusal(SEVERAL_NODES, f"several nodes would be hit at the same time: {', '.join(hit)}")
+    """Refuse concurrent faults on several nodes. Pod deletions do not count."""
+    for concurrent in _together(drill, facts):
+        affected = sorted({node for injection, assessment in concurrent if injection.fault != DELETE_POD for node in assessment.hits})
+        if len(affected) > 1:
+            yield Refusal(SEVERAL_NODES, f"several nodes would be hit at the same time: {', '.join(affected)}")
             return
 
 
@@ -173,7 +168,7 @@ def _backed_up(facts: Facts) -> Iterator[Refusal]:
     if backup.limit is None:
         return
     if backup.said or backup.created is None:
-        yield Refusal(BACKUP_AGE, f"nothing verified to bring back: {backup.said or 'there is no recovery point'}")
+        yield Refusal(BACKUP_AGE, f"no verified backup: {backup.said or 'there is no recovery point'}")
     elif (age := (facts.now - backup.created).total_seconds()) > backup.limit:
         yield Refusal(
             BACKUP_AGE,
@@ -188,49 +183,49 @@ def _in_hours(facts: Facts) -> Iterator[Refusal]:
 
 
 def _watched(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    for injection, prepared in _faults(drill, facts):
-        if not (prepared.watched or prepared.dies):
+    for injection, assessment in _faults(drill, facts):
+        if not (assessment.watched or assessment.dies):
             continue
-        what = f"{injection.fault} of {injection.target}"
+        label = f"{injection.fault} of {injection.target}"
         if not facts.watchdog:
             yield Refusal(
-                NO_WATCHDOG, f"{what}: nobody would undo it if drkit were ended: drills.watchdog names no host"
+                NO_WATCHDOG, f"{label}: no watchdog would revert it if drkit were killed: drills.watchdog is not set"
             )
             return
 
 
 def _probed(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    """Probes of what the outside does not reach go through a node that no fault cuts off."""
-    through = [each.name for each in drill.probes if each.kind in INSIDE and each.options.get("via") != HIT]
-    cut = {node for each in facts.prepared if each.disturbs_hosts or each.dies for node in each.hits}
-    if through and cut and cut >= set(facts.nodes):
-        said = f"every node would be cut off: none is left to ask {', '.join(through)} through"
-        yield Refusal(PROBE_WAY, said, may_be_forced=False)
-    yield from (Refusal(PROBE_WAY, each, may_be_forced=False) for each in facts.silent)
+    """Require a working tunnel through an unaffected node for internal probes."""
+    tunneled = [probe.name for probe in drill.probes if probe.kind in INSIDE and probe.options.get("via") != HIT]
+    disrupted = {node for assessment in facts.prepared if assessment.disturbs_hosts or assessment.dies for node in assessment.hits}
+    if tunneled and disrupted and disrupted >= set(facts.nodes):
+        message = f"every node would be disrupted: none is left to tunnel {', '.join(tunneled)} through"
+        yield Refusal(PROBE_WAY, message, may_be_forced=False)
+    yield from (Refusal(PROBE_WAY, problem, may_be_forced=False) for problem in facts.silent)
 
 
 def _budgets(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    for injection, prepared in _faults(drill, facts):
+    for injection, assessment in _faults(drill, facts):
         if injection.fault != DRAIN:
             continue
         for budget in facts.budgets:
-            here = sum(budget.pods.get(node, 0) for node in prepared.hits)
-            if here > budget.allowed:
+            on_node = sum(budget.pods.get(node, 0) for node in assessment.hits)
+            if on_node > budget.allowed:
                 yield Refusal(
                     BUDGET,
-                    f"drain of {injection.target}: the budget {budget.name} lets {budget.allowed} of its pods go now,"
-                    f" and {here} are there: the others wait until it lets them go, or stay",
+                    f"drain of {injection.target}: the budget {budget.name} allows {budget.allowed} disruptions"
+                    f" and covers {on_node} pods on the node: evictions will be delayed or blocked",
                     warns=True,
                 )
 
 
 def _asynchronous(drill: Drill, facts: Facts) -> Iterator[Refusal]:
-    """A verdict of lost data is no surprise where nothing kept it."""
+    """Warn that a failover with asynchronous replication is expected to lose writes."""
     if PROMOTED not in drill.expect or NOTHING_LOST not in drill.hold:
         return
-    hit = {node for each in facts.prepared for node in each.hits}
+    affected = {node for assessment in facts.prepared for node in assessment.hits}
     for name, primary in facts.asynchronous.items():
-        if primary in hit:
+        if primary in affected:
             yield Refusal(
                 ASYNCHRONOUS,
                 f"{name} acknowledges commits before a replica has them: the last ones may be lost with its primary,"
@@ -244,7 +239,7 @@ def _faults(drill: Drill, facts: Facts) -> list[tuple[Injection, Prepared]]:
 
 
 def _together(drill: Drill, facts: Facts) -> list[list[tuple[Injection, Prepared]]]:
-    """For the moment at which each fault comes: the faults that are there then, or whose machine is not back yet."""
+    """Return, for the start of each fault, all faults that are active or whose server is still booting."""
     faults = _faults(drill, facts)
     begins: list[float] = []
     for injection, _ in faults:

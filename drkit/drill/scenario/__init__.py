@@ -1,1 +1,1 @@
-"""Scenarios: the files in which drills are written down."""
+"""Scenario files: the YAML format that describes a drill."""

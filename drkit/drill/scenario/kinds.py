@@ -1,11 +1,11 @@
-"""The kinds of faults: what each does, whom it hits, what a scenario can set, and what is found out for it. Pure.
+"""The fault kinds that a scenario can use, with their options.
 
-An ``Injection`` carries in its ``options`` all fields of its kind's option model (times in seconds, sizes in bytes),
-and beside them what ``drkit.drill.choose`` found in the cluster, under the names in ``Kind.found``:
+``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
+``drkit.drill.choose`` adds the keys listed in ``FaultKind.discovered``:
 
-``peers``: the other nodes' addresses and ranges of pods, as a list: ``["10.0.0.3", "10.42.1.0/24"]``.
-``servers``: where the API is served, as a list: ``["10.0.0.2:6443"]``.
-``each_server``: likewise, a list for each server, whose addresses may be several.
+- ``peers``: the addresses and pod ranges of the other nodes: ``["10.0.0.3", "10.42.1.0/24"]``.
+- ``servers``: the API endpoints: ``["10.0.0.2:6443"]``.
+- ``each_server``: one list of API endpoints per server.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ PEERS, SERVERS, EACH_SERVER = "peers", "servers", "each_server"
 
 
 class Options(Model):
-    """What can be set of a fault; what stands below a field is what an editor shows of it."""
+    """Base class of fault options. Field docstrings become descriptions in the JSON schema."""
 
     model_config = ConfigDict(use_attribute_docstrings=True)
 
 
 class Nothing(Options):
-    """There is nothing to set."""
+    """This fault has no options."""
 
 
 class SlowNetwork(Options):
-    """What becomes of packets that leave the node."""
+    """The delay and loss of outgoing packets."""
 
     delay: Seconds = 0.0
-    """Each waits this long."""
+    """The delay added to each packet."""
     jitter: Seconds = 0.0
-    """By how much that varies, to either side."""
+    """The maximum deviation from the delay."""
     loss_percent: float = Field(default=0.0, ge=0, le=100)
-    """How many of a hundred are dropped."""
+    """The percentage of packets to drop."""
     to: Literal["peers", "all"] = "peers"
-    """Which packets: those to other nodes of the cluster, or all (SSH's too)."""
+    """Affect only packets to other nodes, or all packets, including SSH."""
 
     @model_validator(mode="after")
     def _does_something(self) -> Self:
@@ -57,49 +57,47 @@ class SlowNetwork(Options):
 
 
 class FillDisk(Options):
-    """Which disk is filled, and up to where."""
+    """The file system to fill and the space to leave free."""
 
     path: str = Field(default="/var/lib/rancher", pattern=r"^(/[A-Za-z0-9._-]+)+$")
-    """A directory: the file system that it is on is filled."""
+    """A directory on the file system to fill."""
     leave_bytes: Bytes = 0
 
 
 class PressMemory(Options):
-    """How much memory is left to everybody else."""
+    """The memory to leave for other processes."""
 
     leave_bytes: Bytes = 128 * 2**20
 
 
 class KillProcess(Options):
-    """Which process, and by what. ``etcd`` is k3s itself where it is embedded; ``postgres`` is the primary's."""
+    """The process and the signal. Embedded ``etcd`` is k3s itself; ``postgres`` is the node's postmaster."""
 
     process: Literal["etcd", "k3s", "containerd", "postgres"]
     signal: Literal["KILL", "TERM", "STOP"] = "KILL"
-    """``STOP`` leaves it there without answering; the undo lets it go on."""
+    """``STOP`` freezes the process until the revert."""
 
 
 class RestartService(Options):
-    """Which unit of systemd; ``k3s`` is ``k3s-agent`` on a node without the control plane."""
+    """The systemd unit to restart. On an agent, ``k3s`` stands for ``k3s-agent``."""
 
     unit: str = Field(default="k3s", pattern=r"^[A-Za-z0-9][A-Za-z0-9:_.@-]*$", max_length=200)
 
 
 class DeletePod(Options):
-    """How the pod ends."""
+    """How the pod is terminated."""
 
     grace: int | None = Field(default=None, ge=0, le=3600)
-    """Whole seconds that its processes get to end by themselves; the pod's own setting where this is left out."""
+    """The grace period in seconds. Defaults to the pod's own."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """A kind of fault.
+    """The definition of a fault kind.
 
     Attributes:
-        does: in one sentence.
-        hits: ``node`` or ``pod``: what ``on`` has to select.
-        options: the model of what can be set.
-        found: what ``drkit.drill.choose`` adds to the options; the words are explained above.
+        target_type: ``node`` or ``pod``.
+        discovered: the options that are filled in from the cluster.
     """
 
     does: str
@@ -109,21 +107,21 @@ class Kind:
 
 
 KINDS: dict[str, Kind] = {
-    "power-off": Kind("the machine loses its power, and gets it back", NODE),
-    "reset": Kind("the machine is reset, as by its button", NODE),
-    "detach": Kind("the load balancer no longer has the node as its target", NODE),
-    "isolate": Kind("the node and its peers do not reach each other", NODE, found=(PEERS,)),
-    "isolate-from-api": Kind("the node does not reach any API server, and all else", NODE, found=(SERVERS,)),
+    "power-off": Kind("power the server off, then on again", NODE),
+    "reset": Kind("hard-reset the server", NODE),
+    "detach": Kind("remove the node from the load balancer's targets", NODE),
+    "isolate": Kind("block traffic between the node and its peers", NODE, found=(PEERS,)),
+    "isolate-from-api": Kind("block traffic between the node and all API servers", NODE, found=(SERVERS,)),
     "block-client": Kind(
-        "the node, a client of the API, does not reach the server that it uses", NODE, found=(EACH_SERVER,)
+        "block traffic between the node and its current API server", NODE, found=(EACH_SERVER,)
     ),
-    "slow-network": Kind("packets that leave the node are late, or lost", NODE, SlowNetwork, (PEERS,)),
-    "fill-disk": Kind("a disk of the node is full", NODE, FillDisk),
-    "press-memory": Kind("the node's memory is taken", NODE, PressMemory),
-    "kill-process": Kind("a process on the node gets a signal", NODE, KillProcess),
-    "restart-service": Kind("a service of the node is restarted", NODE, RestartService),
-    "upgrade-k3s": Kind("k3s on the node is upgraded, as its installer does", NODE),
-    "delete-pod": Kind("a pod is deleted; who owns it makes another", POD, DeletePod),
-    "cordon": Kind("the node takes no new pods", NODE),
-    "drain": Kind("the node is cordoned and drained, as before its maintenance", NODE),
+    "slow-network": Kind("delay or drop the node's outgoing packets", NODE, SlowNetwork, (PEERS,)),
+    "fill-disk": Kind("fill a file system on the node", NODE, FillDisk),
+    "press-memory": Kind("allocate most of the node's memory", NODE, PressMemory),
+    "kill-process": Kind("send a signal to a process on the node", NODE, KillProcess),
+    "restart-service": Kind("restart a systemd service on the node", NODE, RestartService),
+    "upgrade-k3s": Kind("upgrade k3s on the node, as its installer does", NODE),
+    "delete-pod": Kind("delete a pod, which its controller then replaces", POD, DeletePod),
+    "cordon": Kind("mark the node unschedulable", NODE),
+    "drain": Kind("cordon the node and evict its pods", NODE),
 }

@@ -1,4 +1,7 @@
-"""Which scenarios there are: those that ship with drkit, and the user's own in ``chaos/`` beside drkit.yaml."""
+"""Discovery, loading and JSON schema of scenario files.
+
+Scenarios are either bundled with drkit or in ``chaos/`` next to drkit.yaml.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,7 @@ DIRECTORY = "chaos"
 
 @dataclass(frozen=True)
 class Listed:
-    """A scenario by its name.
-
-    Attributes:
-        file: where it is.
-        replaces: whether one that ships has the same name; this one counts.
-    """
+    """The name and path of a scenario. ``replaces`` is set if it overrides a bundled one."""
 
     name: str
     file: Path
@@ -33,74 +31,65 @@ class Listed:
 
 
 def shipped() -> Path:
-    """The directory of the scenarios that ship: in the package where it is installed, beside it in its repository."""
+    """Return the directory of the bundled scenarios, in an installation or a source checkout."""
     package = Path(drkit.__file__).parent
-    inside = package / DIRECTORY
-    return inside if inside.is_dir() else package.parent / DIRECTORY
+    installed = package / DIRECTORY
+    return installed if installed.is_dir() else package.parent / DIRECTORY
 
 
 def listed(config_file: Path | None) -> tuple[Listed, ...]:
-    """All scenarios, by name.
-
-    Args:
-        config_file: drkit.yaml, where there is one.
-    """
-    ours = _files(shipped())
-    own = {} if config_file is None else _files(config_file.resolve().parent / DIRECTORY)
-    # Somebody who works in drkit's own repository has the shipped ones beside drkit.yaml.
-    theirs = {name: file for name, file in own.items() if file != ours.get(name)}
+    """Return the bundled and the user's scenarios, sorted by name."""
+    bundled = _files(shipped())
+    local = {} if config_file is None else _files(config_file.resolve().parent / DIRECTORY)
+    # In drkit's own repository, both directories are the same.
+    custom = {name: file for name, file in local.items() if file != bundled.get(name)}
     return tuple(
-        Listed(name, file, replaces=name in theirs and name in ours)
-        for name, file in sorted({**ours, **theirs}.items())
+        Listed(name, file, replaces=name in custom and name in bundled)
+        for name, file in sorted({**bundled, **custom}.items())
     )
 
 
 def _files(directory: Path) -> dict[str, Path]:
-    """The scenarios of a directory by their names."""
-    found = (each for each in directory.glob(f"*{SUFFIX}") if not each.name.startswith("."))
-    return {each.name.removesuffix(SUFFIX): each for each in found}
+    paths = (path for path in directory.glob(f"*{SUFFIX}") if not path.name.startswith("."))
+    return {path.name.removesuffix(SUFFIX): path for path in paths}
 
 
 def named(name: str, config_file: Path | None) -> Listed:
-    """The scenario of that name.
-
-    Raises:
-        UsageError: there is none.
-    """
-    there = listed(config_file)
-    found = next((each for each in there if each.name == name), None)
+    """Return the scenario with this name, or raise ``UsageError``."""
+    available = listed(config_file)
+    found = next((entry for entry in available if entry.name == name), None)
     if found is None:
-        raise UsageError(f"there is no scenario {name}", f"there are {', '.join(each.name for each in there)}")
+        raise UsageError(f"there is no scenario {name}", f"there are {', '.join(entry.name for entry in available)}")
     return found
 
 
 def loaded(wanted: Iterable[Listed]) -> tuple[tuple[Listed, Scenario], ...]:
-    """The scenarios, read and checked.
+    """Load and validate several scenarios.
 
     Raises:
-        ConfigurationError: with all that is wrong in any of them.
+        ConfigurationError: lists the errors of all files.
     """
-    found, wrong = [], []
-    for each in wanted:
+    scenarios, errors = [], []
+    for entry in wanted:
         try:
-            found.append((each, load(each.file)))
+            scenarios.append((entry, load(entry.file)))
         except ConfigurationError as error:
-            wrong.append(error)
-    if wrong:
-        raise ConfigurationError("\n".join(each.message for each in wrong), wrong[0].hint)
-    return tuple(found)
+            errors.append(error)
+    if errors:
+        raise ConfigurationError("\n".join(failure.message for failure in errors), errors[0].hint)
+    return tuple(scenarios)
 
 
 def suite(name: str, config_file: Path | None) -> tuple[tuple[Listed, Scenario], ...]:
-    """The scenarios of a suite, by name.
+    """Return the scenarios of a suite, sorted by name.
 
     Raises:
-        UsageError: no scenario belongs to it.
-        ConfigurationError: as ``loaded``.
+        UsageError: no scenario belongs to the suite.
+        ConfigurationError: a scenario file is invalid.
     """
-    every = loaded(listed(config_file))
-    found = tuple((each, scenario) for each, scenario in every if name in scenario.suite)
-    if not found:
-        there = sorted({word for _, scenario in every for word in scenario.suite})
-        raise UsageError(f"there is no suite {name}", f"there are {', '.join(there)}")
-    return found
+    scenarios = loaded(listed(config_file))
+    members = tuple((entry, scenario) for entry, scenario in scenarios if name in scenario.suite)
+    if not members:
+        available = sorted({suite_name for _, scenario in scenarios for suite_name in scenario.suite})
+        raise UsageError(f"there is no suite {name}", f"there are {', '.join(available)}")
+    return members

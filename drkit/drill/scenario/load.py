@@ -17,21 +17,21 @@ _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SORT = positioned.Sort(
     "scenario",
     "title, probes and faults",
-    hint="`drkit drill list --schema` prints the schema of the file; the scenarios that ship are good to copy from",
-    missing="`drkit drill list` shows the scenarios that there are",
+    hint="`drkit drill list --schema` prints the schema of the file; the bundled scenarios are good examples",
+    missing="`drkit drill list` shows the available scenarios",
     tags=TAGS,
 )
 
 
 def load(path: Path) -> Scenario:
-    """Read and check the file. Everything that is wrong in it is told at once.
+    """Load and validate a scenario file.
 
     Raises:
-        ConfigurationError: it cannot be read, is no YAML, or is not of the expected shape.
+        ConfigurationError: the file is unreadable or invalid. All errors are listed with line, column and key.
     """
     if not _NAME.fullmatch(path.name.removesuffix(SUFFIX)):
         raise ConfigurationError(
-            f"{path}: expected a name of small letters, digits and hyphens",
-            f"rename it: a scenario is called as its file is, such as worker-down{SUFFIX}",
+            f"{path}: expected a name of lowercase letters, digits and hyphens",
+            f"rename the file, for example to worker-down{SUFFIX}; the scenario is named after it",
         )
     return positioned.load(path, _SORT, Scenario)

@@ -1,4 +1,4 @@
-"""The shape of a scenario's file, as frozen values: nothing in it is of one cluster."""
+"""The models of a scenario file. A scenario is independent of any particular cluster."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def _address(value: str) -> str:
 
 
 def web_address(value: str) -> str:
-    """The same URL.
+    """Return the URL if a probe can use it.
 
     Raises:
-        ValueError: it is none that a probe may ask: what it names goes into records, so it holds no password.
+        ValueError: the URL is not HTTP(S), or has credentials, which would end up in the record.
     """
     try:
         parts = urlsplit(value)
@@ -53,56 +53,55 @@ SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)
 
 
 class Part(Model):
-    """A part of a scenario; what stands below a field is what an editor shows of it."""
+    """Base class of scenario models. Field docstrings become descriptions in the JSON schema."""
 
     model_config = ConfigDict(use_attribute_docstrings=True)
 
 
 class Probe(Part):
-    """What all probes have."""
+    """The settings common to all probes."""
 
     kind: str
     name: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._/:-]*$", max_length=100)
-    """In reports; made from what it asks where it is left out."""
+    """The name in reports. Derived from the endpoint by default."""
     every: Annotated[SomeSeconds, Field(ge=0.02)] = 0.2
-    """Time from one question to the next, whatever became of the one before."""
+    """The interval between requests, regardless of responses."""
     timeout: Annotated[SomeSeconds, Field(le=60)] = 2.0
-    """Time after which a question has failed."""
+    """The time after which a request fails."""
     window: Seconds | None = None
-    """How long it may fail; without one it is watched, and not judged."""
+    """The longest allowed outage. Without a window, the probe is recorded but not judged."""
     session: bool = False
-    """Whether one long-lived connection is asked beside the new ones."""
+    """Whether to use one long-lived connection in addition to new ones."""
 
 
 class HttpProbe(Probe):
-    """A page that must answer: ``url``, or every address under ``health:`` of drkit.yaml."""
+    """A URL that must respond."""
 
     kind: Literal["http"]
     url: Url | None = None
-    """What is asked; every address under ``health:`` of drkit.yaml where it is left out."""
+    """Defaults to every URL under ``health:`` in drkit.yaml."""
     address: Address | None = None
-    """Where to connect, in place of what the URL's name leads to: one load balancer of several."""
+    """Overrides name resolution, for example to test one of several load balancers."""
     session: bool = True
 
 
 class TcpProbe(Probe):
-    """A port that must take connections."""
+    """A port that must accept connections."""
 
     kind: Literal["tcp"]
     address: Address
 
 
 class SqlProbe(Probe):
-    """What both probes of PostgreSQL have: which cluster of CloudNativePG (the only one), and by which way.
+    """The settings common to SQL probes. ``cluster`` defaults to the only CloudNativePG cluster.
 
-    The database is drkit's own, made for the drill and removed after it: no scenario can name an application's.
+    Probes use a temporary database. A scenario cannot select an application's database.
     """
 
     cluster: ClusterName | None = None
     session: bool = True
     via: Literal["spared", "hit"] = "spared"
-    """Through which node it asks: one that is spared, as the outside does; or the one that is hit, as who is cut off
-    together with it."""
+    """Tunnel through an unaffected node (``spared``), or the affected one (``hit``) to share its partition."""
 
 
 class SqlReadProbe(SqlProbe):
@@ -110,21 +109,21 @@ class SqlReadProbe(SqlProbe):
 
     kind: Literal["sql-read"]
     through: Literal["pooler", "service", "replicas"] | None = None
-    """``replicas`` is the service ``-ro``; without a word it is the pooler, and ``-rw`` where there is none."""
+    """``replicas`` is the ``-ro`` Service. Defaults to the pooler if there is one, otherwise to ``-rw``."""
 
 
 class SqlWriteProbe(SqlProbe):
-    """A row that must be acknowledged, and stay."""
+    """A write that must be acknowledged and must not be lost."""
 
     kind: Literal["sql-write"]
     through: Literal["pooler", "service"] | None = None
 
 
 class KubeApiProbe(Probe):
-    """``/readyz`` of the API.
+    """The ``/readyz`` endpoint of the API.
 
-    Of the kubeconfig's server, of ``each`` server, of those that no fault of the scenario hits (``spared``), or of
-    whichever the worker that is hit finds by its own proxy (``client``).
+    ``at`` selects the ``kubeconfig`` server, ``each`` server, the unaffected servers (``spared``), or the affected
+    worker's local proxy (``client``).
     """
 
     kind: Literal["kube-api"]
@@ -145,41 +144,42 @@ AnyProbe = Annotated[
 
 
 class NodeSelector(Part):
-    """Which node: the first by name of those that the word means and that can be hit.
+    """Selects a node: by default the first eligible match by name.
 
-    ``worker``: without the control plane; one that has no primary of PostgreSQL, where there is such a one.
-    ``worker-with-primary``, ``with-primary``: the one that has it. ``control-plane``; ``etcd``: has a member of it.
-    ``any``: servers before workers.
+    - ``worker``: a node without the control plane, preferably without a PostgreSQL primary.
+    - ``worker-with-primary``, ``with-primary``: the node of the PostgreSQL primary.
+    - ``control-plane``, ``etcd``: a server with that role.
+    - ``any``: any node, servers first.
     """
 
     node: Literal["worker", "worker-with-primary", "with-primary", "control-plane", "etcd", "any"]
     name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)
-    """No other than this one."""
+    """Select only the node with this name."""
     cluster: ClusterName | None = None
-    """Whose primary; the only one's."""
+    """The PostgreSQL cluster. Defaults to the only one."""
     which: Literal["first", "each"] = "first"
-    """``each``: one after the other; ``after`` then counts from the end of the one before."""
+    """``each`` targets all matches in turn. ``after`` then counts from the end of the previous fault."""
     of_at_least: int = Field(default=1, ge=1, le=99)
-    """How many there must be that the word means: one of three servers is another matter than the only one."""
+    """The minimum number of matching nodes that the scenario requires."""
 
 
 class PodSelector(Part):
-    """Which pod: the first by name of those that the word means. ``any`` needs ``labels``."""
+    """Selects a pod: by default the first ready match by name. ``any`` requires ``labels``."""
 
     pod: Literal["primary", "replica", "pooler", "coredns", "any"]
     namespace: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)
     labels: dict[str, str] = Field(default={}, validate_default=True)
     cluster: ClusterName | None = None
-    """Whose primary, replica or pooler; the only one's."""
+    """The PostgreSQL cluster. Defaults to the only one."""
     which: Literal["first", "each", "all"] = "first"
-    """``each``: one after the other, as with nodes; ``all``: at once."""
+    """``each`` targets all matches in turn, ``all`` targets them at once."""
     of_at_least: int = Field(default=1, ge=1, le=99)
 
     @field_validator("labels")
     @classmethod
     def _says_which(cls, labels: dict[str, str], info: ValidationInfo) -> dict[str, str]:
         if info.data.get("pod") == "any" and not labels:
-            raise ValueError("expected labels, such as {app: docfast}: any pod of the cluster is too many")
+            raise ValueError("expected labels, such as {app: docfast}: otherwise every pod of the cluster matches")
         return labels
 
 
@@ -187,28 +187,28 @@ Selector = NodeSelector | PodSelector
 
 
 class Fault(Part):
-    """One fault; the models of the kinds are made from this one, and say what ``on`` and ``options`` are."""
+    """Base class of the generated fault models, which narrow ``on`` and ``options``."""
 
     fault: str
     on: Selector
-    """Whom it hits."""
+    """The target."""
     after: Seconds = 0.0
-    """Time since the injection of the one before; for the first one, since the end of the steady state."""
+    """The time since the previous injection, or since the steady state for the first."""
     lasts: SomeSeconds = 60.0
-    """Time after which it is undone; where there is nothing to undo, how long one waits all the same."""
+    """The time until the revert. The drill waits this long even if there is nothing to revert."""
     options: Options = Nothing()
-    """What else can be set of this kind."""
+    """The options of this fault kind."""
 
 
 def _fault_model(kind: str) -> type[Fault]:
-    found = KINDS[kind]
+    definition = KINDS[kind]
     fields: dict[str, Any] = {
         "fault": (Literal[kind], ...),
-        "on": (PodSelector if found.hits == POD else NodeSelector, ...),
-        "options": (found.options, found.options() if _can_be_left_out(found.options) else ...),
+        "on": (PodSelector if definition.hits == POD else NodeSelector, ...),
+        "options": (definition.options, definition.options() if _can_be_left_out(definition.options) else ...),
     }
     name = "".join(word.capitalize() for word in [*kind.split("-"), "fault"])
-    return cast("type[Fault]", create_model(name, __base__=Fault, __doc__=found.does, **fields))
+    return cast("type[Fault]", create_model(name, __base__=Fault, __doc__=definition.does, **fields))
 
 
 def _can_be_left_out(options: type[Options]) -> bool:
@@ -223,7 +223,7 @@ FAULTS: dict[str, type[Fault]] = {kind: _fault_model(kind) for kind in KINDS}
 if TYPE_CHECKING:
     AnyFault = Fault
 else:
-    AnyFault = Annotated[Union[tuple(FAULTS.values())], Field(discriminator="fault")]  # noqa: UP007 - of as many as there are
+    AnyFault = Annotated[Union[tuple(FAULTS.values())], Field(discriminator="fault")]  # noqa: UP007 - built at run time
 
 
 class SteadyState(Part):
@@ -233,48 +233,50 @@ class SteadyState(Part):
 
 
 class Scenario(Part):
-    """A scenario's file; its name is the file's, without ``.yaml``."""
+    """A scenario file. The scenario is named after the file, without ``.yaml``."""
 
     title: str = Field(min_length=1, max_length=100)
     why: str = Field(default="", max_length=2000)
-    """The claim that it tests, in a sentence or a few."""
+    """The claim that the scenario tests."""
     suite: tuple[SuiteName, ...] = ()
-    """The suites that it belongs to: `drkit drill run --suite nightly`."""
+    """The suites that include the scenario, as in `drkit drill run --suite nightly`."""
     steady: SteadyState = SteadyState()
     probes: list[AnyProbe] = Field(min_length=1, max_length=MOST_PROBES)
-    """What is asked all the time, as users would."""
+    """The requests that simulate users throughout the drill."""
     faults: list[AnyFault] = Field(min_length=1, max_length=MOST_FAULTS)
     during: Literal["backup"] | None = None
-    """What runs while the fault is there: `drkit backup`, which has to succeed in the end."""
+    """Run `drkit backup` during the faults. The backup must succeed."""
     expect: tuple[Literal["promoted", "rescheduled"], ...] = ()
-    """What has to happen."""
+    """The events that must occur."""
     hold: tuple[Literal["no acknowledged write lost", "one primary", "patches kept"], ...] = ()
-    """What has to be so at the end; the patches are those of drkit.yaml that were in the cluster at the beginning."""
+    """The invariants that must hold at the end. Only patches that were applied at the start are checked."""
     needed: int = Field(default=25, ge=1, le=1000)
-    """Successes in a row that end an outage: 5 seconds of them at the default pace. With fewer, one of two endpoints
-    that is dead cuts one long outage into many short ones, each inside of its window."""
+    """The number of consecutive successes that end an outage (5 seconds at the default rate).
+
+    With too few, one dead endpoint out of two splits a long outage into short ones that each fit the window.
+    """
     settle: SomeSeconds = 300.0
-    """Time that the cluster may take, after the last undo, until it is whole again."""
+    """How long the cluster may take to recover after the last revert."""
     lab_only: bool = False
-    """Whether no real cluster may ever take it, whatever ``drills.allow`` says."""
+    """Refuse the scenario outside a lab, regardless of ``drills.allow``."""
 
     @field_validator("probes")
     @classmethod
     def _names_are_unique(cls, probes: list[AnyProbe]) -> list[AnyProbe]:
         names = [probe.name for probe in probes if probe.name]
-        twice = sorted({name for name in names if names.count(name) > 1})
-        if twice:
-            raise ValueError(f"expected each name once; {', '.join(twice)} stands there twice")
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"expected each name once; {', '.join(duplicates)} appears twice")
         return probes
 
     @field_validator("hold")
     @classmethod
     def _can_be_told(cls, hold: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         probes = info.data.get("probes")
-        if set(hold) - {PATCHES_KEPT} and probes is not None and SQL_WRITE not in {each.kind for each in probes}:
-            raise ValueError("expected a probe of kind sql-write: without writes nobody can tell")
+        if set(hold) - {PATCHES_KEPT} and probes is not None and SQL_WRITE not in {probe.kind for probe in probes}:
+            raise ValueError("expected a probe of kind sql-write: this cannot be checked without writes")
         return hold
 
 
 TAGS = frozenset({*PROBE_KINDS, *KINDS})
-"""What pydantic puts into an error's location beside the keys that stand in the file."""
+"""The union tags that pydantic adds to error locations. They are not keys in the file."""

@@ -1,4 +1,12 @@
-"""Times and sizes, as people write them: ``0.2``, ``200ms``, ``15s``, ``2m``; ``64Mi``, ``1Gi``. Pure."""
+"""The fault kinds that a scenario can use, with their options.
+
+``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
+``drkit.drill.choose`` adds the keys listed in ``FaultKind.discovered``:
+
+- ``peers``: the addresses and pod ranges of the other nodes: ``["10.0.0.3", "10.42.1.0/24"]``.
+- ``servers``: the API endpoints: ``["10.0.0.2:6443"]``.
+- ``each_server``: one list of API endpoints per server.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +24,31 @@ LARGEST_BYTES = 2**50
 
 
 def seconds(value: Any) -> float:
-    """How many seconds a number, or a text such as ``15s``, stands for.
+    """Convert a number or a string such as ``15s`` to seconds.
 
     Raises:
-        ValueError: it is neither, or not between 0 and a day.
+        ValueError: the value is malformed or not between 0 and one day.
     """
-    found = length(value)
-    if found is None or not 0 <= found <= LONGEST_SECONDS:
+    parsed = length(value)
+    if parsed is None or not 0 <= parsed <= LONGEST_SECONDS:
         raise ValueError("expected a time up to a day, in seconds or such as 15s, 200ms, 2m")
-    return found
+    return parsed
 
 
 def whole_bytes(value: Any) -> int:
-    """How many bytes a number, or a text such as ``64Mi``, stands for.
+    """Convert a number or a string such as ``64Mi`` to bytes.
 
     Raises:
-        ValueError: it is neither, or below 0, or more than any disk has.
+        ValueError: the value is malformed or out of range.
     """
-    found: int | None = None
+    parsed: int | None = None
     if isinstance(value, int) and not isinstance(value, bool):
-        found = value
+        parsed = value
     elif isinstance(value, str) and (match := _SIZE.fullmatch(value)):
-        found = int(match[1]) * _SIZES[match[2]]
-    if found is None or not 0 <= found <= LARGEST_BYTES:
+        parsed = int(match[1]) * _SIZES[match[2]]
+    if parsed is None or not 0 <= parsed <= LARGEST_BYTES:
         raise ValueError("expected a number of bytes, or such as 64Mi, 1Gi")
-    return found
+    return parsed
 
 
 def _more_than_nothing(value: float) -> float:

@@ -12,10 +12,10 @@ _DRAFT = "https://json-schema.org/draft/2020-12/schema"
 
 
 def schema() -> dict[str, Any]:
-    """The schema (JSON Schema, draft 2020-12)."""
+    """Return the JSON Schema (draft 2020-12) of a scenario file, for editors."""
     return {"$schema": _DRAFT, **Scenario.model_json_schema()}
 
 
 def text() -> str:
-    """As it stands in the file, and is printed."""
+    """Return the schema formatted as in ``SCHEMA_FILE``."""
     return json.dumps(schema(), indent=2, ensure_ascii=False) + "\n"

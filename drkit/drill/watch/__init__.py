@@ -1,1 +1,1 @@
-"""What changes in a cluster while a drill runs, as entries of its record."""
+"""Recording of the changes in a cluster while a drill runs."""

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from drkit.drill.watch.views import Endpoint, View
 
 GONE = "gone"
-"""In ``more`` of what was made not ready, or taken away, by its removal."""
+"""Detail key that marks an event caused by the removal of its object."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """An ``Event`` that has no time yet; see there."""
+    """A record event that has no time yet."""
 
     what: str
     who: str
@@ -28,38 +28,33 @@ class Change:
     stamp: str = ""
 
     def seen(self, at: float, within: float | None = None) -> record.Event:
-        """The entry.
+        """Return the record entry for this change.
 
         Args:
-            at: when it was seen, in seconds since the record's begin.
-            within: how many seconds before that it may have happened; None where it was seen at once.
+            at: when the change was observed, in seconds since the start of the record.
+            within: how many seconds earlier it may have happened. None if it was observed immediately.
         """
-        late = {} if within is None else {record.WITHIN: f"{within:.3f}"}
-        return record.Event(at, self.what, self.who, {**self.more, **late}, self.stamp)
+        uncertainty = {} if within is None else {record.WITHIN: f"{within:.3f}"}
+        return record.Event(at, self.what, self.who, {**self.more, **uncertainty}, self.stamp)
 
 
 def changes(before: Mapping[str, View], after: Mapping[str, View]) -> list[Change]:
-    """What became of ``before`` on the way to ``after``, in order of names; what went there and back is not seen.
-
-    Args:
-        before: views by their names.
-        after: likewise, of the same kind.
-    """
-    found: list[Change] = []
+    """Return the changes between two sets of views of one kind, sorted by name."""
+    result: list[Change] = []
     services: set[str] = set()
     for name in sorted(before.keys() | after.keys()):
         old, new = before.get(name), after.get(name)
         if old is new or old == new:
             continue
-        # A service's endpoints are those of all its slices together: they move from one to another.
-        services |= {each.service for each in (old, new) if isinstance(each, SliceView)}
+        # Endpoints move between slices, so all slices of a Service are compared together.
+        services |= {view.service for view in (old, new) if isinstance(view, SliceView)}
         if new is not None:
-            found += _became(old, new)
+            result += _became(old, new)
         elif old is not None:
-            found += _went(old)
+            result += _went(old)
     for service in sorted(services):
-        found += _endpoints(service, _of(before, service), _of(after, service))
-    return found
+        result += _endpoints(service, _of(before, service), _of(after, service))
+    return result
 
 
 def _became(old: View | None, new: View) -> Iterator[Change]:
@@ -73,8 +68,8 @@ def _became(old: View | None, new: View) -> Iterator[Change]:
         case TargetView():
             healthy = new.status == HEALTHY
             if old is None or (isinstance(old, TargetView) and (old.status == HEALTHY) != healthy):
-                what = record.TARGET_HEALTHY if healthy else record.TARGET_UNHEALTHY
-                yield Change(what, new.name, {"status": new.status})
+                kind = record.TARGET_HEALTHY if healthy else record.TARGET_UNHEALTHY
+                yield Change(kind, new.name, {"status": new.status})
 
 
 def _went(old: View) -> Iterator[Change]:
@@ -98,7 +93,7 @@ def _node(old: NodeView | None, new: NodeView) -> Iterator[Change]:
 
 
 def _pod(old: PodView | None, new: PodView) -> Iterator[Change]:
-    if old is not None and old.uid != new.uid:  # another pod, which took the name
+    if old is not None and old.uid != new.uid:  # a new pod with the same name
         yield _pod_gone(old)
         old = None
     if old is None:
@@ -116,33 +111,33 @@ def _pod_gone(pod: PodView) -> Change:
 
 
 def _about(pod: PodView) -> dict[str, str]:
-    said = {"node": pod.node, "owner": pod.owner, "uid": pod.uid}
-    return {key: value for key, value in said.items() if value}
+    details = {"node": pod.node, "owner": pod.owner, "uid": pod.uid}
+    return {key: value for key, value in details.items() if value}
 
 
 def _postgres(old: PostgresView, new: PostgresView) -> Iterator[Change]:
     if new.target not in {old.target, new.primary}:
-        more = {"from": new.primary, "to": new.target, "phase": new.phase}
-        yield Change(record.FAILING_OVER, new.name, more, new.target_since)
+        details = {"from": new.primary, "to": new.target, "phase": new.phase}
+        yield Change(record.FAILING_OVER, new.name, details, new.target_since)
     if new.primary != old.primary:
-        more = {"from": old.primary, "to": new.primary, "phase": new.phase}
-        yield Change(record.NEW_PRIMARY, new.name, more, new.primary_since)
+        details = {"from": old.primary, "to": new.primary, "phase": new.phase}
+        yield Change(record.NEW_PRIMARY, new.name, details, new.primary_since)
     if (new.phase, new.ready) != (old.phase, old.ready):
         yield Change(record.CLUSTER_PHASE, new.name, {"phase": new.phase, "ready": new.ready})
 
 
 def _of(views: Mapping[str, View], service: str) -> dict[Endpoint, str]:
-    """A service's endpoints, and when the slice of each was last written."""
-    slices = (each for each in views.values() if isinstance(each, SliceView) and each.service == service)
-    return {endpoint: part.changed for part in slices for endpoint in part.endpoints}
+    """Return a Service's endpoints, each with the time at which its slice was last written."""
+    slices = (view for view in views.values() if isinstance(view, SliceView) and view.service == service)
+    return {endpoint: view.changed for view in slices for endpoint in view.endpoints}
 
 
 def _endpoints(service: str, before: Mapping[Endpoint, str], after: Mapping[Endpoint, str]) -> Iterator[Change]:
-    written = max(after.values(), default="")  # where the slice itself went, nobody noted when
-    for each in sorted(before.keys() - after.keys(), key=_order):
-        yield Change(record.ENDPOINT_REMOVED, service, _behind(each), written)
-    for each in sorted(after.keys() - before.keys(), key=_order):
-        yield Change(record.ENDPOINT_ADDED, service, _behind(each), after[each])
+    written = max(after.values(), default="")  # a deleted slice leaves no timestamp
+    for endpoint in sorted(before.keys() - after.keys(), key=_order):
+        yield Change(record.ENDPOINT_REMOVED, service, _behind(endpoint), written)
+    for endpoint in sorted(after.keys() - before.keys(), key=_order):
+        yield Change(record.ENDPOINT_ADDED, service, _behind(endpoint), after[endpoint])
 
 
 def _order(endpoint: Endpoint) -> tuple[str, str, str]:
@@ -150,5 +145,5 @@ def _order(endpoint: Endpoint) -> tuple[str, str, str]:
 
 
 def _behind(endpoint: Endpoint) -> dict[str, str]:
-    said = {"address": endpoint.address, "pod": endpoint.pod, "node": endpoint.node}
-    return {key: value for key, value in said.items() if value}
+    details = {"address": endpoint.address, "pod": endpoint.pod, "node": endpoint.node}
+    return {key: value for key, value in details.items() if value}

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 POLL = 0.5
 _PAUSE = 0.2
-"""Seconds before another try."""
 _REFUSED_PAUSE = 2.0
 _NOT_FOUND = 404
 _NO_WATCH = frozenset({403, 405})
@@ -36,7 +35,7 @@ _NO_WATCH = frozenset({403, 405})
 
 @dataclass(frozen=True)
 class Kind:
-    """A kind of objects: its name, where they are listed, and what is seen of each."""
+    """A resource to watch: its name, its list path and the function that builds its views."""
 
     name: str
     path: str
@@ -52,23 +51,23 @@ KINDS = (
 
 
 class Followed:
-    """One kind, as it was last seen.
+    """The list-and-watch loop for one resource.
+
+    The resource is listed again whenever the watch ends, and polled if watching is forbidden. Changes found by listing
+    are recorded with their time uncertainty.
 
     Args:
-        kind: which one.
-        servers: who is asked.
-        teller: who is told.
-        begun: set as soon as it was seen once: from then on changes are told.
+        synced: set after the first list. Changes are recorded from then on.
     """
 
     def __init__(self, kind: Kind, servers: Servers, teller: Teller, begun: threading.Event) -> None:
         self._kind, self._servers, self._teller, self._begun = kind, servers, teller, begun
         self._views: views.Views = {}
         self._known = 0.0
-        """Up to when all changes are known, by the monotonic clock."""
+        """The monotonic time up to which all changes are known."""
 
     def run(self) -> None:
-        """Follow it until the servers are closed. Raises nothing."""
+        """Watch until the server pool is closed. Never raises."""
         avoided: Server | None = None
         polling = False
         while (server := self._servers.choose(avoided)) is not None:
@@ -88,39 +87,37 @@ class Followed:
                 self._teller.trouble(self._kind.name, error.message)
                 polling, pause = polling or error.status in _NO_WATCH, _REFUSED_PAUSE
             except KubeUnreachable:
-                pass  # who asks the servers tells which one is lost
+                pass  # the server pool reports lost servers
             except DrkitError as error:
                 self._teller.trouble(self._kind.name, error.message)
             except KeyboardInterrupt:
-                return  # drkit is being ended
-            except Exception as error:  # noqa: BLE001 - whatever it is, the drill goes on
+                return  # drkit is shutting down
+            except Exception as error:  # noqa: BLE001 - the drill must continue
                 self._teller.trouble(self._kind.name, repr(error))
             self._servers.stopped.wait(pause)
 
     def _follow(self, server: Server) -> None:
-        """List, and watch until that ends."""
-        found: views.Views = {}
+        listed: views.Views = {}
         version = ""
         for page in server.api.pages(self._kind.path):
-            found |= self._seen(page["items"])
+            listed |= self._seen(page["items"])
             version = str(page["metadata"].get("resourceVersion", ""))
-        self._take(found)
-        with server.api.watch(self._kind.path, version) as watch, self._servers.holding(server, watch) as held:
+        self._take(listed)
+        with server.api.watch(self._kind.path, version) as watch, self._servers.holding(server, watch) as tracked:
             self._teller.well(self._kind.name)
             try:
-                for what, thing in watch.changes():
-                    view = self._kind.view(thing)
-                    if what == "DELETED":
-                        after = {name: each for name, each in self._views.items() if name != view.name}
+                for event_type, obj in watch.changes():
+                    view = self._kind.view(obj)
+                    if event_type == "DELETED":
+                        after = {name: other for name, other in self._views.items() if name != view.name}
                     else:
                         after = {**self._views, view.name: view}
                     self._tell(after)
             finally:
-                # Of a connection that nobody cut, silence says nothing.
-                self._known = max(self._known, held.heard)
+                # A silent watch proves that nothing changed only while its server responded.
+                self._known = max(self._known, tracked.heard)
 
     def _poll(self, server: Server) -> None:
-        """List once more."""
         began = time.monotonic()
         self._take(self._seen(server.api.get(f"{self._kind.path}?resourceVersion=0").get("items") or ()), began)
 
@@ -128,7 +125,7 @@ class Followed:
         return {view.name: view for view in map(self._kind.view, items)}
 
     def _take(self, found: views.Views, as_of: float | None = None) -> None:
-        """What was listed; told with its uncertainty, unless nothing was known before."""
+        """Store a list result and, except for the first, record the changes with their uncertainty."""
         now = time.monotonic()
         if self._begun.is_set():
             self._teller.tell(changes(self._views, found), now - self._known)
@@ -147,30 +144,25 @@ def balancer(
     stopped: threading.Event,
     begun: threading.Event,
 ) -> None:
-    """Ask a load balancer how it finds its targets, again and again until ``stopped``. Raises nothing.
+    """Record changes in target health every ``interval`` seconds until ``stopped``. Never raises.
 
-    Args:
-        ask: whoever knows; raises ``DrkitError`` where he does not.
-        every: seconds from one question to the next.
-        teller: who is told.
-        stopped: set by another thread.
-        begun: set as soon as it has answered once.
+    ``synced`` is set after the first successful ``fetch``.
     """
-    known, seen = 0.0, views.Views()
+    known_until, previous = 0.0, views.Views()
     while not stopped.is_set():
         now = time.monotonic()
         try:
-            found = views.targets(ask())
+            current = views.targets(ask())
         except DrkitError as error:
             teller.trouble("load balancer", error.message)
         except KeyboardInterrupt:
-            return  # drkit is being ended
-        except Exception as error:  # noqa: BLE001 - whatever it is, the drill goes on
+            return  # drkit is shutting down
+        except Exception as error:  # noqa: BLE001 - the drill must continue
             teller.trouble("load balancer", repr(error))
         else:
             if begun.is_set():
-                teller.tell(changes(seen, found), time.monotonic() - known)
+                teller.tell(changes(previous, current), time.monotonic() - known_until)
             teller.well("load balancer")
-            seen, known = found, now
+            previous, known_until = current, now
             begun.set()
         stopped.wait(max(0.0, every - (time.monotonic() - now)))

@@ -27,54 +27,52 @@ SILENCE = 2.5
 _LOOK = 0.1
 _ASKED = "/api/v1/namespaces/kube-system"
 _TROUBLE = 500
-"""HTTP's statuses from here on are the server's own trouble; what it refuses below, it has answered."""
+"""Statuses from here on mean that the server is unhealthy. Lower ones count as a response."""
 
 
 class Server:
-    """One of them.
-
-    Attributes:
-        api: how it is asked.
-        heard: when it last answered, by the monotonic clock.
-    """
+    """The observed state of one API server. ``last_response`` is a monotonic time."""
 
     def __init__(self, api: Watching) -> None:
         self.api = api
         self.heard = time.monotonic()
         self.answers: bool | None = None
-        """Whether it answers; None while that is not known yet."""
+        """None until the first response or timeout."""
         self.said = ""
         self.held: set[Held] = set()
 
 
 class Held:
-    """A watch of a server, to be cut when that is lost."""
+    """An open watch, which is aborted when its server is lost."""
 
     def __init__(self, server: Server, watch: Watch) -> None:
         self._server, self._watch = server, watch
         self._heard: float | None = None
 
     def cut(self) -> None:
-        """Cut it off. The server's lock is held."""
+        """Abort the watch. The caller holds the pool's lock."""
         if self._heard is None:
             self._heard = self._server.heard
         self._watch.cut()
 
     @property
     def heard(self) -> float:
-        """When its server last answered while this was watched, by the monotonic clock.
+        """The monotonic time of the server's last response during this watch.
 
-        Not what the server says after the cut: it may be back before whoever watches has noticed that.
+        The value is frozen on abort, because the server may return before the watching thread notices.
         """
         return self._server.heard if self._heard is None else self._heard
 
 
 class Servers:
-    """Those of one cluster. Safe to use from several threads.
+    """The API servers of one cluster and their health. Thread-safe.
+
+    Each server is polled for a small object that it must read from the datastore, because a server without quorum keeps
+    serving stale data and no changes. After ``SILENCE_SECONDS`` without a response, the server counts as lost and its
+    watches are aborted. The next response brings it back.
 
     Args:
-        apis: each should give up soon where nobody answers (``transport.PROMPT``); the first one is preferred.
-        teller: told when one is lost, and when it is back.
+        apis: clients with short timeouts, the preferred one first.
     """
 
     def __init__(self, apis: Sequence[Watching], teller: Teller) -> None:
@@ -83,18 +81,17 @@ class Servers:
         self._changed = threading.Condition()
         self.stopped = threading.Event()
         self._threads = [
-            threading.Thread(target=self._ask, args=(server,), name=f"ask {server.api.server}", daemon=True)
+            threading.Thread(target=self._ask, args=(server,), name=f"ping {server.api.server}", daemon=True)
             for server in self._servers
         ]
-        self._threads.append(threading.Thread(target=self._oversee, name="oversee the API", daemon=True))
+        self._threads.append(threading.Thread(target=self._oversee, name="API monitor", daemon=True))
 
     def start(self) -> None:
-        """Begin to ask."""
         for thread in self._threads:
             thread.start()
 
     def close(self) -> None:
-        """Cut off all that is watched, and stop."""
+        """Abort all watches and stop polling."""
         self.stopped.set()
         with self._changed:
             for server in self._servers:
@@ -102,32 +99,28 @@ class Servers:
             self._changed.notify_all()
 
     def choose(self, avoided: Server | None) -> Server | None:
-        """Wait for one that is not lost, and return it; None when it is all over.
-
-        Args:
-            avoided: taken where there is no other one.
-        """
+        """Wait for an available server, preferably not ``avoided``. Return None once the pool is closed."""
         with self._changed:
             while not self.stopped.is_set():
-                there = [server for server in self._servers if server.answers is not False]
-                if there:
-                    return next((server for server in there if server is not avoided), there[0])
+                available = [server for server in self._servers if server.answers is not False]
+                if available:
+                    return next((server for server in available if server is not avoided), available[0])
                 self._changed.wait()
         return None
 
     @contextmanager
     def holding(self, server: Server, watch: Watch) -> Iterator[Held]:
-        """Have a watch cut when its server is lost, for the time of the body."""
-        held = Held(server, watch)
+        """Abort the watch if its server is lost while the block runs."""
+        tracked = Held(server, watch)
         with self._changed:
-            server.held.add(held)
+            server.held.add(tracked)
             if server.answers is False or self.stopped.is_set():
-                held.cut()
+                tracked.cut()
         try:
-            yield held
+            yield tracked
         finally:
             with self._changed:
-                server.held.discard(held)
+                server.held.discard(tracked)
 
     def _ask(self, server: Server) -> None:
         while not self.stopped.is_set():
@@ -138,8 +131,8 @@ class Servers:
             except DrkitError as error:
                 self._heard(server, error.message, well=False)
             except KeyboardInterrupt:
-                return  # drkit is being ended
-            except Exception as error:  # noqa: BLE001 - whatever it is, the drill goes on without this server
+                return  # drkit is shutting down
+            except Exception as error:  # noqa: BLE001 - the drill must continue without this server
                 self._heard(server, repr(error), well=False)
             else:
                 self._heard(server, "", well=True)
@@ -150,25 +143,25 @@ class Servers:
             server.said = said
             if not well or self.stopped.is_set():
                 return
-            was, server.answers, server.heard = server.answers, True, time.monotonic()
+            was_responsive, server.answers, server.heard = server.answers, True, time.monotonic()
             self._changed.notify_all()
-        if was is False:
+        if was_responsive is False:
             self._teller.tell([Change(API_BACK, server.api.server)])
 
     def _oversee(self) -> None:
-        """See who is silent; apart from who asks, who may be held up for longer."""
+        """Mark silent servers as lost. This has its own thread, because the polling threads may block."""
         while not self.stopped.wait(_LOOK):
             for server in self._servers:
                 with self._changed:
-                    silent = time.monotonic() - server.heard
-                    if server.answers is False or silent <= SILENCE:
+                    silence = time.monotonic() - server.heard
+                    if server.answers is False or silence <= SILENCE:
                         continue
                     server.answers = False
                     self._cut(server)
-                    said = server.said
-                self._teller.tell([Change(API_LOST, server.api.server, {"said": said} if said else {})], silent)
+                    message = server.said
+                self._teller.tell([Change(API_LOST, server.api.server, {"said": message} if message else {})], silence)
 
     @staticmethod
     def _cut(server: Server) -> None:
-        for held in server.held:
-            held.cut()
+        for tracked in server.held:
+            tracked.cut()

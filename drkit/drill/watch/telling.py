@@ -18,11 +18,7 @@ _SHOWN = 400
 
 
 class Teller:
-    """Writes changes as events. Safe to use from several threads; raises nothing: a drill is not ended by its watcher.
-
-    Args:
-        recorder: of the drill.
-    """
+    """A thread-safe writer of changes to the record. It never raises, so it cannot abort a drill."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -30,14 +26,14 @@ class Teller:
         self._trouble: dict[str, str] = {}
 
     def tell(self, found: Iterable[Change], within: float | None = None) -> None:
-        """Write them, as seen now; see ``Change.seen`` for ``within``."""
+        """Record changes as observed now. See ``ClusterChange.to_event`` for ``within``."""
         at = self._recorder.at()
-        for each in found:
-            with suppress(OSError):  # a full disk: the prober's entries are missing as well, and the judge sees that
-                self._recorder.write(each.seen(at, within))
+        for change in found:
+            with suppress(OSError):  # the judge detects a full disk by the prober's missing entries
+                self._recorder.write(change.seen(at, within))
 
     def trouble(self, who: str, said: str) -> None:
-        """Write that something is not watched as it should be; once, for as long as the same is said of it."""
+        """Record a watch error, unless it repeats the previous error for ``subject``."""
         line = (said.splitlines() or [""])[0][:_SHOWN]
         with self._lock:
             if self._trouble.get(who) == line:
@@ -46,6 +42,6 @@ class Teller:
         self.tell([Change(WATCH_TROUBLE, who, {"said": line})])
 
     def well(self, who: str) -> None:
-        """Its trouble is over: the next one is told, even if it is the same."""
+        """Forget the last error for ``subject``, so that a recurrence is recorded."""
         with self._lock:
             self._trouble.pop(who, None)

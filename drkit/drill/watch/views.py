@@ -1,6 +1,6 @@
-"""What a drill follows of a cluster's objects: small frozen values, from the objects as the API gives them. Pure.
+"""Small immutable views of cluster objects, and the events that their changes produce.
 
-Objects are not trusted: what is missing or of another shape than documented counts as not there.
+Objects are not trusted: a malformed field is treated as absent.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SERVICE_LABEL = "kubernetes.io/service-name"
 
 @dataclass(frozen=True)
 class NodeView:
-    """A node; ``since`` is when its readiness last changed, ``taints`` are ``key:effect`` with when they came."""
+    """A node. ``since`` is its last readiness change, and ``taints`` pairs ``key:effect`` with the time added."""
 
     name: str
     ready: bool
@@ -38,10 +38,10 @@ class PodView:
 
     Attributes:
         name: ``namespace/pod``.
-        node: empty where it has none yet.
+        node: empty until the pod is scheduled.
         since: when its readiness last changed.
-        owner: the workload that it is of, such as ``Deployment/docfast``; empty where nobody made it.
-        leaving: whether its deletion was asked for, ``asked``: when.
+        owner: its workload, such as ``Deployment/docfast``. Empty for a bare pod.
+        deleted_at: when its deletion was requested.
     """
 
     name: str
@@ -56,7 +56,7 @@ class PodView:
 
 @dataclass(frozen=True)
 class Endpoint:
-    """An address that a service leads to, and the pod and node behind it."""
+    """An address behind a Service, with its pod and node."""
 
     address: str
     pod: str = ""
@@ -65,7 +65,7 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class SliceView:
-    """A part of a service's endpoints that are ready; ``changed`` is when it was last written."""
+    """The ready endpoints of an EndpointSlice. ``changed`` is when it was last written."""
 
     name: str
     service: str
@@ -75,12 +75,11 @@ class SliceView:
 
 @dataclass(frozen=True)
 class PostgresView:
-    """A cluster of CloudNativePG; primaries are names of pods, empty where there is none.
+    """A CloudNativePG cluster. Primaries are pod names, or empty if there is none.
 
     Attributes:
-        target: whom its operator wants as the primary; CloudNativePG says ``pending`` before it has chosen.
-        ready: such as ``1 of 2``.
-        primary_since: when the primary became it; likewise ``target_since``.
+        target: the primary chosen by the operator, or ``pending``.
+        ready: the ready instances, such as ``1 of 2``.
     """
 
     name: str
@@ -94,7 +93,7 @@ class PostgresView:
 
 @dataclass(frozen=True)
 class TargetView:
-    """A target of a load balancer, ``name:port``, and how that finds it."""
+    """A load balancer target (``name:port``) and its health."""
 
     name: str
     status: str
@@ -102,25 +101,25 @@ class TargetView:
 
 View = NodeView | PodView | SliceView | PostgresView | TargetView
 Views = dict[str, View]
-"""By ``name``; of one kind."""
+"""Views of one kind, by name."""
 
 
 def node(thing: Object) -> NodeView:
-    """A Node object."""
+    """Return the view of a Node."""
     return NodeView(
         _named(thing),
         ready=fields.condition(thing, "Ready"),
         since=_since(thing),
         taints=frozenset(
-            (f"{fields.text(each, 'key')}:{fields.text(each, 'effect')}", fields.text(each, "timeAdded"))
-            for each in fields.items(thing, "spec", "taints")
+            (f"{fields.text(taint, 'key')}:{fields.text(taint, 'effect')}", fields.text(taint, "timeAdded"))
+            for taint in fields.items(thing, "spec", "taints")
         ),
     )
 
 
 def pod(thing: Object) -> PodView:
-    """A Pod object."""
-    leaving = fields.text(thing, "metadata", "deletionTimestamp")
+    """Return the view of a Pod."""
+    deletion_timestamp = fields.text(thing, "metadata", "deletionTimestamp")
     return PodView(
         _named(thing),
         fields.text(thing, "metadata", "uid"),
@@ -128,15 +127,15 @@ def pod(thing: Object) -> PodView:
         ready=fields.condition(thing, "Ready"),
         since=_since(thing),
         owner=owner(thing),
-        leaving=bool(leaving),
-        asked=_asked(leaving, fields.whole(thing, "metadata", "deletionGracePeriodSeconds")),
+        leaving=bool(deletion_timestamp),
+        asked=_asked(deletion_timestamp, fields.whole(thing, "metadata", "deletionGracePeriodSeconds")),
     )
 
 
 def owner(thing: Object) -> str:
-    """The workload that an object names as its controller; that of a ReplicaSet is its Deployment."""
+    """Return the workload that controls an object, resolving a ReplicaSet to its Deployment."""
     owners = fields.items(thing, "metadata", "ownerReferences")
-    controller = next((each for each in owners if isinstance(each, dict) and each.get("controller")), None)
+    controller = next((reference for reference in owners if isinstance(reference, dict) and reference.get("controller")), None)
     kind, name = fields.text(controller, "kind"), fields.text(controller, "name")
     digest = fields.text(thing, "metadata", "labels", _HASH_LABEL)
     if kind == "ReplicaSet" and digest and name.endswith(f"-{digest}"):
@@ -145,18 +144,18 @@ def owner(thing: Object) -> str:
 
 
 def endpoint_slice(thing: Object) -> SliceView:
-    """An EndpointSlice object; an endpoint that does not say whether it is ready is (Kubernetes' own reading)."""
+    """Return the view of an EndpointSlice. As in Kubernetes, unknown readiness counts as ready."""
     service = fields.text(thing, "metadata", "labels", _SERVICE_LABEL)
-    # No endpoint says when it came or went; whoever wrote the slice is noted with the time of that.
-    written = (fields.text(each, "time") for each in fields.items(thing, "metadata", "managedFields"))
+    # Endpoints have no timestamps, but managedFields records when the slice was written.
+    written = (fields.text(entry, "time") for entry in fields.items(thing, "metadata", "managedFields"))
     return SliceView(
         _named(thing),
         f"{fields.text(thing, 'metadata', 'namespace')}/{service}" if service else _named(thing),
         frozenset(
-            Endpoint(address, fields.text(each, "targetRef", "name"), fields.text(each, "nodeName"))
-            for each in fields.items(thing, "endpoints")
-            if fields.mapping(each, "conditions").get("ready") is not False
-            for address in fields.items(each, "addresses")
+            Endpoint(address, fields.text(endpoint, "targetRef", "name"), fields.text(endpoint, "nodeName"))
+            for endpoint in fields.items(thing, "endpoints")
+            if fields.mapping(endpoint, "conditions").get("ready") is not False
+            for address in fields.items(endpoint, "addresses")
             if isinstance(address, str)
         ),
         max(written, default=""),
@@ -164,7 +163,7 @@ def endpoint_slice(thing: Object) -> SliceView:
 
 
 def postgres(thing: Object) -> PostgresView:
-    """A Cluster object of CloudNativePG."""
+    """Return the view of a CloudNativePG Cluster."""
     return PostgresView(
         _named(thing),
         fields.text(thing, "status", "currentPrimary"),
@@ -177,12 +176,12 @@ def postgres(thing: Object) -> PostgresView:
 
 
 def targets(found: Iterable[TargetHealth]) -> Views:
-    """What a load balancer finds of its targets."""
-    return {view.name: view for view in (TargetView(f"{each.target}:{each.port}", each.status) for each in found)}
+    """Return the views of a load balancer's targets."""
+    return {view.name: view for view in (TargetView(f"{health.target}:{health.port}", health.status) for health in found)}
 
 
 def _asked(leaving: str, grace: int) -> str:
-    """When a deletion was asked for: the API notes when it is to be done, which is later by the time of grace."""
+    """Return when a deletion was requested. ``deletionTimestamp`` includes the grace period."""
     if not leaving or not grace:
         return leaving
     try:
@@ -197,8 +196,7 @@ def _named(thing: Object) -> str:
 
 
 def _since(thing: Object) -> str:
-    """When its readiness last changed."""
-    of_readiness = (
-        each for each in fields.items(thing, "status", "conditions") if fields.text(each, "type") == "Ready"
+    conditions = (
+        condition for condition in fields.items(thing, "status", "conditions") if fields.text(condition, "type") == "Ready"
     )
-    return next((fields.text(each, "lastTransitionTime") for each in of_readiness), "")
+    return next((fields.text(condition, "lastTransitionTime") for condition in conditions), "")

@@ -76,17 +76,17 @@ class _Sampler:
                     finally:
                         self._update([])
             except (DrkitError, OSError, ValueError) as error:
-                # Later failures are the fault's doing.
+                # Failures after the first sample are caused by the fault.
                 if not self._sampled and not self._stop.is_set():
                     self._teller.trouble(f"the wait events of {self._server.address}", str(error))
             self._stop.wait(_RETRY_SECONDS)
 
     def _lines(self, descriptor: int) -> Iterator[bytes]:
-        poller, rest, heard = select.poll(), b"", time.monotonic()
+        poller, rest, last_data = select.poll(), b"", time.monotonic()
         poller.register(descriptor, select.POLLIN)
-        while not self._stop.is_set() and time.monotonic() - heard < _SILENCE_SECONDS:
+        while not self._stop.is_set() and time.monotonic() - last_data < _SILENCE_SECONDS:
             if poller.poll(_STOP_SECONDS * 1000):
-                block, heard = os.read(descriptor, _LARGEST_SAMPLE), time.monotonic()
+                block, last_data = os.read(descriptor, _LARGEST_SAMPLE), time.monotonic()
                 if not block or len(rest) > _LARGEST_SAMPLE:
                     return
                 *lines, rest = (rest + block).split(b"\n")
@@ -99,6 +99,6 @@ class _Sampler:
             current[key] = self._began.get(key, now - (fields.number(row, "seconds") or 0))
         for (clients, event), began in self._began.items():
             if (clients, event) not in current:
-                more = {"instance": self._server.pod, "clients": clients, "event": event}
-                self._teller.tell([Change(record.WAIT_ENDED, self._cluster, {**more, "seconds": f"{now - began:.3f}"})])
+                details = {"instance": self._server.pod, "clients": clients, "event": event}
+                self._teller.tell([Change(record.WAIT_ENDED, self._cluster, {**details, "seconds": f"{now - began:.3f}"})])
         self._began = current

@@ -1,4 +1,4 @@
-"""The watcher of a drill: a thread for each kind of objects, for each API server, and for the load balancer."""
+"""The cluster watcher of a drill, with a thread per resource, API server and load balancer."""
 
 from __future__ import annotations
 
@@ -23,18 +23,15 @@ _BALANCER = "load balancer"
 
 
 class Watcher:
-    """Appends to a record what changes in a cluster for the time of the body. Raises nothing into the drill.
+    """A context manager that records cluster changes. It never raises into the drill.
 
-    Changes are seen as the API tells them, without a resolution of their own; where it was away, or the load balancer
-    is asked, entries say within how many seconds it happened (``record.WITHIN``). An API that is back is watched again
-    within a second (``servers.EVERY``, and the time of a list).
+    Changes are recorded as the API reports them. Those found after an API outage or by polling the load balancer carry
+    their time uncertainty. Watching resumes within about a second after the API returns.
 
     Args:
-        recorder: of the drill.
-        apis: the cluster's API, through one or several of its servers, the preferred one first; each should give up
-            soon where nobody answers: made with the limits ``transport.PROMPT``.
-        targets: how the load balancer finds its targets, where there is one that can be asked.
-        every: seconds from one question to the load balancer to the next; Hetzner allows 3600 questions in an hour.
+        apis: clients with short timeouts for one or more API servers, the preferred one first.
+        targets: returns the health of the load balancer's targets, if there is a load balancer.
+        interval: seconds between load balancer polls. Hetzner allows 3600 requests per hour.
     """
 
     def __init__(
@@ -44,26 +41,26 @@ class Watcher:
         targets: Callable[[], Iterable[TargetHealth]] | None = None,
         every: float = 2.0,
     ) -> None:
-        teller = Teller(recorder)
-        self._servers = Servers(apis, teller)
+        writer = Teller(recorder)
+        self._servers = Servers(apis, writer)
         self._begun = {kind.name: threading.Event() for kind in KINDS}
         self._threads = [
             threading.Thread(
-                target=Followed(kind, self._servers, teller, self._begun[kind.name]).run,
+                target=Followed(kind, self._servers, writer, self._begun[kind.name]).run,
                 name=f"follow {kind.name}",
                 daemon=True,
             )
             for kind in KINDS
         ]
         if targets is not None:
-            begun = self._begun[_BALANCER] = threading.Event()
-            asked = (targets, every, teller, self._servers.stopped, begun)
-            self._threads.append(threading.Thread(target=balancer, args=asked, name=_BALANCER, daemon=True))
+            synced = self._begun[_BALANCER] = threading.Event()
+            arguments = (targets, every, writer, self._servers.stopped, synced)
+            self._threads.append(threading.Thread(target=balancer, args=arguments, name=_BALANCER, daemon=True))
 
     def missing(self, seconds: float) -> tuple[str, ...]:
-        """Wait until all was seen once, and return what was not within this time: changes of that are not told yet."""
-        until = time.monotonic() + seconds
-        return tuple(name for name, begun in self._begun.items() if not begun.wait(max(0.0, until - time.monotonic())))
+        """Wait for the first list of every resource, and return the names of those that timed out."""
+        deadline = time.monotonic() + seconds
+        return tuple(name for name, synced in self._begun.items() if not synced.wait(max(0.0, deadline - time.monotonic())))
 
     def __enter__(self) -> Self:
         self._servers.start()
@@ -75,6 +72,6 @@ class Watcher:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._servers.close()
-        until = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _PATIENCE
         for thread in self._threads:
-            thread.join(max(0.0, until - time.monotonic()))
+            thread.join(max(0.0, deadline - time.monotonic()))

@@ -1,1 +1,1 @@
-"""CloudNativePG in the lab: a stand-in for its operator with Patroni inside, or the real one where it is given."""
+"""A stand-in for the CloudNativePG operator, based on Patroni, and its manifests."""

@@ -1,5 +1,5 @@
 # drkit's stand-in for the CloudNativePG operator, with the reference cluster's patches: two replicas on two nodes, and
-# away from a lost node after ten seconds.
+# eviction from a failed node after ten seconds.
 apiVersion: v1
 kind: Namespace
 metadata:

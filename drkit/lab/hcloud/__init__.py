@@ -1,5 +1,6 @@
-"""A stand-in for Hetzner Cloud's API, to rehearse and to test on: its servers come from a small port (``machines``).
+"""A stand-in for the Hetzner Cloud API, for rehearsals and tests.
 
-It answers as https://docs.hetzner.cloud/ describes, as far as the provider ``hetzner`` and the library ``hcloud`` need
-it. Every answer says that it is a stand-in. Time, limits and trouble are the user's to choose.
+It implements the part of https://docs.hetzner.cloud/ that the ``hetzner`` provider and the ``hcloud`` library use. A
+``CloudBackend`` supplies the servers. Every response identifies the stand-in. Delays, limits and errors can be
+injected.
 """

@@ -1,4 +1,4 @@
-"""What the stand-in offers: a few of Hetzner's server types, locations and images, in the API's form."""
+"""A sample of Hetzner's server types, locations and images, in the API's format."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _ARCHITECTURES = ("x86", "arm")
 
 
 def locations() -> list[Raw]:
-    """All locations."""
+    """Return all locations."""
     return [
         {
             "id": number,
@@ -65,8 +65,8 @@ def server_types(trouble: Trouble) -> list[Raw]:
             "deprecation": None,
             "prices": [_price(location) for location in ZONES],
             "locations": [
-                {"id": place, **_offer(name, location, trouble)}
-                for place, location in enumerate(ZONES, 1)
+                {"id": location_id, **_offer(name, location, trouble)}
+                for location_id, location in enumerate(ZONES, 1)
                 if ZONES[location] == "eu-central" or name in _RETIRED_IN_EUROPE
             ],
         }
@@ -104,7 +104,7 @@ def _price(location: str) -> Raw:
 
 
 def balancer_types(trouble: Trouble) -> list[Raw]:
-    """All types of load balancers."""
+    """Return all load balancer types."""
     return [
         {
             "id": number,
@@ -122,9 +122,9 @@ def balancer_types(trouble: Trouble) -> list[Raw]:
 
 
 def images(trouble: Trouble) -> list[Raw]:
-    """All images: each once for each architecture."""
+    """Return all images, once for each architecture."""
     removals = {DEPRECATED_IMAGE: f"{datetime.now(UTC).year + 2}-01-01T00:00:00Z", **trouble.removals}
-    named = [(name, architecture) for name in _IMAGES for architecture in _ARCHITECTURES]
+    variants = [(name, architecture) for name in _IMAGES for architecture in _ARCHITECTURES]
     return [
         {
             "id": number,
@@ -146,5 +146,5 @@ def images(trouble: Trouble) -> list[Raw]:
             "labels": {},
             "architecture": architecture,
         }
-        for number, (name, architecture) in enumerate(named, 1)
+        for number, (name, architecture) in enumerate(variants, 1)
     ]

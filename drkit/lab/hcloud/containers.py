@@ -1,4 +1,4 @@
-"""The stand-in's machines as containers of a lab that runs."""
+"""A running lab presented as a Hetzner Cloud project, with containers as its servers."""
 
 from __future__ import annotations
 
@@ -35,68 +35,60 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Reporter
 
 NUMBER_LABEL = f"{LABEL}.hcloud"
-"""On each container that the stand-in made: the lab's name, which stand-in, and its number there."""
+"""Set to ``<lab>/<backend ID>/<resource ID>`` on each container that the stand-in creates."""
 IMAGES = "/var/lib/rancher/k3s/agent/images/workload.tar"
-"""k3s takes images from there at its start (docs.k3s.io/installation/airgap)."""
+"""k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""
 _CLOUD_CONFIG = "#cloud-config\n"
 _TARGET = "server-"
-"""Before a server's number, in the load balancer's configuration."""
 _START_SECONDS = 30.0
 
 
 class LabMachines:
-    """See ``Machines``. A container of the lab that has the asked name, and that nobody here knows yet, is adopted.
+    """A ``CloudBackend`` that runs servers as containers of a lab.
 
-    A machine has one address, in the lab's network: it is its public and its private one.
+    An existing container with the requested name is adopted unless it is already in use. A server has one address,
+    which is both its public and its private address.
 
     Args:
-        engine: where the lab is.
-        lab: it.
-        reporter: told of images that are built.
-        images: an archive of images that each machine gets for its k3s, in place of a registry.
+        images: an image archive to copy to each new server, in place of a registry.
     """
 
     def __init__(self, engine: DockerClient, lab: Topology, reporter: Reporter, images: Path | None = None) -> None:
         self._engine, self._lab, self._reporter, self._images = engine, lab, reporter, images
         self._mark = secrets.token_hex(4)
         self._names: dict[int, str] = {}
-        """The container of each machine and load balancer, by the API's number."""
+        """The container name of each server and load balancer, by resource ID."""
         self._promised: set[str] = set()
         self._lock = threading.Lock()
 
     def reserve(self, name: str) -> Addresses:
-        """See ``Machines``."""
         with self._lock, _refused():
-            found = machines.find(self._engine, self._lab, name)
-            if found is not None and found.name not in self._names.values():
-                address = machines.address_of(found, self._lab)
+            container = machines.find(self._engine, self._lab, name)
+            if container is not None and container.name not in self._names.values():
+                address = machines.address_of(container, self._lab)
             else:
                 address = machines.free_address(self._engine, self._lab, *self._promised)
                 self._promised.add(address)
         return Addresses(address, address)
 
     def create(self, spec: MachineSpec) -> None:
-        """See ``Machines``."""
         with _refused():
-            found = machines.find(self._engine, self._lab, spec.name)
-            if found is None or machines.address_of(found, self._lab) != spec.addresses.public:
-                found = machines.make(self._engine, self._lab, self._fresh(spec), self._reporter)
+            container = machines.find(self._engine, self._lab, spec.name)
+            if container is None or machines.address_of(container, self._lab) != spec.addresses.public:
+                container = machines.make(self._engine, self._lab, self._fresh(spec), self._reporter)
                 if self._images is not None:
-                    containers.place_file(found, IMAGES, self._images)
-            self._names[spec.id] = str(found.name)
+                    containers.place_file(container, IMAGES, self._images)
+            self._names[spec.id] = str(container.name)
 
     def start(self, number: int) -> None:
-        """See ``Machines``."""
         with _refused():
             machines.power_on(self._container(number))
 
     def stop(self, number: int) -> None:
-        """See ``Machines``."""
         with _refused():
             machines.cut_power(self._container(number))
 
     def rename(self, number: int, name: str) -> None:
-        """See ``Machines``."""
         with _refused():
             container = self._container(number)
             renamed = beside(self._lab, Role.SERVER, name, "", "", {}).name
@@ -104,7 +96,6 @@ class LabMachines:
             self._names[number] = renamed
 
     def remove(self, number: int) -> None:
-        """See ``Machines``."""
         with _refused():
             if number not in self._names:
                 return
@@ -117,17 +108,16 @@ class LabMachines:
             del self._names[number]
 
     def balance(self, number: int, address: str, services: Sequence[Service], targets: Mapping[int, str]) -> None:
-        """See ``Machines``."""
         with _refused():
             container = self._balancer(number, address)
-            now = traffic.setting(container)
-            named = {_target(target): each for target, each in targets.items()}
-            wanted = replace(now, services=tuple(services), targets=named)
-            if wanted != now:
-                traffic.change(container, wanted)
+            current = traffic.setting(container)
+            by_name = {_target(target): target_address for target, target_address in targets.items()}
+            desired = replace(current, services=tuple(services), targets=by_name)
+            if desired != current:
+                traffic.change(container, desired)
 
     def remove_balancer(self, number: int) -> None:
-        """See ``Machines``. The lab's own one stays, and forwards to nobody."""
+        """Remove a load balancer. The lab's own load balancer only loses its targets."""
         with _refused():
             container = self._container(number)
             if container.name == self._lab.the(Role.BALANCER).name:
@@ -137,15 +127,13 @@ class LabMachines:
             del self._names[number]
 
     def health(self, number: int) -> Mapping[tuple[int, int], bool]:
-        """See ``Machines``."""
         if number not in self._names:
             return {}
         with _refused():
-            found = traffic.health(self._container(number))
-        return {(int(name.removeprefix(_TARGET)), port): well for (name, port), well in found.items() if _is_ours(name)}
+            by_target = traffic.health(self._container(number))
+        return {(int(name.removeprefix(_TARGET)), port): healthy for (name, port), healthy in by_target.items() if _is_ours(name)}
 
     def answer(self, records: Mapping[str, Sequence[str]]) -> None:
-        """See ``Machines``."""
         with _refused():
             dns = self._engine.containers.get(self._lab.the(Role.DNS).name)
             traffic.answer(dns, Answers({name: list(values) for name, values in records.items()}))
@@ -164,24 +152,23 @@ class LabMachines:
         )
 
     def _balancer(self, number: int, address: str) -> docker.models.containers.Container:
-        """The load balancer with that address: the lab's own, or one beside it."""
-        own = self._lab.the(Role.BALANCER)
+        default = self._lab.the(Role.BALANCER)
         if number not in self._names:
-            self._names[number] = own.name if address == own.address else self._make_balancer(number, address)
+            self._names[number] = default.name if address == default.address else self._make_balancer(number, address)
         return self._container(number)
 
     def _make_balancer(self, number: int, address: str) -> str:
         member = f"balancer-{self._mark}-{number}"
         labels = {NUMBER_LABEL: f"{self._lab.spec.name}/{self._mark}/{number}"}
-        wanted = beside(self._lab, Role.BALANCER, member, address, str(number), labels)
+        spec = beside(self._lab, Role.BALANCER, member, address, str(number), labels)
         image = ensure(self._engine, read(Role.BALANCER.image), self._reporter)
-        made = containers.make(self._engine, self._lab, wanted, image)
-        # Somebody listens, and forwards to nobody.
-        containers.place(made, [Placed(balancer.FILE, balancer.configuration(balancer.INGRESS, {}))])
-        made.start()
-        listening = balancer.INGRESS[0].listen
-        containers.wait(f"{member} did not come up", lambda: containers.answers(address, listening), _START_SECONDS)
-        return wanted.name
+        container = containers.make(self._engine, self._lab, spec, image)
+        # Start with listeners but no targets, so that readiness can be checked.
+        containers.place(container, [Placed(balancer.FILE, balancer.configuration(balancer.INGRESS, {}))])
+        container.start()
+        port = balancer.INGRESS[0].listen
+        containers.wait(f"{member} did not come up", lambda: containers.answers(address, port), _START_SECONDS)
+        return spec.name
 
 
 def _target(number: int) -> str:
@@ -193,12 +180,10 @@ def _is_ours(name: str) -> bool:
 
 
 def host_key(user_data: str) -> tuple[str, str] | None:
-    """The host key that a machine is told to have: private half, public half. Pure.
-
-    A machine with cloud-init does this itself. Of its many words this stand-in knows ``ssh_keys`` alone.
+    """Return the private and public host key in cloud-init user data. All other settings are ignored.
 
     Raises:
-        DrkitError: it is not understood.
+        DrkitError: the user data is not valid cloud-config.
     """
     if not user_data.startswith(_CLOUD_CONFIG):
         return None
@@ -206,7 +191,7 @@ def host_key(user_data: str) -> tuple[str, str] | None:
         keys = (YAML(typ="safe").load(user_data) or {}).get("ssh_keys") or {}
         private, public = keys.get("ed25519_private"), keys.get("ed25519_public")
     except (YAMLError, AttributeError) as error:
-        raise DrkitError(f"the user data is no cloud-config: {type(error).__name__}") from None
+        raise DrkitError(f"the user data is not valid cloud-config: {type(error).__name__}") from None
     return (str(private), str(public)) if private and public else None
 
 
@@ -215,6 +200,6 @@ def _refused() -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        raise DrkitError(f"it is gone: {error}") from error
+        raise DrkitError(f"Docker resource not found: {error}") from error
     except DockerException as error:
-        raise DrkitError(f"the Docker engine refused: {error}", "its own log says more") from error
+        raise DrkitError(f"Docker request failed: {error}", "see the Docker daemon's log") from error

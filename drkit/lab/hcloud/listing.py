@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.lab.hcloud.refused import invalid
 from drkit.topology import select
@@ -10,36 +10,32 @@ from drkit.topology import select
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    Raw = dict[str, Any]
+    from drkit.lab.hcloud.project import Raw
 
 
 def listed(things: Iterable[Raw], query: Mapping[str, list[str]]) -> tuple[list[Raw], Raw]:
-    """One page of things, and the answer's ``meta``.
-
-    Args:
-        things: all of them.
-        query: ``name``, ``status``, ``label_selector``, ``page``, ``per_page``; others select nothing.
+    """Return the requested page of the resources that match a query, and the response's ``meta``.
 
     Raises:
-        Refused: a page that there cannot be.
+        ErrorResponse: ``page`` or ``per_page`` is invalid.
     """
-    found = [each for each in things if matches(each, query)]
+    selected = [resource for resource in things if matches(resource, query)]
     try:
         page, size = (int(query.get(name, [default])[0]) for name, default in (("page", "1"), ("per_page", "25")))
-    except ValueError:
-        raise invalid("page", "is no number") from None
+    except ValueError as error:
+        raise invalid("page", "is not a number") from error
     if page < 1 or not 1 <= size <= 50:  # noqa: PLR2004 - the API's maximum
         raise invalid("per_page", "must be between 1 and 50")
-    last = max(1, -(-len(found) // size))
+    last = max(1, -(-len(selected) // size))
     meta = {
         "page": page,
         "per_page": size,
         "previous_page": page - 1 if page > 1 else None,
         "next_page": page + 1 if page < last else None,
         "last_page": last,
-        "total_entries": len(found),
+        "total_entries": len(selected),
     }
-    return found[(page - 1) * size : page * size], {"pagination": meta}
+    return selected[(page - 1) * size : page * size], {"pagination": meta}
 
 
 def matches(thing: Raw, query: Mapping[str, list[str]]) -> bool:

@@ -1,4 +1,4 @@
-"""The port: where the stand-in's servers come from, what its load balancers do, and who answers for its names."""
+"""The protocol behind the stand-in's servers, load balancers and DNS, and an in-memory implementation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Addresses:
-    """Where a machine is reached. ``network`` is the IPv6 network of a server, where it has one."""
+    """The addresses of a server or load balancer."""
 
     public: str
     private: str
@@ -22,7 +22,7 @@ class Addresses:
 
 @dataclass(frozen=True)
 class MachineSpec:
-    """A server that is to be made: the API's number and name for it, who may log in, and what it is told."""
+    """A server for the backend to create."""
 
     id: int
     name: str
@@ -33,54 +33,48 @@ class MachineSpec:
 
 
 class Machines(Protocol):
-    """The machines of one project. Calls for different machines come at once, those for one after the other.
+    """The infrastructure of one project.
 
-    All raise ``DrkitError`` where it does not work: the action that asked for it then fails.
+    Calls for different servers may be concurrent; calls for one server are sequential. Methods raise ``DrkitError`` on
+    failure, which fails the API action.
     """
 
     def reserve(self, name: str) -> Addresses:
-        """Addresses for a machine or load balancer of that name, which nobody else has."""
+        """Reserve unused addresses for a server or load balancer."""
         ...
 
     def create(self, spec: MachineSpec) -> None:
-        """Make a machine that does not run yet."""
+        """Create a server without starting it."""
         ...
 
     def start(self, number: int) -> None:
-        """Power it on."""
+        """Power a server on."""
         ...
 
     def stop(self, number: int) -> None:
-        """Cut its power."""
+        """Cut a server's power."""
         ...
 
     def rename(self, number: int, name: str) -> None:
-        """Call it something else; what runs on it is not told."""
+        """Rename a server without changing its hostname."""
         ...
 
     def remove(self, number: int) -> None:
-        """Take it away with its disks."""
+        """Delete a server and its disks."""
         ...
 
     def balance(self, number: int, address: str, services: Sequence[Service], targets: Mapping[int, str]) -> None:
-        """Have a load balancer forward to these machines.
-
-        Args:
-            number: of the load balancer; one that is not there yet is made.
-            address: that it was promised.
-            services: what it forwards.
-            targets: the address of each machine, by its number.
-        """
+        """Create or update a load balancer at its reserved address. ``targets`` maps server IDs to addresses."""
         ...
 
     def remove_balancer(self, number: int) -> None:
-        """Take a load balancer away."""
+        """Delete a load balancer."""
         ...
 
     def health(self, number: int) -> Mapping[tuple[int, int], bool]:
-        """For each machine and port that a load balancer listens on: whether its checks succeed. Unknown ones lack."""
+        """Return the health of each target by server ID and listening port. Unchecked targets are omitted."""
         ...
 
     def answer(self, records: Mapping[str, Sequence[str]]) -> None:
-        """Answer for exactly these names, with these addresses."""
+        """Replace all DNS records with a mapping of names to addresses."""
         ...

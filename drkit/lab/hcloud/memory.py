@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class MemoryMachines:
-    """See ``Machines``. Addresses are those that belong to nobody (RFC 5737, RFC 3849)."""
+    """An in-memory ``CloudBackend`` for client tests, with documentation addresses (RFC 5737, RFC 3849)."""
 
     def __init__(self) -> None:
         self.specs: dict[int, MachineSpec] = {}
@@ -25,53 +25,44 @@ class MemoryMachines:
         self.names: dict[str, tuple[str, ...]] = {}
         self.balanced: dict[int, tuple[tuple[Service, ...], dict[int, str]]] = {}
         self.well = True
-        """Whether what runs answers health checks."""
+        """Whether running servers pass health checks."""
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
 
-    def reserve(self, name: str) -> Addresses:  # noqa: ARG002 - they are given out in order
-        """See ``Machines``."""
+    def reserve(self, name: str) -> Addresses:  # noqa: ARG002 - addresses are sequential
         with self._lock:
             number = next(self._numbers)
         return Addresses(f"192.0.2.{number}", f"10.0.0.{number + 1}", f"2001:db8:0:{number:x}::/64")
 
     def create(self, spec: MachineSpec) -> None:
-        """See ``Machines``."""
         self.specs[spec.id] = spec
 
     def start(self, number: int) -> None:
-        """See ``Machines``."""
         if number not in self.specs:
             raise DrkitError(f"there is no machine {number}")
         self.running.add(number)
 
     def stop(self, number: int) -> None:
-        """See ``Machines``."""
         self.running.discard(number)
 
     def rename(self, number: int, name: str) -> None:
-        """Names are the project's alone."""
+        """Do nothing: only the project tracks names."""
 
     def remove(self, number: int) -> None:
-        """See ``Machines``."""
         self.running.discard(number)
         self.specs.pop(number, None)
 
-    def balance(self, number: int, address: str, services: Sequence[Service], targets: Mapping[int, str]) -> None:  # noqa: ARG002 - nothing answers there
-        """See ``Machines``."""
+    def balance(self, number: int, address: str, services: Sequence[Service], targets: Mapping[int, str]) -> None:  # noqa: ARG002 - required by the protocol
         self.balanced[number] = (tuple(services), dict(targets))
 
     def remove_balancer(self, number: int) -> None:
-        """See ``Machines``."""
         self.balanced.pop(number, None)
 
     def health(self, number: int) -> Mapping[tuple[int, int], bool]:
-        """See ``Machines``."""
         services, targets = self.balanced.get(number, ((), {}))
         return {
             (target, service.listen): self.well and target in self.running for service in services for target in targets
         }
 
     def answer(self, records: Mapping[str, Sequence[str]]) -> None:
-        """See ``Machines``."""
         self.names = {name: tuple(values) for name, values in records.items()}

@@ -1,4 +1,4 @@
-"""A project: its things, the actions under way, and what follows from them. What a request may do is in ``routes``."""
+"""The state of a simulated project: its resources, running actions, and queries over them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Raw = dict[str, Any]
 Resource = tuple[str, int]
-"""What an action is about: the kind, as the API calls it, and its number."""
+"""The type and ID of a resource that an action affects."""
 
 COLLECTIONS = {
     "servers": "server",
@@ -41,7 +41,7 @@ COLLECTIONS = {
     "volumes": "volume",
     "storage_boxes": "storage_box",
 }
-"""Each collection, and how one thing of it is called."""
+"""The singular name of each collection."""
 
 _SIDE_BY_SIDE = 8
 _NAME = r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
@@ -51,7 +51,7 @@ _LABEL_VALUE = re.compile(rf"({_NAME})?")
 
 @dataclass
 class Action:
-    """An asynchronous task, as the API shows it; ``effect`` is what it brings about."""
+    """An asynchronous action. ``work`` runs in a thread; on success, ``effect`` updates the project."""
 
     id: int
     command: str
@@ -67,7 +67,6 @@ class Action:
     started: str = field(default_factory=lambda: to_text(datetime.now(UTC)))
 
     def document(self) -> Raw:
-        """As the API gives it."""
         return {
             "id": self.id,
             "command": self.command,
@@ -75,13 +74,13 @@ class Action:
             "progress": 100 if self.status != "running" else 0,
             "started": self.started,
             "finished": None if self.status == "running" else self.started,
-            "resources": [{"type": kind, "id": number} for kind, number in self.resources],
+            "resources": [{"type": kind, "id": resource_id} for kind, resource_id in self.resources],
             "error": self.error,
         }
 
 
 class Project:
-    """All of it in memory. Whoever calls holds ``lock``."""
+    """An in-memory Hetzner Cloud project. Callers must hold ``lock``."""
 
     def __init__(self, machines: Machines) -> None:
         self.machines = machines
@@ -97,42 +96,36 @@ class Project:
         """The password of each sub-account, by user name."""
         self.actions: dict[int, Action] = {}
         self.promised: dict[int, Addresses] = {}
-        """The addresses of each server and load balancer, those too that it does not use."""
+        """The addresses of each load balancer, including unused ones."""
         self.quiet = False
-        """Whether the machines are not told of load balancers and names: they are not whole yet."""
+        """Whether to withhold load balancer and DNS changes from the backend."""
         self.problems: list[str] = []
-        """What the machines could not do about load balancers and names, for whoever looks."""
         self._numbers = itertools.count(1001)
         self._pool = ThreadPoolExecutor(_SIDE_BY_SIDE, "stand-in")
-        # One after the other: the newest configuration is the last that is told.
+        # A single worker ensures that the newest configuration is applied last.
         self._traffic = ThreadPoolExecutor(1, "stand-in-traffic")
         self._told: dict[int | str, Any] = {}
 
     def close(self) -> None:
-        """Wait for what is under way, and start nothing more; load balancers and names become what was last said."""
+        """Cancel queued actions, then wait for running actions and for all load balancer and DNS updates."""
         self._pool.shutdown(cancel_futures=True)
         self._traffic.shutdown()
 
     def number(self) -> int:
-        """A new thing's number."""
         return next(self._numbers)
 
     def thing(self, collection: str, number: int) -> Raw:
-        """One thing.
-
-        Raises:
-            Refused: it is not there.
-        """
+        """Return a resource, or respond with 404."""
         try:
             return self.things[collection][number]
         except KeyError:
             raise not_found(f"{COLLECTIONS[collection]} with ID {number}") from None
 
     def add(self, collection: str, body: Mapping[str, Any], **more: Any) -> Raw:
-        """Add a thing with name, labels and what else belongs to it.
+        """Add a resource with the name and labels in ``body`` and any additional fields.
 
         Raises:
-            Refused: its name is taken, a label is malformed, or the project has enough of them.
+            ErrorResponse: the name is taken, a label is malformed, or the limit is reached.
         """
         limit = self.trouble.limits.get(collection)
         if limit is not None and len(self.things[collection]) >= limit:
@@ -140,7 +133,7 @@ class Project:
             raise Refused(403, "resource_limit_exceeded", f"{COLLECTIONS[collection]} limit exceeded", limits)
         name = str(body.get("name") or "")
         self.see_name(collection, name)
-        made = {
+        resource = {
             "id": self.number(),
             "name": name,
             "labels": see_labels(body.get("labels") or {}),
@@ -148,18 +141,14 @@ class Project:
             "protection": {"delete": False},
             **more,
         }
-        self.things[collection][made["id"]] = made
-        return made
+        self.things[collection][resource["id"]] = resource
+        return resource
 
     def see_name(self, collection: str, name: str, but: int = 0) -> None:
-        """See that a name can be given.
-
-        Raises:
-            Refused: it is empty, or another one's.
-        """
+        """Raise ``ErrorResponse`` if a name is invalid or belongs to another resource."""
         if not name or (collection == "servers" and not re.fullmatch(_NAME, name)):
-            raise invalid("name", "is no valid name")
-        if any(each["name"] == name and number != but for number, each in self.things[collection].items()):
+            raise invalid("name", "is not a valid name")
+        if any(resource["name"] == name and resource_id != but for resource_id, resource in self.things[collection].items()):
             raise not_unique("name", "name")
 
     def start(
@@ -170,27 +159,27 @@ class Project:
         work: Callable[[], None] | None = None,
         after: Action | None = None,
     ) -> Action:
-        """Start an action; one that is to come ``after`` another begins when that has ended well.
+        """Start an action now, or once the action ``after`` has succeeded.
 
         Raises:
-            Refused: there is another one under way on the same things.
+            ErrorResponse: another action is running on one of the resources.
         """
         for resource in resources if after is None else ():
             if self.busy(resource):
                 raise locked(f"{resource[0]} {resource[1]}")
-        ready = time.monotonic() + self.trouble.seconds * (2 if after else 1)
-        action = Action(self.number(), command, resources, ready, work, effect, after)
+        ready_at = time.monotonic() + self.trouble.seconds * (2 if after else 1)
+        action = Action(self.number(), command, resources, ready_at, work, effect, after)
         action.fails = self.trouble.of_action(command)
         self.actions[action.id] = action
         self.settle()
         return action
 
     def busy(self, resource: Resource) -> bool:
-        """Whether an action is under way there."""
-        return any(each.status == "running" and resource in each.resources for each in self.actions.values())
+        """Return whether an action is running on a resource."""
+        return any(action.status == "running" and resource in action.resources for action in self.actions.values())
 
     def settle(self) -> None:
-        """Let time have passed: actions that are due begin or end."""
+        """Start and finish the actions that are due, then sync the backend."""
         for action in list(self.actions.values()):
             if action.status == "running":
                 self._settle(action)
@@ -199,20 +188,20 @@ class Project:
     def _settle(self, action: Action) -> None:
         if action.after is not None and action.after.status != "success":
             if action.after.status == "error":
-                self._end(action, "action_failed", "the action before it failed")
+                self._end(action, "action_failed", "the preceding action failed")
             return
         if action.fails:
             if time.monotonic() >= action.ready:
-                self._end(action, action.fails, f"by order: {action.fails}")
+                self._end(action, action.fails, f"injected error: {action.fails}")
             return
         if action.work is not None and action.running is None:
             action.running = self._pool.submit(action.work)
         if time.monotonic() < action.ready or (action.running is not None and not action.running.done()):
             return
-        problem = None if action.running is None else action.running.exception()
-        if problem is not None:
-            said = problem.message if isinstance(problem, DrkitError) else repr(problem)
-            self._end(action, "action_failed", said)
+        error = None if action.running is None else action.running.exception()
+        if error is not None:
+            message = error.message if isinstance(error, DrkitError) else repr(error)
+            self._end(action, "action_failed", message)
             return
         action.effect()
         action.status = "success"
@@ -222,21 +211,20 @@ class Project:
         action.status, action.error = "error", {"code": code, "message": message}
 
     def _tell(self) -> None:
-        """Tell the machines what load balancers and names have become."""
         if self.quiet:
             return
         for raw in self.things["load_balancers"].values():
-            services = [_service(each) for each in raw["services"]]
+            services = [_service(service) for service in raw["services"]]
             targets = dict(self.behind(raw))
             arguments = (raw["id"], self.promised[raw["id"]].public, services, targets)
             self._tell_once(raw["id"], arguments, self.machines.balance)
         names = {
-            (zone["name"] if each["name"] == "@" else f"{each['name']}.{zone['name']}"): [
-                record["value"] for record in each["records"]
+            (zone["name"] if rrset["name"] == "@" else f"{rrset['name']}.{zone['name']}"): [
+                record["value"] for record in rrset["records"]
             ]
             for zone in self.things["zones"].values()
-            for each in self.rrsets[zone["id"]].values()
-            if each["type"] in {"A", "AAAA"}
+            for rrset in self.rrsets[zone["id"]].values()
+            if rrset["type"] in {"A", "AAAA"}
         }
         self._tell_once("names", (names,), self.machines.answer)
 
@@ -248,7 +236,7 @@ class Project:
     def _tell_safely(self, key: int | str, tell: Callable[..., None], arguments: Any) -> None:
         try:
             tell(*arguments)
-        except Exception as error:  # noqa: BLE001 - it is said, and tried again with the next request
+        except Exception as error:  # noqa: BLE001 - recorded, and retried with the next request
             with self.lock:
                 self._told.pop(key, None)
                 self.problems.append(f"{key}: {error}")
@@ -265,29 +253,25 @@ class Project:
 
 
 def _service(raw: Mapping[str, Any]) -> balancer.Service:
-    told = raw["health_check"]
-    check = balancer.Check(told["interval"], told["timeout"], told["retries"])
+    health_check = raw["health_check"]
+    check = balancer.Check(health_check["interval"], health_check["timeout"], health_check["retries"])
     return balancer.Service(
-        raw["listen_port"], raw["destination_port"], check, bool(raw["proxyprotocol"]), int(told.get("port") or 0)
+        raw["listen_port"], raw["destination_port"], check, bool(raw["proxyprotocol"]), int(health_check.get("port") or 0)
     )
 
 
 def is_target(target: Mapping[str, Any], server: Raw) -> bool:
-    """Whether a target means that server."""
+    """Return whether a load balancer target selects a server."""
     if target["type"] == "server":
         return bool(target["server"]["id"] == server["id"])
     return target["type"] == "label_selector" and select.matches(target["label_selector"]["selector"], server["labels"])
 
 
 def see_labels(labels: Any) -> dict[str, str]:
-    """Labels as they may be.
-
-    Raises:
-        Refused: they are not of the documented form.
-    """
+    """Return a copy of the labels, or raise ``ErrorResponse`` if they are malformed."""
     if not isinstance(labels, dict):
-        raise invalid("labels", "is no object")
+        raise invalid("labels", "is not an object")
     for key, value in labels.items():
         if not _LABEL_KEY.fullmatch(key) or not isinstance(value, str) or not _LABEL_VALUE.fullmatch(value):
-            raise invalid("labels", f"{key}: {value} is no label")
+            raise invalid("labels", f"{key}: {value} is not a valid label")
     return dict(labels)

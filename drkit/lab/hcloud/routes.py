@@ -18,30 +18,23 @@ Raw = dict[str, Any]
 Answer = tuple[int, Raw | None]
 
 _OFFERED = ("locations", "server_types", "images", "load_balancer_types")
-WELCOME = "a stand-in for the Hetzner Cloud API, made by drkit lab; nothing of it is Hetzner's"
+WELCOME = "a stand-in for the Hetzner Cloud API, run by drkit lab and not affiliated with Hetzner"
 
 
 def answer(project: Project, method: str, path: str, query: Mapping[str, list[str]], body: Raw) -> Answer:
-    """Do what a request asks for.
-
-    Args:
-        project: whose lock the caller holds.
-        method: HTTP's.
-        path: behind ``/v1``.
-        query: as ``parse_qs`` gives it.
-        body: the JSON document.
+    """Execute a request for a path below ``/v1``. The caller must hold the project's lock.
 
     Raises:
-        Refused: it cannot be done.
+        ErrorResponse: the request is invalid or cannot be executed.
     """
     project.settle()
     parts = [part for part in path.split("/") if part]
     try:
-        found = _answer(project, method, parts, query, body)
+        response = _answer(project, method, parts, query, body)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise invalid("body", f"is not understood: {error!r}") from None
+        raise invalid("body", f"is malformed: {error!r}") from error
     project.settle()
-    return found
+    return response
 
 
 def _answer(project: Project, method: str, parts: list[str], query: Mapping[str, list[str]], body: Raw) -> Answer:
@@ -49,10 +42,10 @@ def _answer(project: Project, method: str, parts: list[str], query: Mapping[str,
         case ("GET",):
             return 200, {"stand_in": WELCOME}
         case ("GET", collection, *rest) if collection in (*_OFFERED, "actions"):
-            found = _actions(project) if collection == "actions" else _offered(project, collection)
+            items = _actions(project) if collection == "actions" else _offered(project, collection)
             if collection == "images" and not rest and query.get("include_deprecated", [""])[0].lower() != "true":
-                found = [image for image in found if not image["deprecation"]]
-            return 200, _one(collection, rest[0], found) if rest else _list(collection, found, query)
+                items = [image for image in items if not image["deprecation"]]
+            return 200, _one(collection, rest[0], items) if rest else _list(collection, items, query)
         case (_, "storage_boxes", *rest):
             return storage_boxes.answer(project, method, rest, query, body)
         case (_, "zones", zone, "rrsets", *rest):
@@ -71,9 +64,9 @@ def _list(key: str, found: Iterable[Raw], query: Mapping[str, list[str]]) -> Raw
 
 
 def _one(collection: str, number: str, found: Iterable[Raw]) -> Raw:
-    for each in found:
-        if str(each["id"]) == number:
-            return {collection.removesuffix("s"): each}
+    for item in found:
+        if str(item["id"]) == number:
+            return {collection.removesuffix("s"): item}
     raise not_found(f"{collection} {number}")
 
 
@@ -90,7 +83,7 @@ def _offered(project: Project, collection: str) -> list[Raw]:
 
 
 def _actions(project: Project) -> list[Raw]:
-    return [each.document() for each in project.actions.values()]
+    return [action.document() for action in project.actions.values()]
 
 
 def _things(
@@ -100,8 +93,8 @@ def _things(
         return _thing(project, method, collection, project.thing(collection, int(rest[0])), rest[1:], query, body)
     if method != "GET":
         return 201, _create(project, collection, body)
-    shown = [_shown(project, collection, each) for each in project.things[collection].values()]
-    return 200, _list(collection, shown, query)
+    documents = [_shown(project, collection, resource) for resource in project.things[collection].values()]
+    return 200, _list(collection, documents, query)
 
 
 def _thing(
@@ -118,9 +111,9 @@ def _thing(
         case ("GET",):
             return 200, {key: _shown(project, collection, raw)}
         case ("GET", "actions"):
-            mine = [each.document() for each in project.actions.values() if (key, raw["id"]) in each.resources]
+            actions = [action.document() for action in project.actions.values() if (key, raw["id"]) in action.resources]
             states = query.get("status") or ()
-            return 200, _list("actions", [each for each in mine if not states or each["status"] in states], query)
+            return 200, _list("actions", [action for action in actions if not states or action["status"] in states], query)
         case ("PUT",):
             return 200, {key: _shown(project, collection, _update(project, collection, raw, body))}
         case ("DELETE",):
@@ -128,7 +121,7 @@ def _thing(
         case ("POST", "actions", command):
             return 201, _act(project, collection, raw, command, body)
         case _:
-            raise Refused(405, "method_not_allowed", f"{method} is not possible here")
+            raise Refused(405, "method_not_allowed", f"{method} is not allowed")
 
 
 def _shown(project: Project, collection: str, raw: Raw) -> Raw:
@@ -149,15 +142,15 @@ def _create(project: Project, collection: str, body: Raw) -> Raw:
                 "action": project.start("create_zone").document(),
             }
         case _ if collection in things.MAKERS:
-            made = things.MAKERS[collection](project, body)
-            answer: Raw = {COLLECTIONS[collection]: made}
+            resource = things.MAKERS[collection](project, body)
+            response: Raw = {COLLECTIONS[collection]: resource}
             if collection == "firewalls":
-                answer["actions"] = []
+                response["actions"] = []
             elif collection in {"placement_groups", "floating_ips"}:
-                answer["action"] = None
-            return answer
+                response["action"] = None
+            return response
         case _:
-            raise Refused(404, "not_found", f"this stand-in makes no {collection}")
+            raise Refused(404, "not_found", f"this stand-in cannot create {collection}")
 
 
 def _update(project: Project, collection: str, raw: Raw, body: Raw) -> Raw:
@@ -195,7 +188,7 @@ def _act(project: Project, collection: str, raw: Raw, command: str, body: Raw) -
         case ("volumes", "attach" | "detach"):
             return things.attach(project, raw, command, body)
         case _:
-            raise Refused(404, "not_found", f"this stand-in cannot {command}")
+            raise Refused(404, "not_found", f"this stand-in does not support {command}")
 
 
 def _rrsets(
@@ -219,4 +212,4 @@ def _rrsets(
         case ("POST", "actions", command):
             return 201, zones.act(project, zone, rrset, command, body)
         case _:
-            raise Refused(405, "method_not_allowed", f"{method} is not possible here")
+            raise Refused(405, "method_not_allowed", f"{method} is not allowed")

@@ -38,18 +38,14 @@ def serving_lab(
     reporter: Reporter,
     images: Path | None = None,
 ) -> Iterator[StandIn]:
-    """The stand-in over a lab that runs, for the time of the body. What was made by it stays in the lab afterwards.
+    """Serve the API for a running lab. Containers created through the API outlive the context.
 
     Args:
-        engine: where the lab is.
-        name: of the lab.
-        token: who has it may do all.
-        reporter: told of images that are built.
-        images: those of the workload in one archive, which each new server has on its disk.
+        images: an archive of the workload's images to copy to each new server.
 
     Raises:
-        PreflightFailed: there is no such lab.
-        DrkitError: the lab's containers do not let themselves be adopted.
+        PreflightFailed: the lab does not exist.
+        DrkitError: the lab's containers cannot be imported.
     """
     lab = machines.lab_of(engine, name)
     with serving(LabMachines(engine, lab, reporter, images), token) as api:
@@ -58,22 +54,22 @@ def serving_lab(
 
 
 def seed(project: Project, engine: DockerClient, lab: Topology) -> None:
-    """Put the lab into a project, as if its owner had made it there.
+    """Add a lab's network, SSH key, nodes, load balancer and DNS zone to a project.
 
     Raises:
-        DrkitError: its containers do not let themselves be adopted.
+        DrkitError: the lab's containers cannot be imported.
     """
     directory = containers.directory_of(engine, lab.spec.name)
     if directory is None:
-        raise DrkitError(f"the lab {lab.spec.name} has no network", "make it anew: drkit lab down, then up")
+        raise DrkitError(f"the lab {lab.spec.name} has no network", "recreate it: drkit lab down, then up")
     with project.lock:
-        # Half of it would turn away those who use the lab, and take its names from the DNS server before they are read.
+        # Syncing a partial project would drop traffic and erase the DNS records before they are read.
         project.quiet = True
         subnet = {"type": "cloud", "ip_range": str(lab.subnet), "network_zone": NETWORK_ZONE}
         network = things.network(project, {"name": lab.network, "ip_range": str(lab.subnet), "subnets": [subnet]})
         public = LabFiles(directory).public_key(NODE_KEY)
         key = things.ssh_key(project, {"name": lab.network, "public_key": public})
-        numbers = {}
+        server_ids = {}
         for node in lab.nodes:
             container = containers.get(engine, node.name)
             if container is None:
@@ -88,8 +84,8 @@ def seed(project: Project, engine: DockerClient, lab: Topology) -> None:
                 "labels": {"cluster": lab.spec.name, "role": str(node.role)},
                 "start_after_create": container.status == RUNNING,
             }
-            numbers[node.member] = servers.create(project, body)["server"]["id"]
-        targets = [numbers[node.member] for node in lab.ingress if node.member in numbers]
+            server_ids[node.member] = servers.create(project, body)["server"]["id"]
+        targets = [server_ids[node.member] for node in lab.ingress if node.member in server_ids]
         _balancer(project, engine, lab, network["id"], targets)
         _zone(project, engine, lab)
         project.quiet = False
@@ -97,7 +93,7 @@ def seed(project: Project, engine: DockerClient, lab: Topology) -> None:
 
 
 def _balancer(project: Project, engine: DockerClient, lab: Topology, network: int, targets: list[int]) -> None:
-    own = lab.the(Role.BALANCER)
+    spec = lab.the(Role.BALANCER)
     services = [
         {
             "protocol": "tcp",
@@ -110,16 +106,16 @@ def _balancer(project: Project, engine: DockerClient, lab: Topology, network: in
                 **asdict(service.check),
             },
         }
-        for service in traffic.setting(engine.containers.get(own.name)).services
+        for service in traffic.setting(engine.containers.get(spec.name)).services
     ]
     body = {
-        "name": own.member,
+        "name": spec.member,
         "load_balancer_type": BALANCER_TYPE,
         "location": LOCATION,
         "services": services,
         "network": network,
-        # From the beginning: a load balancer without targets would turn the lab's users away meanwhile.
-        "targets": [{"type": "server", "server": {"id": each}, "use_private_ip": True} for each in targets],
+        # Set the targets at creation, so that traffic is not interrupted.
+        "targets": [{"type": "server", "server": {"id": server_id}, "use_private_ip": True} for server_id in targets],
     }
     balancers.create(project, body)
 
@@ -127,8 +123,8 @@ def _balancer(project: Project, engine: DockerClient, lab: Topology, network: in
 def _zone(project: Project, engine: DockerClient, lab: Topology) -> None:
     zone = zones.add_zone(project, lab.zone)
     zones.add_zone(project, "secondary.example", mode="secondary")
-    there = traffic.answers(engine.containers.get(lab.the(Role.DNS).name))
-    for name, values in there.records.items():
+    state = traffic.answers(engine.containers.get(lab.the(Role.DNS).name))
+    for name, values in state.records.items():
         if name.endswith(f".{lab.zone}"):
             records = [{"value": value} for value in values]
             label = name.removesuffix(f".{lab.zone}")
@@ -137,14 +133,13 @@ def _zone(project: Project, engine: DockerClient, lab: Topology) -> None:
 
 
 def _finish(project: Project) -> None:
-    """Wait until what was begun has ended."""
 
     def done() -> bool:
         with project.lock:
             project.settle()
             return all(action.status != "running" for action in project.actions.values())
 
-    containers.wait("the lab is not adopted", done, _SECONDS)
+    containers.wait("cannot import the lab into the API stand-in", done, _SECONDS)
     failed: list[Action] = [action for action in project.actions.values() if action.status == "error"]
     if failed:
-        raise DrkitError(f"the lab is not adopted: {failed[0].command}: {failed[0].error}")
+        raise DrkitError(f"cannot import the lab into the API stand-in: {failed[0].command}: {failed[0].error}")

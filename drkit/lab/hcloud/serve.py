@@ -1,4 +1,4 @@
-"""The stand-in as an HTTP server."""
+"""The stand-in's HTTP server and request routing."""
 
 from __future__ import annotations
 
@@ -24,18 +24,17 @@ if TYPE_CHECKING:
 BANNER = "drkit-lab-stand-in-for-hetzner-cloud"
 HEADER = "X-Drkit-Stand-In"
 TROUBLE = "/stand-in/trouble"
-"""Where trouble is ordered: ``PUT`` a JSON document, see ``Trouble.order``. It needs the token too."""
+"""Accepts an authenticated ``PUT`` with a JSON document for ``InjectedErrors.configure``."""
 _VERSION = "/v1"
 _LARGEST_BODY = 1024 * 1024
 
 
 class StandIn(ThreadingHTTPServer):
-    """Serves one project to whoever has the token.
+    """An HTTP server for one project.
 
     Args:
-        machines: where its servers come from.
-        token: who has it may do all.
-        address: where to listen: loopback, or a lab's gateway.
+        token: the API token with read and write access.
+        address: the listen address: loopback, or a lab's gateway.
     """
 
     daemon_threads = True
@@ -50,14 +49,14 @@ class StandIn(ThreadingHTTPServer):
 
     @property
     def endpoint(self) -> str:
-        """Its address, as ``hcloud`` and $HCLOUD_ENDPOINT want it."""
+        """The base URL for ``hcloud`` and ``$HCLOUD_ENDPOINT``."""
         host, port = self.server_address[:2]
         return f"http://{host!s}:{port}{_VERSION}"
 
 
 @contextmanager
 def serving(machines: Machines, token: str, address: str = "127.0.0.1") -> Iterator[StandIn]:
-    """The stand-in, in threads of this process, for the time of the body."""
+    """Run the stand-in in a background thread for the duration of the context."""
     with StandIn(machines, token, address) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
         thread.start()
@@ -73,11 +72,10 @@ class _Handler(BaseHTTPRequestHandler):
     server: StandIn
     protocol_version = "HTTP/1.1"
     timeout = 60
-    # Headers and body go in one piece: two would wait for each other for 40 ms (RFC 896 beside RFC 1122, 4.2.3.2).
+    # Buffer the response: two writes stall for 40 ms on Nagle's algorithm and delayed ACKs (RFC 896, RFC 1122).
     wbufsize = -1
 
     def version_string(self) -> str:
-        """What every answer's header ``Server`` says."""
         return BANNER
 
     def do_GET(self) -> None:
@@ -95,9 +93,9 @@ class _Handler(BaseHTTPRequestHandler):
     def _serve(self) -> None:
         try:
             status, document = self._answered()
-        except Refused as refused:
-            # An answer that comes from no API has no document of one.
-            status, document = refused.status, refused.document() if refused.code else None
+        except Refused as error:
+            # An error without a code imitates a proxy, which sends no JSON body.
+            status, document = error.status, error.document() if error.code else None
         except Lost:
             self.close_connection = True
             return
@@ -127,12 +125,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.asked.append((self.command, path))
         fault = project.trouble.before(self.command, path)
         with project.lock:
-            answer = routes.answer(project, self.command, path, parse_qs(parts.query), document)
-            # As it is now: a thread that comes after may change it.
-            copied = None if answer[1] is None else json.loads(json.dumps(answer[1]))
+            response = routes.answer(project, self.command, path, parse_qs(parts.query), document)
+            # Copy under the lock, because other threads may change the resource.
+            copied = None if response[1] is None else json.loads(json.dumps(response[1]))
         if fault is not None:
             fault.strike()
-        return answer[0], copied
+        return response[0], copied
 
     def _body(self) -> dict[str, Any]:
         length = int(self.headers["Content-Length"] or 0)
@@ -148,5 +146,5 @@ class _Handler(BaseHTTPRequestHandler):
             raise Refused(400, "json_error", "invalid JSON")
         return document
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name that the base class gave it
-        """Say nothing: what happened can be asked for."""
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class's signature
+        """Suppress the access log. The server records requests instead."""

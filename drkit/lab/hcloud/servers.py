@@ -1,4 +1,4 @@
-"""What the stand-in does about servers, and the addresses that they have."""
+"""Request handlers for servers and their IP addresses."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _POWER = {"poweron": "start_server", "poweroff": "stop_server", "reset": "reset_
 
 
 def create(project: Project, body: Body) -> Raw:
-    """``POST /servers``."""
-    kind = _offered(catalogue.server_types(project.trouble), body, "server_type")
-    # The API chooses a location itself where none is named.
+    """Handle ``POST /servers``."""
+    server_type = _offered(catalogue.server_types(project.trouble), body, "server_type")
+    # The API chooses a location if the request has none.
     location = _offered(catalogue.locations(), {"location": 1, **body}, "location")
-    image = _image(project, body, kind["architecture"])
-    _check_placement(project, kind, location["name"], body.get("placement_group"))
+    image = _image(project, body, server_type["architecture"])
+    _check_placement(project, server_type, location["name"], body.get("placement_group"))
     user_data = str(body.get("user_data") or "")
     if len(user_data.encode()) > _LARGEST_USER_DATA:
         raise invalid("user_data", "is too long")
@@ -35,42 +35,42 @@ def create(project: Project, body: Body) -> Raw:
         _offered(list(project.things["ssh_keys"].values()), {"ssh_keys": key}, "ssh_keys")
         for key in body.get("ssh_keys") or ()
     ]
-    networks = [project.thing("networks", int(each)) for each in body.get("networks") or ()]
-    firewalls = [project.thing("firewalls", int(each["firewall"])) for each in body.get("firewalls") or ()]
+    networks = [project.thing("networks", int(network_id)) for network_id in body.get("networks") or ()]
+    firewalls = [project.thing("firewalls", int(entry["firewall"])) for entry in body.get("firewalls") or ()]
     for network in networks:
-        if location["network_zone"] not in [each["network_zone"] for each in network["subnets"]]:
+        if location["network_zone"] not in [subnet["network_zone"] for subnet in network["subnets"]]:
             raise invalid("networks", "has no subnet in this network zone")
     public = body.get("public_net") or {}
     project.see_name("servers", str(body.get("name") or ""))
     addresses = project.machines.reserve(str(body["name"]))
-    made = project.add(
+    server = project.add(
         "servers",
         body,
         status="initializing",
         locked=True,
-        server_type=kind,
+        server_type=server_type,
         location=location,
         image=image,
         private_net=[
-            {"network": each["id"], "ip": addresses.private, "alias_ips": [], "mac_address": ""} for each in networks
+            {"network": network["id"], "ip": addresses.private, "alias_ips": [], "mac_address": ""} for network in networks
         ],
         placement_group=None,
         **_rest(),
     )
-    made["public_net"] = _public(project, made, public, addresses, firewalls)
+    server["public_net"] = _public(project, server, public, addresses, firewalls)
     for network in networks:
-        network["servers"].append(made["id"])
+        network["servers"].append(server["id"])
     for firewall in firewalls:
-        firewall["applied_to"].append({"type": "server", "server": {"id": made["id"]}})
+        firewall["applied_to"].append({"type": "server", "server": {"id": server["id"]}})
     if (group := body.get("placement_group")) is not None:
-        joined = project.thing("placement_groups", int(group))
-        joined["servers"].append(made["id"])
-        made["placement_group"] = joined
+        placement_group = project.thing("placement_groups", int(group))
+        placement_group["servers"].append(server["id"])
+        server["placement_group"] = placement_group
     spec = MachineSpec(
-        made["id"], made["name"], addresses, tuple(each["public_key"] for each in keys), user_data, made["labels"]
+        server["id"], server["name"], addresses, tuple(key["public_key"] for key in keys), user_data, server["labels"]
     )
-    started = _begin(project, made, spec, start=bool(body.get("start_after_create", True)))
-    return {"server": made, "root_password": None if keys else "by-order-none", **started}
+    actions = _begin(project, server, spec, start=bool(body.get("start_after_create", True)))
+    return {"server": server, "root_password": None if keys else "by-order-none", **actions}
 
 
 def _check_placement(project: Project, kind: Raw, location: str, group: int | None) -> None:
@@ -86,29 +86,29 @@ def _check_placement(project: Project, kind: Raw, location: str, group: int | No
 def _begin(project: Project, made: Raw, spec: MachineSpec, *, start: bool) -> Raw:
     resource = ("server", made["id"])
 
-    def created() -> None:
+    def on_created() -> None:
         made.update(status="off", locked=start)
 
-    def started() -> None:
+    def on_started() -> None:
         made.update(status="running", locked=False)
 
-    creating = project.start("create_server", resource, effect=created, work=lambda: project.machines.create(spec))
-    following = []
+    create_action = project.start("create_server", resource, effect=on_created, work=lambda: project.machines.create(spec))
+    next_actions = []
     if start:
-        work = project.start(
+        start_action = project.start(
             "start_server",
             resource,
-            effect=started,
+            effect=on_started,
             work=lambda: project.machines.start(made["id"]),
-            after=creating,
+            after=create_action,
         )
-        following.append(work.document())
-    return {"action": creating.document(), "next_actions": following}
+        next_actions.append(start_action.document())
+    return {"action": create_action.document(), "next_actions": next_actions}
 
 
 def _offered(offered: list[Raw], body: Body, field: str) -> Raw:
     value = body.get(field)
-    found = next((each for each in offered if value in (each["name"], each["id"], str(each["id"]))), None)
+    found = next((item for item in offered if value in (item["name"], item["id"], str(item["id"]))), None)
     if found is None:
         raise invalid(field, f"{value} is not offered")
     return found
@@ -116,18 +116,18 @@ def _offered(offered: list[Raw], body: Body, field: str) -> Raw:
 
 def _image(project: Project, body: Body, architecture: str) -> Raw:
     value = body.get("image")
-    for each in catalogue.images(project.trouble):
-        if catalogue.is_retired(each):
+    for image in catalogue.images(project.trouble):
+        if catalogue.is_retired(image):
             continue
-        if value == each["name"] and each["architecture"] == architecture:
-            return each
-        if value in (each["id"], str(each["id"])):
-            return each
-    raise invalid("image", f"{value} is no image for {architecture}")
+        if value == image["name"] and image["architecture"] == architecture:
+            return image
+        if value in (image["id"], str(image["id"])):
+            return image
+    raise invalid("image", f"{value} is not an image for {architecture}")
 
 
 def _rest() -> Raw:
-    """What a client's model of a server reads, and this stand-in has nothing of."""
+    """Return the fields that clients expect but the stand-in does not simulate."""
     return {
         "protection": {"delete": False, "rebuild": False},
         "iso": None,
@@ -144,12 +144,12 @@ def _rest() -> Raw:
 
 def _public(project: Project, made: Raw, wished: Mapping[str, Any], addresses: Addresses, firewalls: list[Raw]) -> Raw:
     public: Raw = {"ipv4": None, "ipv6": None, "floating_ips": []}
-    public["firewalls"] = [{"id": each["id"], "status": "applied"} for each in firewalls]
+    public["firewalls"] = [{"id": firewall["id"], "status": "applied"} for firewall in firewalls]
     for family, address in (("ipv4", addresses.public), ("ipv6", addresses.network)):
         if not wished.get(f"enable_{family}", True) or address is None:
             continue
-        given = wished.get(family)
-        primary = primary_ip(project, made, family, address) if given is None else take_primary_ip(project, made, given)
+        ip_id = wished.get(family)
+        primary = primary_ip(project, made, family, address) if ip_id is None else take_primary_ip(project, made, ip_id)
         public[family] = _public_address(primary)
     return public
 
@@ -160,11 +160,11 @@ def _public_address(primary: Raw) -> Raw:
 
 
 def primary_ip(project: Project, server: Raw, family: str, address: str, **more: Any) -> Raw:
-    """A primary address that comes with a server, and goes with it."""
-    number = project.number()
-    made = {
-        "id": number,
-        "name": f"primary_ip-{number}",
+    """Create a Primary IP that is deleted together with its server."""
+    ip_id = project.number()
+    primary = {
+        "id": ip_id,
+        "name": f"primary_ip-{ip_id}",
         "ip": address,
         "type": family,
         "assignee_id": server["id"],
@@ -178,8 +178,8 @@ def primary_ip(project: Project, server: Raw, family: str, address: str, **more:
         "protection": {"delete": False},
         **more,
     }
-    project.things["primary_ips"][number] = made
-    return made
+    project.things["primary_ips"][ip_id] = primary
+    return primary
 
 
 def take_primary_ip(project: Project, owner: Raw, number: int, assignee_type: str = "server") -> Raw:
@@ -203,19 +203,19 @@ def release_primary_ips(project: Project, number: int) -> None:
 
 
 def power(project: Project, server: Raw, command: str, _body: Body) -> Raw:
-    """``POST /servers/{id}/actions/poweron``, ``poweroff`` and ``reset``."""
-    number = server["id"]
+    """Handle ``POST /servers/{id}/actions/poweron``, ``poweroff`` and ``reset``."""
+    server_id = server["id"]
     status = "off" if command == "poweroff" else "running"
 
     def work() -> None:
         if command != "poweron":
-            project.machines.stop(number)
+            project.machines.stop(server_id)
         if command != "poweroff":
-            project.machines.start(number)
+            project.machines.start(server_id)
 
     action = project.start(
         _POWER[command],
-        ("server", number),
+        ("server", server_id),
         work=work,
         effect=lambda: server.update(status=status),
     )
@@ -223,48 +223,48 @@ def power(project: Project, server: Raw, command: str, _body: Body) -> Raw:
 
 
 def rename(project: Project, server: Raw, name: str) -> None:
-    """``PUT /servers/{id}`` with a name."""
+    """Handle ``PUT /servers/{id}`` with a name."""
     project.machines.rename(server["id"], name)
 
 
 def delete(project: Project, server: Raw) -> Raw:
-    """``DELETE /servers/{id}``: what it had is let go, what was its own goes too."""
-    number = server["id"]
-    if project.busy(("server", number)):
-        raise locked(f"server {number}")
+    """Handle ``DELETE /servers/{id}``, and detach the server from all other resources."""
+    server_id = server["id"]
+    if project.busy(("server", server_id)):
+        raise locked(f"server {server_id}")
 
     server["status"] = "deleting"
     action = project.start(
         "delete_server",
-        ("server", number),
-        work=lambda: project.machines.remove(number),
-        effect=lambda: _let_go(project, number),
+        ("server", server_id),
+        work=lambda: project.machines.remove(server_id),
+        effect=lambda: _let_go(project, server_id),
     )
     return {"action": action.document()}
 
 
 def _let_go(project: Project, number: int) -> None:
-    things = project.things
-    things["servers"].pop(number, None)
+    resources = project.things
+    resources["servers"].pop(number, None)
     release_primary_ips(project, number)
-    for address in [each for each in things["floating_ips"].values() if each["server"] == number]:
+    for address in [resource for resource in resources["floating_ips"].values() if resource["server"] == number]:
         address["server"] = None
-    for volume in [each for each in things["volumes"].values() if each["server"] == number]:
+    for volume in [resource for resource in resources["volumes"].values() if resource["server"] == number]:
         volume["server"] = None
     for collection, key in (("load_balancers", "targets"), ("firewalls", "applied_to")):
-        for each in things[collection].values():
-            each[key] = [one for one in each[key] if one.get("server", {}).get("id") != number]
+        for resource in resources[collection].values():
+            resource[key] = [member for member in resource[key] if member.get("server", {}).get("id") != number]
     for collection in ("networks", "placement_groups"):
-        for each in things[collection].values():
-            each["servers"] = [one for one in each["servers"] if one != number]
+        for resource in resources[collection].values():
+            resource["servers"] = [member for member in resource["servers"] if member != number]
 
 
 def assign_primary(project: Project, address: Raw, command: str, body: Body) -> Raw:
-    """``POST /primary_ips/{id}/actions/assign`` and ``unassign``: only while the server is off."""
-    holder = int(body["assignee_id"]) if command == "assign" else address["assignee_id"]
-    if holder is None:
+    """Handle ``POST /primary_ips/{id}/actions/assign`` and ``unassign``: only while the server is off."""
+    server_id = int(body["assignee_id"]) if command == "assign" else address["assignee_id"]
+    if server_id is None:
         raise Refused(422, "primary_ip_not_assigned", "the primary IP is not assigned")
-    server = project.thing("servers", holder)
+    server = project.thing("servers", server_id)
     if server["status"] != "off":
         raise Refused(422, "server_not_stopped", "the server must be powered off")
     if command == "assign" and address["assignee_id"] is not None:
@@ -275,8 +275,8 @@ def assign_primary(project: Project, address: Raw, command: str, body: Body) -> 
     def effect() -> None:
         address["assignee_type"] = "server" if command == "assign" else "unassigned"
         address["assignee_id"] = server["id"] if command == "assign" else None
-        own = _public_address(address)
-        server["public_net"][address["type"]] = own if command == "assign" else None
+        public_address = _public_address(address)
+        server["public_net"][address["type"]] = public_address if command == "assign" else None
 
     action = project.start(
         f"{command}_primary_ip", ("primary_ip", address["id"]), ("server", server["id"]), effect=effect
@@ -295,7 +295,7 @@ def _is_public_target(project: Project, server: Raw, family: str) -> bool:
 
 
 def assign_floating(project: Project, address: Raw, command: str, body: Body) -> Raw:
-    """``POST /floating_ips/{id}/actions/assign`` and ``unassign``."""
+    """Handle ``POST /floating_ips/{id}/actions/assign`` and ``unassign``."""
     server = project.thing("servers", int(body["server"]))["id"] if command == "assign" else None
     action = project.start(
         f"{command}_floating_ip", ("floating_ip", address["id"]), effect=lambda: address.update(server=server)

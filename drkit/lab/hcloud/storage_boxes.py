@@ -34,23 +34,23 @@ _PASSWORD = re.compile(rf"(?=.*[a-z])(?=.*[A-Z])(?=.*\d)(?=.*[{_SPECIAL}])[a-zA-
 def answer(
     project: Project, method: str, parts: list[str], query: Mapping[str, list[str]], body: Raw
 ) -> tuple[int, Raw]:
-    """Answer a request; ``parts`` is the path below ``/storage_boxes``."""
+    """Handle a request; ``parts`` is the path below ``/storage_boxes``."""
     match (method, *parts):
         case ("GET",):
             page, meta = listed(project.things["storage_boxes"].values(), query)
             return 200, {"storage_boxes": page, "meta": meta}
         case ("POST",):
             return 201, _create(project, body)
-        case ("GET", "actions", number) if int(number) in project.actions:
-            return 200, {"action": project.actions[int(number)].document()}
-        case ("GET", number):
-            return 200, {"storage_box": project.thing("storage_boxes", int(number))}
-        case ("GET", number, "snapshots" | "subaccounts" as kind):
-            items = _items(project, project.thing("storage_boxes", int(number)), kind)
+        case ("GET", "actions", resource_id) if int(resource_id) in project.actions:
+            return 200, {"action": project.actions[int(resource_id)].document()}
+        case ("GET", resource_id):
+            return 200, {"storage_box": project.thing("storage_boxes", int(resource_id))}
+        case ("GET", resource_id, "snapshots" | "subaccounts" as kind):
+            items = _items(project, project.thing("storage_boxes", int(resource_id)), kind)
             # These two lists have no pages.
             return 200, {kind: [item for item in items.values() if matches(item, query)]}
-        case ("POST" | "DELETE", number, *rest):
-            return 201, _change(project, project.thing("storage_boxes", int(number)), method, rest, body)
+        case ("POST" | "DELETE", resource_id, *rest):
+            return 201, _change(project, project.thing("storage_boxes", int(resource_id)), method, rest, body)
         case _:
             raise not_found("/".join(parts))
 
@@ -123,11 +123,11 @@ def _change(project: Project, box: Raw, method: str, parts: list[str], body: Raw
             return _create_snapshot(project, box, body)
         case ("POST", "subaccounts"):
             return _create_subaccount(project, box, body)
-        case ("POST", "subaccounts", number, "actions", "reset_subaccount_password" as command):
-            password = {_items(project, box, "subaccounts")[int(number)]["username"]: _check_password(body)}
+        case ("POST", "subaccounts", item_id, "actions", "reset_subaccount_password" as command):
+            password = {_items(project, box, "subaccounts")[int(item_id)]["username"]: _check_password(body)}
             return _start(project, box, command, lambda: project.passwords.update(password))
-        case ("DELETE", "snapshots" | "subaccounts" as kind, number) if int(number) in _items(project, box, kind):
-            return _start(project, box, f"delete_{kind[:-1]}", lambda: _items(project, box, kind).pop(int(number)))
+        case ("DELETE", "snapshots" | "subaccounts" as kind, item_id) if int(item_id) in _items(project, box, kind):
+            return _start(project, box, f"delete_{kind[:-1]}", lambda: _items(project, box, kind).pop(int(item_id)))
         case _:
             raise not_found("/".join(parts))
 

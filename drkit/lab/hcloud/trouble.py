@@ -14,24 +14,23 @@ if TYPE_CHECKING:
 
 
 class Lost(Exception):
-    """The connection is cut without an answer."""
+    """Raised to close the connection without a response."""
 
 
 @dataclass
 class Fault:
-    """What happens to requests.
+    """An error to inject into matching requests.
 
     Attributes:
-        path: a regular expression for the whole path behind ``/v1``.
-        method: HTTP's; empty for any.
-        times: how many requests it still happens to.
-        status: HTTP's, of the answer that is given instead.
-        code: the API's word; empty for an answer that comes from no API, as a proxy gives it.
-        after: whether the request is carried out, and only its answer is lost.
-        cut: whether the connection is cut instead of an answer.
-        delay: seconds before anything happens.
-        passes: how many requests it leaves alone first.
-        message: the error's text.
+        path: a regular expression for the full path below ``/v1``.
+        method: the HTTP method, or empty for any.
+        times: the remaining number of requests to affect.
+        status: the HTTP status to respond with.
+        code: Hetzner's error code, or empty to imitate a proxy's response.
+        after: whether to execute the request before failing.
+        cut: whether to close the connection without a response.
+        delay: seconds to wait first.
+        passes: the number of matching requests to let through first.
     """
 
     path: str
@@ -46,7 +45,7 @@ class Fault:
     message: str = ""
 
     def hits(self, method: str, path: str) -> bool:
-        """Whether it is this request's turn; counts."""
+        """Count a request, and return whether the fault applies to it."""
         if self.times <= 0 or (self.method and self.method != method) or not re.fullmatch(self.path, path):
             return False
         if self.passes > 0:
@@ -56,27 +55,16 @@ class Fault:
         return True
 
     def strike(self) -> None:
-        """Do it.
-
-        Raises:
-            Refused: it is an answer.
-            Lost: it is none.
-        """
+        """Raise the configured ``DropConnection`` or ``ErrorResponse``, if any."""
         if self.cut:
             raise Lost
         if self.status:
-            raise Refused(self.status, self.code, self.message or f"by order: {self.code or self.status}")
+            raise Refused(self.status, self.code, self.message or f"injected error: {self.code or self.status}")
 
 
 @dataclass
 class FailedAction:
-    """Actions that end with an error.
-
-    Attributes:
-        command: such as ``create_server``.
-        code: of the error.
-        times: how many still do.
-    """
+    """An error to inject into the next ``times`` actions of a command, such as ``create_server``."""
 
     command: str
     code: str
@@ -85,14 +73,12 @@ class FailedAction:
 
 @dataclass
 class Trouble:
-    """All that is ordered now.
+    """The errors, delays and limits that are currently injected.
 
     Attributes:
-        seconds: how long each action takes at least.
-        sold_out: server types and locations that have no room for them.
-        limits: how many things of a collection the project may have.
-        faults: what happens to requests.
-        failing: actions that fail.
+        seconds: the minimum duration of each action.
+        sold_out: unavailable pairs of server type and location.
+        limits: the maximum number of resources in each collection.
         removals: when a type or image becomes unavailable (RFC 3339), by name.
         date: the API changes that Hetzner has announced up to this day are in force.
     """
@@ -106,10 +92,10 @@ class Trouble:
     date: str = "2026-12-01"
 
     def order(self, document: Mapping[str, Any]) -> None:
-        """Take an order as JSON: any of the attributes; ``sold_out`` as ``[["cax11", "nbg1"]]``.
+        """Set attributes from a JSON document, with ``sold_out`` in the form ``[["cax11", "nbg1"]]``.
 
         Raises:
-            Refused: it is none.
+            ErrorResponse: the document is invalid.
         """
         try:
             self.date = str(document.get("date", self.date))
@@ -119,16 +105,16 @@ class Trouble:
             if "sold_out" in document:
                 self.sold_out = {(str(kind), str(location)) for kind, location in document["sold_out"]}
             if "limits" in document:
-                self.limits = {str(name): int(most) for name, most in document["limits"].items()}
+                self.limits = {str(name): int(limit) for name, limit in document["limits"].items()}
             if "faults" in document:
-                self.faults = [Fault(**each) for each in document["faults"]]
+                self.faults = [Fault(**entry) for entry in document["faults"]]
             if "failing" in document:
-                self.failing = [FailedAction(**each) for each in document["failing"]]
+                self.failing = [FailedAction(**entry) for entry in document["failing"]]
         except (TypeError, ValueError, AttributeError) as error:
-            raise Refused(422, "invalid_input", str(error)) from None
+            raise Refused(422, "invalid_input", str(error)) from error
 
     def before(self, method: str, path: str) -> Fault | None:
-        """What a request meets on its way; a fault that comes back is to ``strike`` after it was carried out."""
+        """Trigger the faults for a request. Return a fault that the caller must trigger after executing it."""
         for fault in self.faults:
             if fault.hits(method, path):
                 time.sleep(fault.delay)
@@ -138,9 +124,9 @@ class Trouble:
         return None
 
     def of_action(self, command: str) -> str:
-        """The code that an action fails with; empty where it does not."""
-        for each in self.failing:
-            if each.command == command and each.times > 0:
-                each.times -= 1
-                return each.code
+        """Return the error code that an action must fail with, or an empty string."""
+        for failure in self.failing:
+            if failure.command == command and failure.times > 0:
+                failure.times -= 1
+                return failure.code
         return ""

@@ -19,7 +19,7 @@ ZONE_TTL = 3600
 
 
 def add_zone(project: Project, name: str, *, mode: str = "primary") -> Raw:
-    """A zone without records, as somebody made it in the console."""
+    """Add an empty DNS zone."""
     return project.add(
         "zones",
         {"name": name},
@@ -39,11 +39,7 @@ def add_zone(project: Project, name: str, *, mode: str = "primary") -> Raw:
 
 
 def zone_of(project: Project, id_or_name: str) -> Raw:
-    """A zone by its number or name.
-
-    Raises:
-        Refused: there is none.
-    """
+    """Return a zone by ID or name, or respond with 404."""
     for zone in project.things["zones"].values():
         if id_or_name in (str(zone["id"]), zone["name"]):
             return zone
@@ -51,11 +47,7 @@ def zone_of(project: Project, id_or_name: str) -> Raw:
 
 
 def rrset_of(project: Project, zone: Raw, name: str, kind: str) -> Raw:
-    """A record set.
-
-    Raises:
-        Refused: there is none.
-    """
+    """Return a record set, or respond with 404."""
     try:
         return project.rrsets[zone["id"]][f"{name}/{kind}"]
     except KeyError:
@@ -63,13 +55,13 @@ def rrset_of(project: Project, zone: Raw, name: str, kind: str) -> Raw:
 
 
 def create(project: Project, zone: Raw, body: Body) -> Raw:
-    """``POST /zones/{id}/rrsets``."""
+    """Handle ``POST /zones/{id}/rrsets``."""
     name, kind = str(body.get("name") or ""), str(body.get("type") or "")
     if not name or name.endswith((".", zone["name"])) or name != name.lower():
         raise invalid("name", "must be in lower case, and not end with a dot or the zone")
     if f"{name}/{kind}" in project.rrsets[zone["id"]]:
         raise not_unique("name", "name and type")
-    made = {
+    rrset = {
         "id": f"{name}/{kind}",
         "name": name,
         "type": kind,
@@ -79,17 +71,17 @@ def create(project: Project, zone: Raw, body: Body) -> Raw:
         "protection": {"change": False},
         "zone": zone["id"],
     }
-    project.rrsets[zone["id"]][made["id"]] = made
+    project.rrsets[zone["id"]][rrset["id"]] = rrset
     action = project.start("create_rrset", ("zone", zone["id"]))
-    return {"rrset": made, "action": action.document()}
+    return {"rrset": rrset, "action": action.document()}
 
 
 def _records(records: Iterable[Any]) -> list[Raw]:
-    found = [{"value": str(each["value"]), "comment": each.get("comment", "")} for each in records]
-    values = [each["value"] for each in found]
+    parsed = [{"value": str(record["value"]), "comment": record.get("comment", "")} for record in records]
+    values = [record["value"] for record in parsed]
     if not values or len(set(values)) != len(values):
         raise invalid("records", "must not be empty, and have distinct values")
-    return found
+    return parsed
 
 
 def _ttl(ttl: Any) -> int | None:
@@ -99,20 +91,20 @@ def _ttl(ttl: Any) -> int | None:
 
 
 def act(project: Project, zone: Raw, rrset: Raw, command: str, body: Body) -> Raw:
-    """``POST /zones/{id}/rrsets/{name}/{type}/actions/…``."""
+    """Handle ``POST /zones/{id}/rrsets/{name}/{type}/actions/…``."""
     match command:
         case "set_records":
             changed: Raw = {"records": _records(body.get("records") or ())}
         case "change_ttl":
             changed = {"ttl": _ttl(body.get("ttl"))}
         case _:
-            raise Refused(404, "not_found", f"this stand-in cannot {command}")
+            raise Refused(404, "not_found", f"this stand-in does not support {command}")
     action = project.start(f"{command}_rrset", ("zone", zone["id"]), effect=lambda: rrset.update(changed))
     return {"action": action.document()}
 
 
 def delete(project: Project, zone: Raw, rrset: Raw) -> Raw:
-    """``DELETE /zones/{id}/rrsets/{name}/{type}``."""
+    """Handle ``DELETE /zones/{id}/rrsets/{name}/{type}``."""
 
     def effect() -> None:
         project.rrsets[zone["id"]].pop(rrset["id"], None)

@@ -1,1 +1,1 @@
-"""The k3s of the lab: drkit's stand-in over the upstream components, how it is built, and what a node gets of it."""
+"""k3s on the lab's nodes: the stand-in, its build, and support for real releases."""

@@ -1,4 +1,4 @@
-"""Builds the stand-in's programs once, keeps them by the hash of what they are made of, and lays out a node's files."""
+"""Building the k3s stand-in: compile and cache its Go programs, and write the files of a node image."""
 
 from __future__ import annotations
 
@@ -21,15 +21,13 @@ from drkit.workspace import workspace
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    Tell = Callable[[str], None]
-
 _GO_PLACES = ("go", "/usr/local/go/bin/go", "/usr/lib/go/bin/go")
 _BUILD_SECONDS = 3600.0
 _WAIT_SECONDS = 3600.0
 _STEP_SECONDS = 30.0
 _STANDIN = Path(__file__).with_name("standin")
 UNITS = Path(__file__).with_name("units")
-"""The systemd units of k3s, the stand-in's and the real one's alike."""
+"""The systemd units for both the stand-in and the real k3s."""
 
 _LABEL = "dev.drkit.lab.build=k3s"
 _TRUSTED = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -57,7 +55,7 @@ sys.path.insert(0, "/usr/local/lib/k3s-standin")
 if pathlib.Path(sys.argv[0]).name == "kubectl":
     sys.argv.insert(1, "kubectl")
 if sys.argv[1:2] == ["kubectl"]:
-    # Whoever waits for something asks it several times a second: nothing else is loaded for it.
+    # kubectl is polled several times a second, so skip the other imports.
     from k3s_standin.kubectl import become
 
     become(sys.argv[2:])
@@ -69,35 +67,34 @@ sys.exit(main())
 
 
 def find_go() -> str | None:
-    """A Go on this machine that is new enough; None where there is none."""
-    for place in _GO_PLACES:
-        found = shutil.which(place)
-        if found is None:
+    """Return the path of a recent enough Go toolchain, or None."""
+    for candidate in _GO_PLACES:
+        path = shutil.which(candidate)
+        if path is None:
             continue
         with suppress(process.DeadlineExceeded, OSError):
-            said = process.run([found, "version"], deadline=20.0, env=_environment()).stdout.decode()
-            if recipe.new_enough(said):
-                return found
+            version = process.run([path, "version"], deadline=20.0, env=_environment()).stdout.decode()
+            if recipe.new_enough(version):
+                return path
     return None
 
 
-def build(module: recipe.Module, tell: Tell, base_image: Callable[[], str] | None = None) -> dict[str, Path]:
+def build(module: recipe.Module, tell: Callable[[str], None], base_image: Callable[[], str] | None = None) -> dict[str, Path]:
     """Return the programs of a Go module by name, compiling them if they are not cached.
 
     Args:
-        module: what to build.
-        tell: receives progress messages.
+        report: receives progress messages.
         base_image: returns a Debian trixie image to build in. It is called only if this machine has no recent Go.
 
     Raises:
-        PreflightFailed: there is no Go to build with, or the build failed.
+        PreflightFailed: no Go toolchain is available, or the build failed.
     """
     programs = {name: _cache() / f"{name}-{recipe.digest(module)}" for name in module.programs}
     with exclusive(f"lab-go-{module.name}", f"building {module.name}", _WAIT_SECONDS, _busy, tell, cache_dir()):
         if all(path.exists() for path in programs.values()):
             return programs
         started = time.monotonic()
-        tell(f"compiling {', '.join(programs)}: a few minutes, once")
+        tell(f"compiling {', '.join(programs)}; this takes a few minutes and is cached")
         with workspace(_cache()) as directory:
             source = directory / "source"
             shutil.copytree(module.source, source)
@@ -111,92 +108,90 @@ def build(module: recipe.Module, tell: Tell, base_image: Callable[[], str] | Non
 
 
 def _cache() -> Path:
-    place = cache_dir() / "k3s"
-    place.mkdir(mode=0o700, exist_ok=True)
-    return place
+    directory = cache_dir() / "k3s"
+    directory.mkdir(mode=0o700, exist_ok=True)
+    return directory
 
 
 def _busy(holder: str) -> PreflightFailed:
-    return PreflightFailed(f"{holder} is still compiling the lab's programs", "Wait until it is done, or end it.")
+    return PreflightFailed(f"{holder} is still compiling the lab's programs", "wait for that process, or stop it")
 
 
-def _command(module: recipe.Module, source: Path, tell: Tell, base_image: Callable[[], str] | None) -> list[str]:
+def _command(module: recipe.Module, source: Path, tell: Callable[[str], None], base_image: Callable[[], str] | None) -> list[str]:
     go = find_go()
     if go is not None:
         return recipe.build_command(module, go)
     if base_image is None:
         raise PreflightFailed(
-            f"there is no Go {recipe.GO_NEEDED[0]}.{recipe.GO_NEEDED[1]} or newer on this machine",
-            "Install one, or let the lab build in a container: it needs Docker.",
+            f"Go {recipe.GO_NEEDED[0]}.{recipe.GO_NEEDED[1]} or newer not found",
+            "install Go, or install Docker so that the lab can build in a container",
         )
-    tell("building in a container: this machine has no Go that is new enough")
+    tell("building in a container: no recent Go toolchain found")
     _docker(["build", "--network=host", f"--tag={_GO_IMAGE}", f"--label={_LABEL}", "-"], _GO_DOCKERFILE, base_image())
-    # Whom this machine trusts, a company's proxy for one, the container trusts too.
-    trust = [f"--volume={_TRUSTED}:{_TRUSTED}:ro"] if _TRUSTED.exists() else []
+    # Share the host's CA bundle, which may include a corporate proxy's CA.
+    ca_mount = [f"--volume={_TRUSTED}:{_TRUSTED}:ro"] if _TRUSTED.exists() else []
     return [
         *("docker", "run", "--rm", f"--label={_LABEL}", "--network=host"),
-        *(f"--volume={source}:/source", "--workdir=/source", *trust),
+        *(f"--volume={source}:/source", "--workdir=/source", *ca_mount),
         *(f"--env={name}" for name in (*_GO_SETTINGS, *_go_variables())),
         *(_GO_IMAGE, *recipe.build_command(module, "go")),
     ]
 
 
 def _docker(arguments: list[str], dockerfile: str = "", base: str = "") -> None:
-    done = process.run(
+    result = process.run(
         ["docker", *arguments],
         deadline=_WAIT_SECONDS,
         env={**process.clean_environment(), "DOCKER_BUILDKIT": "0"},
         stdin=dockerfile.format(base=base).encode(),
     )
-    if done.status != 0:
+    if result.status != 0:
         raise PreflightFailed(
-            f"docker {arguments[0]} failed: {process.tail(done.stderr)}", "Docker must run, and Debian be reachable."
+            f"docker {arguments[0]} failed: {process.tail(result.stderr)}", "check that Docker is running and a Debian mirror is reachable"
         )
 
 
-def _run(module: recipe.Module, argv: list[str], source: Path, tell: Tell) -> None:
+def _run(module: recipe.Module, argv: list[str], source: Path, tell: Callable[[str], None]) -> None:
     child = process.spawn(argv, env=_environment(), cwd=str(source), stdout=subprocess.DEVNULL)
-    words = process.TailReader(cast("IO[bytes]", child.stderr))
+    stderr = process.TailReader(cast("IO[bytes]", child.stderr))
     try:
-        for waited in _steps(child.poll):
-            tell(f"still building {module.name}: {waited:.0f} s")
+        for elapsed in _steps(child.poll):
+            tell(f"still building {module.name}: {elapsed:.0f} s")
     finally:
         process.stop(child)
     if child.returncode != 0:
         raise PreflightFailed(
-            f"building {module.name} failed: {process.tail(words.text())}",
-            "The build needs the Go module proxy, 4 GB of disk and 3 GB of memory; run it again when they are there.",
+            f"building {module.name} failed: {process.tail(stderr.text())}",
+            "the build needs access to the Go module proxy, 4 GB of disk space and 3 GB of memory",
         )
 
 
 def _steps(poll: Callable[[], int | None]) -> Iterator[float]:
-    """Wait until ``poll`` says that a child ended; every half minute, the seconds waited so far."""
+    """Yield the elapsed seconds periodically until the child exits or the build times out."""
     started = time.monotonic()
-    said = started
+    reported_at = started
     while poll() is None:
         time.sleep(0.2)
         now = time.monotonic()
         if now - started > _BUILD_SECONDS:
             return
-        if now - said > _STEP_SECONDS:
-            said = now
+        if now - reported_at > _STEP_SECONDS:
+            reported_at = now
             yield now - started
 
 
 def _go_variables() -> dict[str, str]:
-    """The proxies of Go and of the machine, as its user names them."""
     prefixes = ("GOPROXY", "GONO", "GOSUMDB", "GOPRIVATE", "HTTP", "http", "NO_PROXY", "no_proxy")
     return {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
 
 
 def _environment() -> dict[str, str]:
-    """What Go needs. It fetches a newer Go where a module asks for one, and builds programs that need no library."""
-    own = {name: value for name, value in os.environ.items() if name in {"GOPATH", "GOCACHE", "GOMODCACHE"}}
-    return {**process.clean_environment(), **own, **_go_variables(), **_GO_SETTINGS}
+    go_paths = {name: value for name, value in os.environ.items() if name in {"GOPATH", "GOCACHE", "GOMODCACHE"}}
+    return {**process.clean_environment(), **go_paths, **_go_variables(), **_GO_SETTINGS}
 
 
 def packaged_images(addons: Mapping[str, Path]) -> tuple[images.Image, ...]:
-    """The images that a lab's cluster cannot do without."""
+    """Return the images that every lab cluster needs."""
     pause = addons["pause"]
     return (
         images.Image(
@@ -218,9 +213,9 @@ def packaged_images(addons: Mapping[str, Path]) -> tuple[images.Image, ...]:
 
 
 def program(release: str = "") -> str:
-    """The program ``k3s``: of the first release, or of a later one, ``"2"``.
+    """Return the ``k3s`` launcher script for the first release, or for a later one such as ``"2"``.
 
-    Beside it a node needs what ``write_node_files`` lays out, which all releases share.
+    All releases share the files of ``write_node_files``.
     """
     return _ENTRY.replace("@RELEASE@", release)
 
@@ -266,7 +261,7 @@ def write_node_files(root: Path) -> None:
 
 
 def files_digest() -> str:
-    """Names what ``write_node_files`` lays out, for the tag of an image that holds it."""
-    own = sorted(path for place in (_STANDIN, UNITS) for path in place.rglob("*") if path.suffix != ".pyc")
-    parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in own if path.is_file()]
+    """Return a digest of the files that ``write_node_files`` writes."""
+    sources = sorted(path for directory in (_STANDIN, UNITS) for path in directory.rglob("*") if path.suffix != ".pyc")
+    parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in sources if path.is_file()]
     return recipe.text_digest([*parts, _ENTRY])

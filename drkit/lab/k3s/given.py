@@ -1,4 +1,4 @@
-"""The real k3s, where its binary is given: what it must say to be taken for k3s, and how it is laid onto a node."""
+"""Support for the real k3s: identify a binary and install it into a node image."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ IMAGES_VARIABLE = "DRKIT_K3S_IMAGES"
 
 BINARY = "usr/local/bin/k3s"
 IMAGES = "var/lib/rancher/k3s/agent/images"
-"""Where k3s looks for images before it asks a registry (docs.k3s.io/installation/airgap)."""
+"""k3s imports images from here before it tries a registry (docs.k3s.io/installation/airgap)."""
 
 SYSTEMD = "etc/systemd/system"
 _CONTAINERD = "var/lib/rancher/k3s/agent/etc/containerd/config-v3.toml.d/lab.toml"
 _DROP_IN = """\
-# For a containerd in a container: no score below the container's own can be set.
+# Nested containerd cannot set an OOM score below the container's own.
 version = 3
 
 [plugins.'io.containerd.cri.v1.runtime']
@@ -36,7 +36,7 @@ _VERSION = re.compile(r"k3s version v\d+\.\d+\.\d+\S*( .*)?")
 
 @dataclass(frozen=True)
 class GivenK3s:
-    """A binary of k3s, the archive of the images it wants where no registry is reachable, and a name for both."""
+    """A user-supplied k3s binary, its optional air-gap image archive, and a digest of both."""
 
     binary: Path
     images: Path | None
@@ -44,15 +44,15 @@ class GivenK3s:
 
 
 def given(binary: Path | None, images: Path | None) -> GivenK3s | None:
-    """The k3s that a user names; None where none is named.
+    """Hash the k3s files that the user supplied. Return None if there are none.
 
     Raises:
-        UsageError: images are named, and no binary.
+        UsageError: images were supplied without a binary.
         PreflightFailed: a file cannot be read.
     """
     if binary is None:
         if images is not None:
-            raise UsageError("the images of k3s are given, and k3s is not", "--k3s PATH, with the binary's path")
+            raise UsageError("k3s images require a k3s binary", "pass the binary with --k3s PATH")
         return None
     content = hashlib.sha256()
     for path in filter(None, (binary, images)):
@@ -60,23 +60,23 @@ def given(binary: Path | None, images: Path | None) -> GivenK3s | None:
             with path.open("rb") as file:
                 content.update(hashlib.file_digest(file, "sha256").digest())
         except OSError as error:
-            raise PreflightFailed(f"{path} cannot be read: {error.strerror}", "it must be a file") from None
+            raise PreflightFailed(f"{path} cannot be read: {error.strerror}", "pass the path of a readable file") from error
     return GivenK3s(binary, images, content.hexdigest()[:16])
 
 
 def version_line(said: str) -> str | None:
-    """The line that names the version in what ``k3s --version`` printed; None where that was not k3s. Pure."""
+    """Return the version line in the output of ``k3s --version``, or None if the program is not k3s."""
     first = said.strip().partition("\n")[0].strip()
     return first if _VERSION.fullmatch(first) else None
 
 
 def is_stand_in(version: str) -> bool:
-    """Whether a version line is that of drkit's stand-in, which says so. Pure."""
+    """Return whether a version line comes from drkit's stand-in."""
     return "stand-in" in version
 
 
 def write_node_files(k3s: GivenK3s, units: Path, root: Path) -> None:
-    """Lay out below ``root`` what a node's image gets: k3s, its images and its units, and nothing of the stand-in's."""
+    """Write the k3s binary, its images and its support files below ``root``."""
     write_support_files(units, root)
     shutil.copyfile(k3s.binary, root / BINARY)
     (root / BINARY).chmod(0o755)

@@ -19,7 +19,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 @dataclass(frozen=True)
 class Image:
-    """An image: its name, the programs in it by their paths inside, and what it runs."""
+    """An image that contains only static programs. ``programs`` pairs each path in it with a source file."""
 
     name: str
     programs: tuple[tuple[str, Path], ...]
@@ -27,12 +27,12 @@ class Image:
 
 
 def architecture(machine: str) -> str:
-    """The image format's name for what ``uname -m`` says."""
+    """Translate the output of ``uname -m`` to an OCI architecture name."""
     return _ARCHITECTURES.get(machine, machine)
 
 
 def write(image: Image, path: Path, machine: str) -> None:
-    """Write ``image`` to ``path``; the same programs give the same bytes."""
+    """Write a reproducible archive for ``ctr images import`` and ``docker load``."""
     layer = _layer(image.programs)
     digest = hashlib.sha256(layer).hexdigest()
     configuration = json.dumps(

@@ -1,4 +1,4 @@
-"""What the stand-in for k3s is built of: pure functions from versions to Go modules, build commands and image names."""
+"""Building the k3s stand-in: compile and cache its Go programs, and write the files of a node image."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ KINE = "0.17.5"
 KUBE_ROUTER = "2.1.0"
 
 GO_NEEDED = (1, 24)
-"""The oldest Go that these modules accept."""
 
 MODULES = Path(__file__).with_name("modules")
-"""For each module its go.sum (the pinned hashes) and, where it has one, its own program."""
+"""Has one directory per module, with its go.sum and any Go sources."""
 
 
 @dataclass(frozen=True)
@@ -25,12 +24,10 @@ class Module:
     """One Go module that becomes one or more static programs.
 
     Attributes:
-        name: of its directory.
         requires: module path to version, without the ``v``.
         packages: the main packages to build: ``.``, a subdirectory, or a package of a required module.
-        variables: what the linker sets, by the variable's full name.
-        go: the oldest Go that it accepts; an older one fetches that first.
-        place: where its directory is.
+        variables: the values that the linker sets, by full variable name.
+        go: the minimum Go version. An older toolchain downloads this version first.
     """
 
     name: str
@@ -42,7 +39,7 @@ class Module:
 
     @property
     def source(self) -> Path:
-        """The directory with its go.sum and its own program."""
+        """The directory with the module's go.sum and sources."""
         return self.place / self.name
 
     @property
@@ -70,7 +67,7 @@ KINE_MODULE = Module(
 
 
 def go_mod(module: Module) -> str:
-    """The go.mod that names what the module needs; Go itself finds the rest, which go.sum pins."""
+    """Return a go.mod with the direct requirements. Go resolves the rest, and go.sum pins them."""
     lines = [f"module drkit.lab/{module.name}", "", f"go {module.go}", ""]
     lines += [f"require {path} v{version}" for path, version in module.requires]
     return "\n".join(lines) + "\n"
@@ -89,7 +86,7 @@ def build_command(module: Module, go: str) -> list[str]:
 
 
 def digest(module: Module) -> str:
-    """Names the build of a module by all that goes into it."""
+    """Return a digest of all inputs of a module's build."""
     content = hashlib.sha256()
     content.update(go_mod(module).encode())
     content.update("\0".join(build_command(module, "go")).encode())
@@ -99,7 +96,7 @@ def digest(module: Module) -> str:
 
 
 def new_enough(version_line: str) -> bool:
-    """Whether the answer of ``go version`` names a Go that can build the modules."""
+    """Return whether the output of ``go version`` shows at least ``MIN_GO_VERSION``."""
     for word in version_line.split():
         if word.startswith("go1."):
             numbers = word[2:].split(".")
@@ -109,5 +106,5 @@ def new_enough(version_line: str) -> bool:
 
 
 def text_digest(parts: list[str]) -> str:
-    """A short name for all of ``parts``."""
+    """Return a short digest of several strings."""
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]

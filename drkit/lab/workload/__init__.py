@@ -1,1 +1,1 @@
-"""The sample workload: what the reference cluster runs, to be backed up, lost and restored."""
+"""A sample workload modeled on the reference cluster, for rehearsing backups and restores."""

@@ -17,9 +17,9 @@ _DAYS = 3650
 
 
 def self_signed(hosts: Sequence[str]) -> tuple[str, str]:
-    """A certificate for ``hosts`` and its key, as PEM."""
+    """Return a self-signed certificate for ``hosts`` and its key, as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "drkit lab, signed by itself")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "drkit lab, self-signed")])
     now = datetime.now(tz=UTC)
     certificate = (
         x509.CertificateBuilder()

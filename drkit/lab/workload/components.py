@@ -41,14 +41,14 @@ def choose(engine: DockerClient, files: LabFiles, reporter: Reporter) -> Compone
     Raises:
         PreflightFailed: the user's operator is incomplete or unreadable.
     """
-    given = real.given()
+    custom = real.given()
     path = files.directory / _RECORD
     if not path.exists():
-        operator = given or _pull_operator(engine, reporter)
+        operator = custom or _pull_operator(engine, reporter)
         return Components(operator=operator, traefik=releases.pull(engine, releases.TRAEFIK, reporter))
     recorded = json.loads(path.read_text(encoding="utf-8"))
     operator = real.RealOperator(**recorded["operator"]) if recorded["operator"] else None
-    return Components(operator=given or operator, traefik=recorded["traefik"])
+    return Components(operator=custom or operator, traefik=recorded["traefik"])
 
 
 def record(files: LabFiles, components: Components) -> None:

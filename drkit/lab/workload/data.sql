@@ -1,5 +1,5 @@
--- The database docfast of drkit's lab: a few megabytes of generated data, the same each time, with what makes dumps
--- difficult. Loaded in one transaction; the table web_document is the application's.
+-- The lab's docfast database: a few megabytes of deterministic data, using features that are hard to dump and restore.
+-- Loaded in one transaction. The application uses the table web_document.
 select setseed(0.42);
 create extension pg_trgm;
 create extension citext with schema public;

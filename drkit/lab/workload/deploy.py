@@ -1,4 +1,4 @@
-"""``drkit lab up --workload``: brings the sample workload to a lab, or brings it up to date, until it is healthy."""
+"""``drkit lab up --workload``: deploy the sample workload and check its health."""
 
 from __future__ import annotations
 
@@ -48,31 +48,31 @@ _DATA = {"docfast": "data.sql", "docfast_staging": "staging.sql"}
 
 
 def deploy(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Reporter) -> None:
-    """See that the workload is there and healthy.
+    """Deploy or update the workload, and wait until it is healthy.
 
     Raises:
-        PreflightFailed: the lab is too small for it, or the real operator was given in part.
-        DrkitError: an image could not be made, an object was refused, or it did not become healthy in time.
+        PreflightFailed: the lab is too small, or the real operator is only partly configured.
+        DrkitError: an image build failed, an object was rejected, or the workload did not become healthy in time.
     """
     if not manifests.is_enough(lab):
         raise PreflightFailed(
-            f"the lab {lab.spec.name} has one node; two of everything need two", "--agents 2, or --servers 3"
+            f"the workload needs two nodes, but the lab {lab.spec.name} has one node", "use --agents 2 or --servers 3"
         )
-    chosen = components.choose(engine, files, reporter)
-    given = chosen.operator
+    selection = components.choose(engine, files, reporter)
+    real_operator = selection.operator
     server = _Server(engine.containers.get(lab.the(Role.SERVER).name))
-    listed = server.kubectl("get", "deployments", "-n", health.OPERATOR_NAMESPACE, "-o", "name")
-    real.check_the_same([line.rpartition("/")[2] for line in listed.split()], given)
-    found = images.ensure_all(engine, reporter)
-    wanted = _needed(engine, found, chosen)
-    components.record(files, chosen)
+    deployments = server.kubectl("get", "deployments", "-n", health.OPERATOR_NAMESPACE, "-o", "name")
+    real.check_the_same([line.rpartition("/")[2] for line in deployments.split()], real_operator)
+    built = images.ensure_all(engine, reporter)
+    required = _needed(engine, built, selection)
+    components.record(files, selection)
     with ThreadPoolExecutor(max_workers=1) as pool:
-        prepared = pool.submit(_prepare, server, lab, given)
-        images.give(engine, [node.name for node in manifests.workers(lab)], wanted, reporter)
-        prepared.result()
+        preparation = pool.submit(_prepare, server, lab, real_operator)
+        images.give(engine, [node.name for node in manifests.workers(lab)], required, reporter)
+        preparation.result()
     with reporter.task("deploying the sample workload"):
-        server.apply("operator", manifests.operator(found) if given is None else given.manifest)
-        _apply_objects(server, lab, manifests.objects(lab, found, files.secret(TOKEN), traefik=chosen.traefik), given)
+        server.apply("operator", manifests.operator(built) if real_operator is None else real_operator.manifest)
+        _apply_objects(server, lab, manifests.objects(lab, built, files.secret(TOKEN), traefik=selection.traefik), real_operator)
         _wait_until_healthy(files)
     with reporter.task("loading the sample databases"):
         _load(server)
@@ -84,60 +84,57 @@ def _wait_until_healthy(files: LabFiles) -> None:
     transport = Transport(kubeconfig.read(files.kubeconfig), SystemClock())
     api = HttpApi(transport)
 
-    def current() -> list[str]:
+    def current_problems() -> list[str]:
         try:
-            listed = [{**item, "kind": kind} for kind, path in health.PATHS.items() for item in api.get(path)["items"]]
+            items = [{**item, "kind": kind} for kind, path in health.PATHS.items() for item in api.get(path)["items"]]
         except DrkitError as error:
             return [error.message]
-        return health.problems(listed, datetime.now(UTC))
+        return health.problems(items, datetime.now(UTC))
 
     with closing(transport):
         containers.wait(
             "the sample workload did not become healthy",
-            lambda: not current(),
+            lambda: not current_problems(),
             _HEALTHY_SECONDS,
-            lambda: "\n".join(current()),
+            lambda: "\n".join(current_problems()),
             containers.ASK_SECONDS,
         )
 
 
 def image_names(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
-    """The names of all images that the workload's pods run, which are there afterwards; raises what ``deploy`` does."""
+    """Build or pull all images that the workload's pods run, and return their names."""
     return _needed(engine, images.ensure_all(engine, reporter), components.choose(engine, files, reporter))
 
 
 def _needed(engine: DockerClient, found: Mapping[str, str], chosen: components.Components) -> list[str]:
-    wanted = dict(found)
+    required = dict(found)
     if chosen.operator is not None:
-        wanted[CNPG] = chosen.operator.image
+        required[CNPG] = chosen.operator.image
     if chosen.traefik is not None:
-        wanted[INGRESS] = chosen.traefik
-    for image in wanted.values():
+        required[INGRESS] = chosen.traefik
+    for image in required.values():
         _check_image(engine, image)
-    return list(wanted.values())
+    return list(required.values())
 
 
 class _Server:
-    """A server's kubectl."""
+    """Commands that run on a server node. They return their output or raise ``DrkitError``."""
 
     def __init__(self, container: docker.models.containers.Container) -> None:
         self.container = container
 
     def kubectl(self, *words: str) -> str:
-        """What kubectl says; raises ``DrkitError`` where it fails."""
-        status, said = inside.run_in(self.container, "k3s", "kubectl", *words)
+        status, output = inside.run_in(self.container, "k3s", "kubectl", *words)
         if status != 0:
-            raise DrkitError(f"kubectl {' '.join(words[:3])} failed\n{process.tail(said)}")
-        return said
+            raise DrkitError(f"kubectl {' '.join(words[:3])} failed\n{process.tail(output)}")
+        return output
 
     def apply(self, name: str, text: str) -> None:
-        """Apply manifests."""
         path = f"{_PLACE}/{name}.yaml"
         containers.place(self.container, [Placed(path, text, 0o600)])
         self.kubectl("apply", "--server-side", "--force-conflicts", "--field-manager=drkit-lab", "-f", path)
 
     def psql(self, instance: str, database: str, *words: str, script: str = "") -> str:
-        """What psql in an instance says; raises ``DrkitError`` where it fails."""
         call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *words]
         argv = ["exec", "-n", "postgres", instance, "-c", "postgres"]
         if not script:
@@ -145,23 +142,22 @@ class _Server:
         path = f"{_PLACE}/{database}.sql"
         containers.place(self.container, [Placed(path, script, 0o600)])
         feed = f'k3s kubectl exec -i "$@" <{path}'
-        status, said = inside.run_in(self.container, "sh", "-c", feed, "sh", *argv[1:], "--", *call, "-1")
+        status, output = inside.run_in(self.container, "sh", "-c", feed, "sh", *argv[1:], "--", *call, "-1")
         if status != 0:
-            raise DrkitError(f"loading {database} failed\n{process.tail(said)}")
-        return said
+            raise DrkitError(f"loading {database} failed\n{process.tail(output)}")
+        return output
 
 
 def _check_image(engine: DockerClient, image: str) -> None:
     try:
         engine.images.get(image)
-    except ImageNotFound:
+    except ImageNotFound as error:
         raise PreflightFailed(
             f"the image {image} is not in the Docker engine", f"docker pull {image}, or docker load"
-        ) from None
+        ) from error
 
 
 def _own_definitions() -> str:
-    """The definitions without those that the real operator brings."""
     return (resources.files(__package__) / "manifests/30-definitions.yaml").read_text(encoding="utf-8")
 
 
@@ -176,7 +172,7 @@ def _prepare(server: _Server, lab: Topology, given: real.RealOperator | None) ->
 
 
 def _admitted(server: _Server, text: str) -> bool:
-    """Apply everything, unless a webhook cannot be asked yet: its pod is ready before each node knows the way to it."""
+    """Apply manifests. Return False if a webhook is unreachable: its pod is Ready before it is routable."""
     try:
         server.apply("objects", text)
     except DrkitError as error:
@@ -190,7 +186,7 @@ def _apply_objects(server: _Server, lab: Topology, text: str, given: real.RealOp
     definitions = ("clusters.postgresql.cnpg.io", "poolers.postgresql.cnpg.io", "templates.docfast.dev")
     server.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", *definitions)
     if given is not None:
-        # Its webhooks refuse everything until it runs.
+        # The operator's webhooks reject all requests until it is running.
         server.kubectl("rollout", "status", "-n", health.OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
     containers.wait("the operator's webhooks did not answer", lambda: _admitted(server, text), _WEBHOOK_SECONDS)
     for site in manifests.SITES:
@@ -212,9 +208,9 @@ def _encoded(text: str) -> str:
 
 
 def _load(server: _Server) -> None:
-    """Fill the databases that were not filled yet; each is filled as a whole or not at all."""
-    path = ["get", "cluster.postgresql.cnpg.io", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}"]
-    primary = server.kubectl(*path).strip()
+    """Load the sample data into each empty database, in one transaction per database."""
+    arguments = ["get", "cluster.postgresql.cnpg.io", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}"]
+    primary = server.kubectl(*arguments).strip()
     for database, file in _DATA.items():
         if server.psql(primary, database, "-c", "select to_regclass('loaded') is null").strip() == "t":
             text = resources.files(__package__).joinpath(file).read_text(encoding="utf-8")
@@ -222,16 +218,16 @@ def _load(server: _Server) -> None:
 
 
 def _publish(engine: DockerClient, lab: Topology) -> None:
-    """Let the sites be found by name, and answer through the load balancer."""
-    front = lab.the(Role.BALANCER)
-    hosts = {site.host(lab.zone): front.address for site in manifests.SITES}
+    """Create the sites' DNS records, and wait until they respond through the load balancer."""
+    load_balancer = lab.the(Role.BALANCER)
+    hosts = {site.host(lab.zone): load_balancer.address for site in manifests.SITES}
     dns = engine.containers.get(lab.the(Role.DNS).name)
-    now = traffic.answers(dns)
-    traffic.answer(dns, replace(now, records={**now.records, **{name: [address] for name, address in hosts.items()}}))
-    haproxy = engine.containers.get(front.name)
+    current = traffic.answers(dns)
+    traffic.answer(dns, replace(current, records={**current.records, **{name: [address] for name, address in hosts.items()}}))
+    haproxy = engine.containers.get(load_balancer.name)
     for service in balancer.INGRESS:
         for node in lab.ingress:
-            # Before there was an ingress its targets failed; it would find out within three checks.
+            # The targets were down without an ingress. Mark them up instead of waiting for three checks.
             command = f"echo 'set server port-{service.listen}/{node.member} health up' | socat - {balancer.SOCKET}"
             inside.run_in(haproxy, "sh", "-c", command)
     containers.wait(
@@ -243,37 +239,37 @@ def _publish(engine: DockerClient, lab: Topology) -> None:
 
 
 def problems(server: docker.models.containers.Container) -> list[str]:
-    """What the cluster says is not as it should be."""
-    status, said = inside.run_in(server, "k3s", "kubectl", "get", health.KINDS, "-A", "-o", "json")
-    return health.problems(json.loads(said)["items"], datetime.now(UTC)) if status == 0 else [process.tail(said)]
+    """Query the cluster, and return the problems of the workload's objects."""
+    status, output = inside.run_in(server, "k3s", "kubectl", "get", health.KINDS, "-A", "-o", "json")
+    return health.problems(json.loads(output)["items"], datetime.now(UTC)) if status == 0 else [process.tail(output)]
 
 
 def web_problems(lab: Topology) -> list[str]:
-    """Which sites' health is not answered with 200 through the load balancer."""
+    """Return a message for each site whose health check fails through the load balancer."""
     address = lab.the(Role.BALANCER).address
-    said = []
+    failures = []
     for site in manifests.SITES:
         host = site.host(lab.zone)
         connection = http.client.HTTPConnection(address, balancer.INGRESS[0].listen, timeout=_ANSWER_SECONDS)
         try:
             connection.request("GET", "/health", headers={"Host": host})
-            answer = connection.getresponse()
-            if answer.status != http.client.OK:
-                said.append(f"http://{host}/health answers {answer.status}")
+            response = connection.getresponse()
+            if response.status != http.client.OK:
+                failures.append(f"http://{host}/health returned {response.status}")
         except (OSError, http.client.HTTPException) as error:
-            said.append(f"http://{host}/health: {error!r}")
+            failures.append(f"http://{host}/health: {error!r}")
         finally:
             connection.close()
-    return said
+    return failures
 
 
 def status(engine: DockerClient, lab: Topology) -> dict[str, Any] | None:
-    """The workload as ``drkit lab status`` shows it; None where there is none."""
+    """Return the workload section of ``drkit lab status``, or None if no workload is found."""
     for node in lab.by_role(Role.SERVER):
         server = containers.get(engine, node.name)
         if server is None or server.status != "running":
             continue
-        asked = (
+        arguments = (
             "get",
             "namespace",
             manifests.SITES[0].name,
@@ -282,12 +278,12 @@ def status(engine: DockerClient, lab: Topology) -> dict[str, Any] | None:
             "--ignore-not-found",
             "--request-timeout=5s",
         )
-        code, said = inside.run_in(server, "k3s", "kubectl", *asked)
+        code, output = inside.run_in(server, "k3s", "kubectl", *arguments)
         if code != 0:
             continue
-        if not said.strip():
+        if not output.strip():
             return None
-        found = [*problems(server), *web_problems(lab)]
+        failures = [*problems(server), *web_problems(lab)]
         sites = {site.name: f"http://{site.host(lab.zone)}/" for site in manifests.SITES}
-        return {"healthy": not found, "problems": found, "sites": sites}
+        return {"healthy": not failures, "problems": failures, "sites": sites}
     return None

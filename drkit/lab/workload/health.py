@@ -21,7 +21,6 @@ PATHS = {
     DAEMON_SET: "/apis/apps/v1/daemonsets",
     CLUSTER: "/apis/postgresql.cnpg.io/v1/clusters",
 }
-"""Where the API lists ``KINDS``."""
 
 DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
 OPERATOR_NAMESPACE = "cnpg-system"
@@ -30,19 +29,14 @@ TRAEFIK = (DAEMON_SET, "kube-system", "traefik")
 
 
 def problems(listed: Iterable[Object], now: datetime) -> list[str]:
-    """What is not as it should be; nothing where all is well.
-
-    Args:
-        listed: all objects of ``KINDS``.
-        now: the time.
-    """
-    found = {(fields.text(each, "kind"), fields.namespace(each), fields.name(each)): each for each in listed}
-    operators = [key for key in found if key[:2] == (DEPLOYMENT, OPERATOR_NAMESPACE)]
-    ingress = TRAEFIK if TRAEFIK in found else INGRESS
-    wanted = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, ingress, (CLUSTER, "postgres", "main-db")]
-    said = [] if operators else ["there is no operator for PostgreSQL"]
-    said += [f"{key[0]} {key[1]}/{key[2]} is not there" for key in wanted if key not in found]
-    if ingress in found and not fields.whole(found[ingress], "status", "desiredNumberScheduled"):
-        said.append("the ingress was given to no node yet")
-    there = {kind: [found[key] for key in wanted if key[0] == kind and key in found] for kind in whole.KINDS}
-    return [*said, *map(str, whole.problems(there, now))]
+    """Return what is missing or unhealthy, given all objects of ``KINDS``. Drills use the same criteria."""
+    by_key = {(fields.text(item, "kind"), fields.namespace(item), fields.name(item)): item for item in listed}
+    operators = [key for key in by_key if key[:2] == (DEPLOYMENT, OPERATOR_NAMESPACE)]
+    ingress = TRAEFIK if TRAEFIK in by_key else INGRESS
+    expected = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, ingress, (CLUSTER, "postgres", "main-db")]
+    messages = [] if operators else ["the PostgreSQL operator is missing"]
+    messages += [f"{key[0]} {key[1]}/{key[2]} is missing" for key in expected if key not in by_key]
+    if ingress in by_key and not fields.whole(by_key[ingress], "status", "desiredNumberScheduled"):
+        messages.append("the ingress is not scheduled on any node yet")
+    present = {kind: [by_key[key] for key in expected if key[0] == kind and key in by_key] for kind in whole.KINDS}
+    return [*messages, *map(str, whole.problems(present, now))]

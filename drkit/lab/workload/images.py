@@ -1,4 +1,4 @@
-"""The images of the workload's pods: how they are made, and how they come to the nodes without a registry."""
+"""Building the workload's images and copying them to the nodes without a registry."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ _PROGRAMS = {
     INGRESS: ("ingress_standin", _LAB / "workload/ingress"),
     APP: ("docfast", _LAB / "workload/docfast"),
 }
-"""What is copied into an image beside its recipe: the package's name there, and where it is here."""
+"""The package that each image contains: its name in the image, and its source directory."""
 
 _TRANSFER_SECONDS = 900.0
 
 
 def recipe(name: str, base: str) -> Recipe:
-    """The recipe of one of the workload's images, with the program that goes into it."""
-    plain = read(name, base)
+    """Return the recipe of a workload image, including its Python package."""
+    template = read(name, base)
     package, directory = _PROGRAMS[name]
     program = tuple(File(f"{package}/{path.name}", path.read_bytes()) for path in sorted(directory.glob("*.py")))
-    return Recipe(plain.name, plain.base, (*plain.files, *program))
+    return Recipe(template.name, template.base, (*template.files, *program))
 
 
 def ensure_all(engine: DockerClient, reporter: Reporter) -> dict[str, str]:
-    """See that the images are there, and return the name of each in the cluster; raises what ``ensure`` does.
+    """Build the missing images, and return the name of each in the cluster.
 
-    All stand on PostgreSQL's image: a node then has most of them once.
+    All images are based on the PostgreSQL image, so they share most of their layers.
     """
-    plain = read(POSTGRES)
-    tags = {POSTGRES: ensure(engine, plain, reporter)}
+    postgres_recipe = read(POSTGRES)
+    tags = {POSTGRES: ensure(engine, postgres_recipe, reporter)}
     for name in (CNPG, INGRESS, APP):
         tags[name] = ensure(engine, recipe(name, tags[POSTGRES]), reporter)
     names = {name: in_cluster(name, tag) for name, tag in tags.items()}
@@ -60,41 +60,41 @@ def ensure_all(engine: DockerClient, reporter: Reporter) -> dict[str, str]:
 
 
 def in_cluster(name: str, tag: str) -> str:
-    """What the cluster calls an image. CloudNativePG reads PostgreSQL's major version off the tag's beginning. Pure."""
+    """Return an image's name in the cluster. CloudNativePG reads the major version from the tag."""
     digest = tag.rpartition(":")[2]
     return f"lab/postgresql:17-{digest}" if name == POSTGRES else f"lab/{name}:{digest}"
 
 
 def give(engine: DockerClient, nodes: Sequence[str], names: Iterable[str], reporter: Reporter) -> None:
-    """See that the containerd of each of ``nodes`` (names of containers) has the images.
+    """Import images into containerd on the nodes that need them. ``nodes`` are container names.
 
     Raises:
         DrkitError: an image could not be read or imported.
     """
-    wanted = sorted(names)
-    lacking = [node for node in nodes if not set(wanted) <= _images_of(engine.containers.get(node))]
-    if not lacking:
+    required = sorted(names)
+    incomplete = [node for node in nodes if not set(required) <= _images_of(engine.containers.get(node))]
+    if not incomplete:
         return
-    with reporter.task(f"copying {len(wanted)} images to {len(lacking)} nodes"):
-        file = archive(wanted)
-        with ThreadPoolExecutor(max_workers=len(lacking)) as pool:
-            list(pool.map(lambda node: _import(node, file), lacking))
+    with reporter.task(f"copying {len(required)} images to {len(incomplete)} nodes"):
+        file = archive(required)
+        with ThreadPoolExecutor(max_workers=len(incomplete)) as pool:
+            list(pool.map(lambda node: _import(node, file), incomplete))
 
 
 def _images_of(node: docker.models.containers.Container) -> set[str]:
-    listed = inside.run_in(node, "k3s", "ctr", "images", "ls", "-q")[1].split()
-    return {each.removeprefix("docker.io/") for each in listed}
+    references = inside.run_in(node, "k3s", "ctr", "images", "ls", "-q")[1].split()
+    return {reference.removeprefix("docker.io/") for reference in references}
 
 
 def archive(names: Sequence[str]) -> Path:
-    """All the images in one file, in which shared layers are once; kept for the next lab."""
-    place = cache_dir() / "lab"
-    place.mkdir(mode=0o700, exist_ok=True)
-    path = place / f"workload-{hashlib.sha256(' '.join(names).encode()).hexdigest()[:12]}.tar"
-    doing = "saving the workload's images"
-    with exclusive("lab-workload-images", doing, _TRANSFER_SECONDS, _busy, lambda _: None, cache_dir()):
+    """Save images into one cached archive, which stores shared layers once, and return its path."""
+    directory = cache_dir() / "lab"
+    directory.mkdir(mode=0o700, exist_ok=True)
+    path = directory / f"workload-{hashlib.sha256(' '.join(names).encode()).hexdigest()[:12]}.tar"
+    purpose = "saving the workload's images"
+    with exclusive("lab-workload-images", purpose, _TRANSFER_SECONDS, _busy, lambda _: None, cache_dir()):
         if not path.exists():
-            for old in place.glob("workload-*.tar*"):
+            for old in directory.glob("workload-*.tar*"):
                 old.unlink()
             temporary = path.with_suffix(".tar.new")
             _run(["docker", "save", "--output", str(temporary), *names], "docker save")
@@ -103,7 +103,7 @@ def archive(names: Sequence[str]) -> Path:
 
 
 def _busy(holder: str) -> DrkitError:
-    return DrkitError(f"{holder} is still saving the workload's images", "wait for it, or end it")
+    return DrkitError(f"{holder} is still saving the workload's images", "wait for that process, or stop it")
 
 
 def _import(node: str, archive: Path) -> None:
@@ -115,12 +115,12 @@ def _import(node: str, archive: Path) -> None:
 
 
 def _run(argv: list[str], action: str) -> None:
-    done = process.run(argv, deadline=_TRANSFER_SECONDS, env=_environment())
-    if done.status != 0:
-        said = done.stdout.decode(errors="replace") + done.stderr
-        raise DrkitError(f"{action} failed\n{process.tail(said)}")
+    result = process.run(argv, deadline=_TRANSFER_SECONDS, env=_environment())
+    if result.status != 0:
+        output = result.stdout.decode(errors="replace") + result.stderr
+        raise DrkitError(f"{action} failed\n{process.tail(output)}")
 
 
 def _environment() -> Mapping[str, str]:
-    named = {key: value for key, value in os.environ.items() if key.startswith("DOCKER_")}
-    return {**process.clean_environment(), **named}
+    docker_variables = {key: value for key, value in os.environ.items() if key.startswith("DOCKER_")}
+    return {**process.clean_environment(), **docker_variables}

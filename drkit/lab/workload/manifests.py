@@ -1,4 +1,4 @@
-"""The workload's objects, from the files beside this one. Pure."""
+"""The workload's manifests, rendered from the templates in ``manifests/``, and their secrets."""
 
 from __future__ import annotations
 
@@ -25,14 +25,7 @@ _FEWEST_NODES = 2
 
 @dataclass(frozen=True)
 class Site:
-    """An instance of the sample application.
-
-    Attributes:
-        name: of its namespace, Deployment and so on.
-        database: that it keeps its documents in.
-        replicas: how many pods.
-        title: what its front page says.
-    """
+    """An instance of the sample application. ``name`` is also its namespace and the name of its objects."""
 
     name: str
     database: str
@@ -40,7 +33,6 @@ class Site:
     title: str
 
     def host(self, zone: str) -> str:
-        """The name that it is asked for under."""
         return f"{self.name}.{zone}"
 
 
@@ -51,28 +43,28 @@ SITES = (
 
 
 def workers(lab: Topology) -> tuple[Container, ...]:
-    """The nodes that the workload's pods run on: the agents, as on the reference cluster, where there are enough."""
+    """Return the nodes for the workload's pods: the agents, or all nodes if there are too few agents."""
     agents = lab.by_role(Role.AGENT)
     return agents if len(agents) >= _FEWEST_NODES else lab.nodes
 
 
 def is_enough(lab: Topology) -> bool:
-    """Whether there are nodes for two of everything."""
+    """Return whether two replicas can run on different nodes."""
     return len(workers(lab)) >= _FEWEST_NODES
 
 
 def password(token: str) -> str:
-    """The application's password in the database: one for each lab, the same at each run."""
+    """Derive the application's database password from the lab's token."""
     return hmac.new(token.encode(), b"docfast", hashlib.sha256).hexdigest()[:32]
 
 
 def definitions() -> str:
-    """Custom resource definitions, which must be known before objects of theirs are."""
+    """Return the CRDs, which must be applied before their objects."""
     return _joined(_CNPG / "crds.yaml", _DIRECTORY / "30-definitions.yaml")
 
 
 def operator(images: Mapping[str, str]) -> str:
-    """The stand-in for CloudNativePG's operator."""
+    """Return the manifests of the CloudNativePG stand-in."""
     return _filled((_CNPG / "operator.yaml").read_text(encoding="utf-8"), {"CNPG": images[CNPG]})
 
 
@@ -90,19 +82,19 @@ def objects(lab: Topology, images: Mapping[str, str], token: str, *, traefik: st
     parts = [_filled(_joined(_DIRECTORY / "10-postgres.yaml", _DIRECTORY / ingress), common)]
     template = (_DIRECTORY / "40-docfast.yaml").read_text(encoding="utf-8")
     for site in SITES:
-        own = {
+        site_values = {
             "NAME": site.name,
             "DATABASE": site.database,
             "REPLICAS": str(site.replicas),
             "TITLE": site.title,
             "HOST": site.host(lab.zone),
         }
-        parts.append(_filled(template, {**common, **own}))
+        parts.append(_filled(template, {**common, **site_values}))
     return "\n---\n".join(parts)
 
 
 def coredns_patch() -> str:
-    """The reference cluster's patch of CoreDNS, on one line: what a k3s upgrade or a rebuild loses."""
+    """Return the reference cluster's CoreDNS patch on one line. A k3s upgrade or rebuild loses it."""
     return json.dumps(json.loads((_DIRECTORY / "coredns-patch.json").read_text(encoding="utf-8")))
 
 

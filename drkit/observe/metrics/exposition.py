@@ -1,4 +1,4 @@
-"""Samples as Prometheus's text, in a file, at a Pushgateway, or served. Nothing of the process itself is exported."""
+"""Metrics export as text, to a file, to a Pushgateway or over HTTP. Process metrics are not included."""
 
 from __future__ import annotations
 
@@ -30,49 +30,47 @@ if TYPE_CHECKING:
     from drkit.observe.standing.judge import Standing
 
 _DEADLINE = 30.0
-"""For the gateway, seconds."""
 JOB = "drkit"
 
 
 class _Known(Collector):
-    """Makes the families of whatever stands at the moment."""
 
     def __init__(self, cluster: str, found: Callable[[], Iterable[Sample]]) -> None:
         self._cluster, self._found = cluster, found
 
     def collect(self) -> Iterator[Metric]:
-        found = distinct(self._found())
+        unique = distinct(self._found())
         for family in FAMILIES.values():
-            values = [sample for sample in found if sample.name == family.name]
-            made = GaugeMetricFamily(family.name, family.help, labels=("cluster", *family.labels))
+            values = [sample for sample in unique if sample.name == family.name]
+            gauge = GaugeMetricFamily(family.name, family.help, labels=("cluster", *family.labels))
             for sample in values:
-                made.add_metric([self._cluster, *sample.labels], float(sample.value))
+                gauge.add_metric([self._cluster, *sample.labels], float(sample.value))
             if values:
-                yield made
+                yield gauge
 
 
 def registry(standing: Callable[[], Standing]) -> CollectorRegistry:
-    """A registry that asks for where the cluster stands each time that it is collected."""
+    """Return a registry that calls ``get_status`` on every collection."""
     return _registry(standing().known.status.cluster, lambda: samples(standing()))
 
 
 def _registry(cluster: str, found: Callable[[], Iterable[Sample]]) -> CollectorRegistry:
-    made = CollectorRegistry(auto_describe=False)
-    made.register(_Known(cluster, found))
-    return made
+    result = CollectorRegistry(auto_describe=False)
+    result.register(_Known(cluster, found))
+    return result
 
 
 def text(standing: Standing) -> str:
-    """Prometheus's text format."""
+    """Return the metrics in the Prometheus text format."""
     return exposition.generate_latest(registry(lambda: standing)).decode()
 
 
 def write(standing: Standing, path: Path) -> None:
-    """Replace a file for node_exporter's textfile collector: whole or not at all, readable by everybody.
+    """Atomically write a world-readable file for node_exporter's textfile collector.
 
     Raises:
-        UsageError: its directory is not there, or its name is one that the collector passes over.
-        NotDelivered: it cannot be written.
+        UsageError: the path is unsuitable; see ``check_textfile_path``.
+        NotDelivered: the file cannot be written.
     """
     see_place(path)
     try:
@@ -80,71 +78,68 @@ def write(standing: Standing, path: Path) -> None:
     except OSError as error:
         raise NotDelivered(
             f"{path} cannot be written: {error.strerror or error}",
-            "let this user write there; a service may after its unit was made anew: drkit schedule unit",
-        ) from None
+            "grant this user write access; for the systemd service, regenerate the unit: drkit schedule unit",
+        ) from error
 
 
 def see_place(path: Path) -> None:
-    """See that a file is one that node_exporter's textfile collector would read.
+    """Check that node_exporter's textfile collector would read a file at this path.
 
     Raises:
-        UsageError: as for ``write``.
+        UsageError: the name does not end in ``.prom``, or the directory does not exist.
     """
     if path.suffix != ".prom":
-        raise UsageError(f"{path}: node_exporter reads files whose names end with .prom alone")
+        raise UsageError(f"{path}: node_exporter only reads files that end in .prom")
     if not path.parent.is_dir():
-        raise UsageError(f"{path.parent} is no directory", "name the one of --collector.textfile.directory")
+        raise UsageError(f"{path.parent} is not a directory", "use node_exporter's --collector.textfile.directory")
 
 
 def push(standing: Standing, url: str, part: Part | None = None) -> None:
-    """Replace what a Pushgateway knows of this cluster under the job ``drkit``.
+    """Replace this cluster's metrics under the job ``drkit`` on a Pushgateway.
 
     Args:
-        standing: where it stands.
-        url: the gateway's, without a password: that would be seen by everybody on this machine.
-        part: what is told, where only a part is known; what others know of the cluster stays.
+        url: the gateway's URL. It must not contain a password, which other local users could see.
+        scope: restricts the push to one job and its vaults; other groups are left unchanged.
 
     Raises:
-        UsageError: it is no address of a gateway.
-        NotDelivered: the gateway refused, or does not answer.
+        UsageError: the URL is invalid.
+        NotDelivered: the gateway is unreachable or rejects the metrics.
     """
     try:
         gateway(url)
     except ValueError as error:
         raise UsageError(f"--push: {error}") from None
-    cluster, found = standing.known.status.cluster, list(samples(standing))
-    for key, told in groups(found, part):
-        _put(url, _registry(cluster, partial(iter, told)), {"cluster": cluster, **key})
+    cluster, all_samples = standing.known.status.cluster, list(samples(standing))
+    for key, group in groups(all_samples, part):
+        _put(url, _registry(cluster, partial(iter, group)), {"cluster": cluster, **key})
 
 
 def _put(url: str, told: CollectorRegistry, key: dict[str, str]) -> None:
-    """Replace one group."""
     try:
         push_to_gateway(url, JOB, told, grouping_key=key, timeout=_DEADLINE)
     except (URLError, OSError, ValueError) as error:
-        place = urlsplit(url)
+        address = urlsplit(url)
         raise NotDelivered(
-            f"the Pushgateway {place.scheme}://{place.netloc} did not take the metrics: {error}",
-            "see that it runs and is reached from here",
-        ) from None
+            f"the Pushgateway {address.scheme}://{address.netloc} did not accept the metrics: {error}",
+            "check that the Pushgateway is running and reachable from this machine",
+        ) from error
 
 
 @contextmanager
 def served(standing: Callable[[], Standing], address: str, port: int) -> Iterator[int]:
-    """Answer whoever asks, for the time of the body; gives the port, which is chosen where 0 was asked for.
+    """Serve metrics over HTTP, without authentication or TLS, and yield the port.
 
     Args:
-        standing: asked at each question, so it has to be quick.
-        address: where to listen; there is neither password nor TLS.
-        port: likewise.
+        get_status: called on every scrape, so it must be fast.
+        port: 0 selects a free port.
 
     Raises:
-        UsageError: one cannot listen there.
+        UsageError: the address cannot be bound.
     """
     try:
         server, thread = start_http_server(port, address, registry(standing))
     except (OSError, OverflowError) as error:
-        raise UsageError(f"--serve: cannot listen on {address} port {port}: {error}") from None
+        raise UsageError(f"--serve: cannot listen on {address} port {port}: {error}") from error
     try:
         yield server.server_port
     finally:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from drkit.observe.metrics.samples import Sample
 
 PART, VAULT = LABELS = ("part", "vault")
-"""Of groups that know a part of a cluster."""
+"""Grouping labels of scoped pushes."""
 _OF_JOB = (
     "drkit_build_info",
     "drkit_drill_",
@@ -31,18 +31,17 @@ _COLLECTED = "drkit_collected_timestamp_seconds"
 
 
 def groups(found: Sequence[Sample], part: Part | None) -> Iterator[tuple[Mapping[str, str], Sequence[Sample]]]:
-    """The groups to replace, by their labels beside ``cluster``.
+    """Yield the Pushgateway groups to replace, each with its grouping labels other than ``cluster``.
 
-    Args:
-        found: all samples.
-        part: what is known, where that is not the whole.
+    A push replaces an entire group, and a CronJob pod knows only its own job and vaults. With one shared group, pods
+    would erase each other's metrics. If every pod pushed all that it sees, stale and fresh values would coexist.
     """
     if part is None:
         yield {}, found
         return
-    yield {PART: part.name}, [each for each in found if each.name.startswith(_OF_JOB)]
+    yield {PART: part.name}, [sample for sample in found if sample.name.startswith(_OF_JOB)]
     for vault in part.vaults:
-        yield {VAULT: vault}, [each for each in found if each.name == _COLLECTED or _vault(each) == vault]
+        yield {VAULT: vault}, [sample for sample in found if sample.name == _COLLECTED or _vault(sample) == vault]
 
 
 def _vault(sample: Sample) -> str | None:

@@ -1,1 +1,1 @@
-"""Tells people: on failure, on recovery, and when something did not run; and tells dead man's switches that it did."""
+"""Notifications about failures, recoveries and missed runs, and pings to dead man's switches."""

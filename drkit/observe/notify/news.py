@@ -1,4 +1,7 @@
-"""What is news: one message for a trouble, a reminder a day while it lasts, one when it is over. Pure."""
+"""Alerts from job events and status findings, and the messages about them.
+
+An alert is reported when it starts, at the reminder interval while it lasts, and when it is resolved.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +20,12 @@ Occasion = Literal["failure", "recovery", "missed"]
 _MOST_LINES = 10
 _LONGEST_LINE = 300
 _ALMOST = 0.98
-"""A job that fails every night ends some minutes earlier on some: the reminder of a day comes with it all the same."""
+"""A nightly job that fails a few minutes earlier than the night before still triggers the daily reminder."""
 
 
 @dataclass(frozen=True)
 class Trouble:
-    """Something that is not well, or did not come.
-
-    Attributes:
-        key: names it for good: the same trouble has the same key the next time.
-        text: one sentence.
-        hint: what to do next.
-    """
+    """A failure or a missed run. ``key`` identifies the same alert across runs."""
 
     key: str
     occasion: Literal["failure", "missed"]
@@ -38,7 +35,7 @@ class Trouble:
 
 @dataclass(frozen=True)
 class Told:
-    """A trouble that people know of: what they were told, when first and when last (RFC 3339, UTC)."""
+    """A reported alert, with the times of its first and last notification (RFC 3339, UTC)."""
 
     text: str
     since: str
@@ -46,18 +43,18 @@ class Told:
 
 
 Memory = dict[str, Told]
-"""What people know of, by key."""
+"""Reported alerts that are not yet resolved, by key."""
 
 
 @dataclass(frozen=True)
 class News:
-    """What they are told now."""
+    """The alerts to include in the next notification."""
 
     new: tuple[Trouble, ...] = ()
     still: tuple[Trouble, ...] = ()
     over: Mapping[str, Told] = field(default_factory=dict)
     quietly: frozenset[str] = frozenset()
-    """Keys of what is over and nobody wants to hear of."""
+    """Keys of alerts that are resolved while recovery notifications are disabled."""
 
     def __bool__(self) -> bool:
         return bool(self.new or self.still or self.over)
@@ -65,7 +62,7 @@ class News:
 
 @dataclass(frozen=True)
 class Message:
-    """One message. ``kind`` is the worst that it tells of: ``failure``, ``missed`` or ``recovery``."""
+    """A message to send. ``kind`` is the most severe kind among its alerts."""
 
     kind: Occasion
     title: str
@@ -80,33 +77,28 @@ def news(
     wanted: Collection[Occasion],
     remind: float,
 ) -> News:
-    """What of all this is news.
+    """Return the alerts that are new, due for a reminder or resolved.
 
     Args:
-        memory: what people know of.
-        troubles: what is not well now.
-        well: keys of what is.
-        now: the time.
-        wanted: what people want to hear of.
-        remind: seconds until they are told once more of what they know.
+        remind_after: seconds between reminders.
     """
-    new, still = [], []
-    for trouble in {each.key: each for each in troubles}.values():
-        if trouble.occasion not in wanted:
+    new, reminders = [], []
+    for alert in {alert.key: alert for alert in troubles}.values():
+        if alert.occasion not in wanted:
             continue
-        told = memory.get(trouble.key)
-        if told is None:
-            new.append(trouble)
-        elif _since(told.at, now) >= remind * _ALMOST:
-            still.append(trouble)
-    over = {key: memory[key] for key in well if key in memory}
+        previous = memory.get(alert.key)
+        if previous is None:
+            new.append(alert)
+        elif _since(previous.at, now) >= remind * _ALMOST:
+            reminders.append(alert)
+    resolved = {key: memory[key] for key in well if key in memory}
     if "recovery" not in wanted:
-        return News(tuple(new), tuple(still), {}, frozenset(over))
-    return News(tuple(new), tuple(still), over)
+        return News(tuple(new), tuple(reminders), {}, frozenset(resolved))
+    return News(tuple(new), tuple(reminders), resolved)
 
 
 def _since(moment: str, now: datetime) -> float:
-    """Seconds since; what is no time, or lies ahead because the clock was set, was long ago: better told twice."""
+    """Treat invalid and future times as long ago: a duplicate notification is better than none."""
     try:
         seconds = (now - from_text(moment)).total_seconds()
     except ValueError:
@@ -115,44 +107,37 @@ def _since(moment: str, now: datetime) -> float:
 
 
 def remembered(memory: Memory, told: News, now: datetime) -> Memory:
-    """What people know of after they were told."""
-    at = to_text(now)
-    after = {key: value for key, value in memory.items() if key not in told.over and key not in told.quietly}
-    for each in (*told.new, *told.still):
-        after[each.key] = Told(short(each.text), memory[each.key].since if each.key in memory else at, at)
-    return after
+    """Return the reported alerts as they are after the changes have been sent."""
+    timestamp = to_text(now)
+    updated = {key: value for key, value in memory.items() if key not in told.over and key not in told.quietly}
+    for alert in (*told.new, *told.still):
+        updated[alert.key] = Told(short(alert.text), memory[alert.key].since if alert.key in memory else timestamp, timestamp)
+    return updated
 
 
 def message(cluster: str, told: News, memory: Memory, now: datetime) -> Message:
-    """The message: short, without secrets, with what to do next.
-
-    Args:
-        cluster: its name.
-        told: what is told; something is.
-        memory: what people knew before.
-        now: the time.
-    """
-    troubles = (*told.new, *told.still)
+    """Compose a short message with next steps and masked secrets. ``changes`` must not be empty."""
+    alerts = (*told.new, *told.still)
     kind: Occasion = "recovery"
-    if troubles:
-        kind = "failure" if any(each.occasion == "failure" for each in troubles) else "missed"
-    lines = [_trouble(each) for each in told.new]
-    lines += [f"{_trouble(each)} (for {_lasted(memory[each.key], now)})" for each in told.still]
-    lines += [f"over after {_lasted(each, now)}: {each.text}" for each in told.over.values()]
-    hints = [f"next: {hint}" for hint in dict.fromkeys(each.hint for each in troubles if each.hint)]
+    if alerts:
+        kind = "failure" if any(alert.occasion == "failure" for alert in alerts) else "missed"
+    lines = [_trouble(alert) for alert in told.new]
+    lines += [f"{_trouble(alert)} (for {_lasted(memory[alert.key], now)})" for alert in told.still]
+    lines += [f"resolved after {_lasted(alert, now)}: {alert.text}" for alert in told.over.values()]
+    hints = [f"next: {hint}" for hint in dict.fromkeys(alert.hint for alert in alerts if alert.hint)]
     body = "\n".join([*_some(lines), *_some(hints)])
-    return Message(kind, short(f"{cluster}: {_title(troubles, told)}"), mask(body))
+    return Message(kind, short(f"{cluster}: {_title(alerts, told)}"), mask(body))
 
 
 def _title(troubles: Sequence[Trouble], told: News) -> str:
     if not troubles:
-        one = next(iter(told.over.values()))
-        return f"well again: {one.text}" if len(told.over) == 1 else f"{len(told.over)} troubles are over"
-    return troubles[0].text if len(troubles) == 1 else f"{len(troubles)} troubles: {troubles[0].text}"
+        first = next(iter(told.over.values()))
+        return f"resolved: {first.text}" if len(told.over) == 1 else f"{len(told.over)} problems resolved"
+    return troubles[0].text if len(troubles) == 1 else f"{len(troubles)} problems: {troubles[0].text}"
 
 
 def _trouble(each: Trouble) -> str:
-    return f"did not come: {each.text}" if each.occasion == "missed" else each.text
+    return f"overdue: {each.text}" if each.occasion == "missed" else each.text
 
 
 def _lasted(told: Told, now: datetime) -> str:
@@ -162,11 +147,11 @@ def _lasted(told: Told, now: datetime) -> str:
 
 def _some(lines: Sequence[str]) -> list[str]:
     more = [f"and {len(lines) - _MOST_LINES} more: drkit status"] if len(lines) > _MOST_LINES else []
-    return [short(each) for each in lines[:_MOST_LINES]] + more
+    return [short(line) for line in lines[:_MOST_LINES]] + more
 
 
 def short(text: str) -> str:
-    """A text from anywhere as one line: without secrets, without control characters, and no longer than people read."""
-    # Masked before it is cut: half a secret would not be recognised.
+    """Return untrusted text as one short, printable line with secrets masked."""
+    # Mask before truncating, because a partial secret would not be recognized.
     line = printable(" ".join(mask(text).split()))
     return line if len(line) <= _LONGEST_LINE else f"{line[: _LONGEST_LINE - 1]}…"

@@ -1,4 +1,4 @@
-"""Who is told what, put together: the scheduler's listener, and what ``drkit notify`` does."""
+"""The notifier behind the scheduler and ``drkit notify``, and its queue of undelivered alerts."""
 
 from __future__ import annotations
 
@@ -41,18 +41,13 @@ _PINGS: dict[Change, Signal] = {
 
 
 class Notifier:
-    """Tells people and dead man's switches. Safe to use from several threads and processes.
+    """Sender of notifications and dead man's switch pings. Safe to use from several threads and processes.
 
-    What people know of is kept in drkit's state directory, and what nobody took: that is told with the news of
-    whichever job comes next.
-
-    Args:
-        config: says who is told what.
-        clock: the time.
-        reporter: told of what could not be delivered: a job is no worse for it.
+    Reported and undelivered alerts are stored in the state directory. Undelivered alerts are sent with the next job
+    event. Delivery errors go to ``reporter`` and do not fail the job.
 
     Raises:
-        ConfigurationError: an address is not there or is none, or Apprise is not installed and is needed.
+        ConfigurationError: a URL is missing or invalid, or Apprise is required but not installed.
     """
 
     def __init__(self, config: Config, clock: Clock, reporter: Reporter) -> None:
@@ -64,74 +59,74 @@ class Notifier:
         self._fetch()
 
     def _fetch(self) -> None:
-        """Get the addresses; a scheduler runs for months, and what is in them is rotated like any secret.
+        """Read the URLs again. A scheduler runs for months, and the tokens in the URLs may be rotated.
 
         Raises:
-            ConfigurationError: one is not there, or is none.
+            ConfigurationError: a URL is missing or invalid.
         """
         urls = [
-            secret_parts(secrets.fetch(each, f"notify.urls.{number}")) for number, each in enumerate(self._notify.urls)
+            secret_parts(secrets.fetch(secret, f"notify.urls.{number}")) for number, secret in enumerate(self._notify.urls)
         ]
-        switches = {
-            name: secret_parts(secrets.fetch(each, f"notify.ping.{name}")) for name, each in self._notify.ping.items()
+        ping_urls = {
+            name: secret_parts(secrets.fetch(secret, f"notify.ping.{name}")) for name, secret in self._notify.ping.items()
         }
-        for name, url in switches.items():
+        for name, url in ping_urls.items():
             if not url.startswith(("http://", "https://")):
-                raise ConfigurationError(f"notify.ping.{name}: expected an address that begins with https://")
-        self._services, self._switches = AppriseServices(urls) if urls else None, switches
+                raise ConfigurationError(f"notify.ping.{name}: expected a URL that starts with https://")
+        self._services, self._switches = AppriseServices(urls) if urls else None, ping_urls
 
     def __call__(self, event: Event) -> None:
-        """Take one piece of news of a job: the dead man's switch first, then people. Never raises what is its own."""
+        """Handle a job event: ping first, then notify. Configuration and delivery errors become warnings."""
         try:
             self._fetch()
         except DrkitError as error:
-            self._reporter.warn(f"{error.message}; those that were known go on to be told")
+            self._reporter.warn(f"{error.message}; continuing with the previous notification URLs")
         if event.change in _PINGS:
             self._ping(event.job, event.kind, _PINGS[event.change], short(event.summary))
         try:
-            self._tell(lambda memory: troubles.of_event(event, memory), keeps=True)
+            self._tell(lambda sent: troubles.of_event(event, sent), keeps=True)
         except DrkitError as error:
             self._reporter.warn(error.message)
 
     def started(self, job: str, kind: str) -> None:
-        """Tell the job's dead man's switch that a run begins, so that it knows how long it takes, and sees it hang."""
+        """Ping the start of a run, so that the dead man's switch can measure its duration and detect a hang."""
         self._ping(job, kind, "start", "")
 
     def _ping(self, job: str, kind: str, signal: Signal, body: str) -> None:
         name = job if job in self._switches else kind
         if name not in self._switches:
             return
-        wrong = self._pings.ping(self._switches[name], signal, body)
-        if wrong:
-            self._reporter.warn(f"notify.ping.{name}: {wrong}")
+        error = self._pings.ping(self._switches[name], signal, body)
+        if error:
+            self._reporter.warn(f"notify.ping.{name}: {error}")
 
     def standing(self, stands: Standing) -> Message | None:
-        """Tell people what is new about where the cluster stands; what they were told, None where there was no news.
+        """Send the changes in the cluster's status. Return the notification, or None if nothing changed.
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
-            NotDelivered: nobody took the message; it is told again the next time.
+            NotDelivered: no service accepted the notification; the next call retries.
         """
         self._needed()
-        return self._tell(lambda memory: troubles.of_standing(stands, memory))
+        return self._tell(lambda sent: troubles.of_standing(stands, sent))
 
     def test(self) -> Message:
-        """Send a message that says it is a test.
+        """Send a test notification.
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
-            NotDelivered: a service did not take it.
+            NotDelivered: a service did not accept the notification.
         """
-        said = Message("recovery", f"{self._cluster}: a test", "This is a test of drkit's messages. Nothing happened.")
-        wrong = self._needed().send(said)
-        if wrong:
-            raise NotDelivered("\n".join(wrong), "see that the address is right, and that it is reached from here")
-        return said
+        notification = Message("recovery", f"{self._cluster}: test notification", "This is a test notification from drkit. No action is needed.")
+        errors = self._needed().send(notification)
+        if errors:
+            raise NotDelivered("\n".join(errors), "check that the URL is correct and reachable from this machine")
+        return notification
 
     def _needed(self) -> AppriseServices:
         if self._services is None:
             raise ConfigurationError(
-                "notify.urls: expected at least one address to send messages to",
+                "notify.urls: expected at least one URL to send notifications to",
                 "add notify: {urls: [{env: NOTIFY_URL}]}",
             )
         return self._services
@@ -139,11 +134,11 @@ class Notifier:
     def _tell(
         self, found: Callable[[Memory], tuple[Iterable[Trouble], Iterable[str]]], *, keeps: bool = False
     ) -> Message | None:
-        """Tell what is new of troubles and of keys that are well; remembered is what somebody took.
+        """Send new, repeated and resolved alerts, and record them once a service has accepted them.
 
         Args:
-            found: the troubles and the keys, from what people know of.
-            keeps: whether what nobody takes is kept for the next time: nobody else will find it again.
+            find_alerts: returns the active alerts and the resolved keys, given the reported alerts.
+            queue_on_failure: store undelivered alerts. Job events need this because they occur only once.
         """
         if self._services is None:
             return None
@@ -152,28 +147,28 @@ class Notifier:
         def busy(_: str) -> NotDelivered:
             if keeps:
                 untold.keep(self._kept, found({})[0], {}, to_text(now))
-            return NotDelivered("another drkit has been sending messages for a minute", "they come with its next run")
+            return NotDelivered("timed out waiting for another drkit process to send notifications", "the next run retries")
 
         with state.exclusive(f"notify-{slug(self._cluster)}", "drkit notify", _WAIT, busy, lambda _: None):
-            memory = self._memory()
-            kept = untold.read(self._kept) if keeps else Untold()
-            known, present, well = kept.added(memory, *found(memory), tells_ends="recovery" in self._notify.on)
-            told = news(known, present, well, now, self._notify.on, self._notify.remind)
-            said = message(self._cluster, told, known, now) if told else None
-            if said is not None:
-                wrong = self._services.send(said)
-                for each in wrong:
-                    self._reporter.warn(each)
-                if len(wrong) == len(self._services):
+            sent = self._memory()
+            queued = untold.read(self._kept) if keeps else Untold()
+            reported, active, resolved_keys = queued.added(sent, *found(sent), tells_ends="recovery" in self._notify.on)
+            changes = news(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
+            notification = message(self._cluster, changes, reported, now) if changes else None
+            if notification is not None:
+                errors = self._services.send(notification)
+                for error in errors:
+                    self._reporter.warn(error)
+                if len(errors) == len(self._services):
                     if keeps:
-                        untold.keep(self._kept, (*told.new, *told.still), told.over, to_text(now))
-                        untold.forget(kept)
-                    raise NotDelivered("nobody took the message; it is told again the next time", "drkit notify --test")
-            if told or told.quietly:
-                after = remembered(memory, told, now)
-                state.write_durably(self._file, json.dumps({key: asdict(each) for key, each in after.items()}))
-            untold.forget(kept)
-        return said
+                        untold.keep(self._kept, (*changes.new, *changes.still), changes.over, to_text(now))
+                        untold.forget(queued)
+                    raise NotDelivered("no service accepted the notification; the next run retries", "drkit notify --test")
+            if changes or changes.quietly:
+                updated = remembered(sent, changes, now)
+                state.write_durably(self._file, json.dumps({key: asdict(alert) for key, alert in updated.items()}))
+            untold.forget(queued)
+        return notification
 
     @property
     def _kept(self) -> Path:
@@ -184,10 +179,10 @@ class Notifier:
         return state.state_dir() / "notify" / f"{slug(self._cluster)}.json"
 
     def _memory(self) -> Memory:
-        """What people know of; nothing where the file is not there or is none: better told twice than never."""
+        """Treat a missing or invalid file as empty: a duplicate notification is better than none."""
         return {
-            key: Told(fields.text(each, "text"), fields.text(each, "since"), fields.text(each, "at"))
-            for key, each in self._document().items()
+            key: Told(fields.text(entry, "text"), fields.text(entry, "since"), fields.text(entry, "at"))
+            for key, entry in self._document().items()
         }
 
     def _document(self) -> dict[str, Any]:

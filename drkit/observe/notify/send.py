@@ -1,4 +1,7 @@
-"""Messages through Apprise, pings by HTTP: a service that refuses is told of, without its address."""
+"""Delivery of notifications through Apprise and of pings over HTTP, with a queue for undelivered alerts.
+
+URLs contain tokens, so they never appear in error messages.
+"""
 
 from __future__ import annotations
 
@@ -24,31 +27,28 @@ _DEADLINE = 10.0
 _TRIES = 3
 _PAUSE_SECONDS = 1.0
 _TOKEN = 16
-"""Shorter parts of an address are words, such as ``services``."""
+"""Shorter URL components are ordinary words, such as ``services``."""
 _SUFFIXES: dict[Signal, str] = {"start": "/start", "success": "", "fail": "/fail"}
 _REFUSED = 300
-"""A redirection is none of ours to follow: the address is wrong."""
+"""Redirects are not followed: they indicate a wrong URL."""
 
 
 class AppriseServices:
-    """Services by Apprise's addresses.
-
-    Args:
-        urls: their addresses.
+    """Notification services, configured by Apprise URLs.
 
     Raises:
-        ConfigurationError: Apprise is not installed, or an address is of no service that it knows.
+        ConfigurationError: Apprise is not installed or does not support a URL.
     """
 
     def __init__(self, urls: Sequence[str]) -> None:
         try:
-            import apprise  # noqa: PLC0415 - an extra, and a second to import
-        except ImportError:
+            import apprise  # noqa: PLC0415 - optional and slow to import
+        except ImportError as error:
             raise ConfigurationError(
                 "notify.urls: messages are sent through Apprise, which is not installed",
-                "pip install 'drkit[notify]', or use notify.ping alone",
-            ) from None
-        # It logs what it sends where to, addresses included, even where nobody set logging up.
+                "pip install 'drkit[notify]', or use only notify.ping",
+            ) from error
+        # Apprise logs messages and URLs, even if logging is not configured.
         logger = logging.getLogger("apprise")
         logger.handlers = [logging.NullHandler()]
         logger.propagate = False
@@ -63,19 +63,19 @@ class AppriseServices:
             service = apprise.Apprise(asset=asset)
             if not service.add(url):
                 raise ConfigurationError(
-                    f"notify.urls.{number}: this is no address of a service that Apprise knows",
-                    "see its documentation for the form of your service's",
+                    f"notify.urls.{number}: not a valid Apprise URL",
+                    "see the Apprise documentation for the URL format of your service",
                 )
             self._services.append(service)
 
     def send(self, message: Message) -> list[str]:
-        """Send to all; what could not be delivered, one line each."""
-        left = [number for number, service in enumerate(self._services) if not self._takes(service, message)]
+        """Send to all services, with retries. Return an error message for each service that failed."""
+        failed = [number for number, service in enumerate(self._services) if not self._takes(service, message)]
         for attempt in range(1, _TRIES):
-            if left:
+            if failed:
                 process.pause(_PAUSE_SECONDS * attempt)
-                left = [number for number in left if not self._takes(self._services[number], message)]
-        return [f"notify.urls.{number}: the message was not taken" for number in left]
+                failed = [number for number in failed if not self._takes(self._services[number], message)]
+        return [f"notify.urls.{number}: delivery failed" for number in failed]
 
     def _takes(self, service: apprise.Apprise, message: Message) -> bool:
         import apprise  # noqa: PLC0415 - see __init__
@@ -94,7 +94,7 @@ class AppriseServices:
 
 
 class Pings:
-    """Dead man's switches: they raise the alarm by themselves when nobody tells them for too long that all is well."""
+    """A client for dead man's switches, which raise an alarm when success pings stop arriving."""
 
     def __init__(self) -> None:
         retries = urllib3.Retry(
@@ -108,24 +108,22 @@ class Pings:
         self._pool = urllib3.PoolManager(timeout=_DEADLINE, retries=retries)
 
     def ping(self, url: str, signal: Signal, body: str = "") -> str:
-        """Tell one that a job began, ended well, or failed; what is wrong where it did not take that, else nothing.
+        """Signal the start, success or failure of a job. Return an error message, or an empty string.
 
         Args:
-            url: its address, as healthchecks.io has them; ``/start`` and ``/fail`` are added to the path.
-            signal: which of the three.
-            body: a few words for whoever looks there.
+            url: a healthchecks.io-style URL; ``/start`` or ``/fail`` is appended to its path.
         """
         parts = urlsplit(url)
         address = urlunsplit(parts._replace(path=parts.path.rstrip("/") + _SUFFIXES[signal]))
         try:
-            answer = self._pool.request("POST", address, body=mask(body).encode(), redirect=False)
+            response = self._pool.request("POST", address, body=mask(body).encode(), redirect=False)
         except (urllib3.exceptions.HTTPError, ValueError) as error:
-            return f"it does not answer ({type(error).__name__})"
-        return f"it answered with HTTP {answer.status}" if answer.status >= _REFUSED else ""
+            return f"no response ({type(error).__name__})"
+        return f"ping failed with HTTP {response.status}" if response.status >= _REFUSED else ""
 
 
 def secret_parts(url: str) -> str:
-    """Have the parts of an address that may be a token masked wherever they show, and return it unchanged."""
+    """Register the URL components that may be tokens for masking, and return the URL."""
     parts = urlsplit(url)
     for part in (parts.password, parts.username, parts.path.strip("/"), *parts.path.split("/"), parts.query):
         if part and len(part) >= _TOKEN:

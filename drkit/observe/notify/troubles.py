@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 _SHOW = "drkit schedule show"
 _HINTS = {
     "backup": "drkit check; then drkit backup",
-    "verify": "drkit verify; keep the vault as it is until you know why",
+    "verify": "drkit verify; do not change the vault until you know the cause",
     "verify-deep": "drkit verify --deep",
     "prune": "drkit prune",
     "harden": "drkit harden --plan",
-    "reap": "drkit restore --reap --to TARGET; what a provider still has costs money",
+    "reap": "drkit restore --reap --to TARGET; leftover resources are still billed",
     "check": "drkit check --targets",
     "drills": "drkit drill report",
     "rehearsal": "drkit status",
@@ -32,23 +32,23 @@ _HINTS = {
 
 
 def of_event(event: Event, reported: Iterable[str] = ()) -> tuple[list[Trouble], list[str]]:
-    """Return the troubles that an event shows, and the keys of those that are over. ``reported`` are the open keys."""
-    found, over = _of_job(event)
-    found += [Trouble(notice.key, "failure", notice.message, notice.hint) for notice in event.shrinkage]
+    """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
+    alerts, resolved = _of_job(event)
+    alerts += [Trouble(notice.key, "failure", notice.message, notice.hint) for notice in event.shrinkage]
     if event.kind == BACKUP and event.exit_code == 0:
         # The job backup/GROUP has seen the vaults of its own group only.
         prefix = KEY_PREFIX + event.job.partition("/")[2]
         remaining = {notice.key for notice in event.shrinkage}
-        over += [key for key in reported if key.startswith(prefix) and key not in remaining]
-    return found, over
+        resolved += [key for key in reported if key.startswith(prefix) and key not in remaining]
+    return alerts, resolved
 
 
 def _of_job(event: Event) -> tuple[list[Trouble], list[str]]:
     failing, missed = _keys(event.job)
     if event.change is Change.MISSED:
         count = f"{event.missed} runs" if event.missed > 1 else "a run"
-        text = f"{count} of the job {event.job} did not come when due"
-        return [Trouble(missed, "missed", text, f"does the scheduler run? {_SHOW}")], []
+        text = f"the job {event.job} missed {count}"
+        return [Trouble(missed, "missed", text, f"check that the scheduler is running: {_SHOW}")], []
     if event.change in {Change.SUCCESS, Change.RECOVERY}:
         return [], [failing, missed]
     if event.change is Change.INTERRUPTED:
@@ -59,25 +59,25 @@ def _of_job(event: Event) -> tuple[list[Trouble], list[str]]:
 
 
 def _keys(job: str) -> tuple[str, str]:
-    """As ``judge`` names them, so that one trouble is told once whoever sees it first."""
+    """Use the same keys as status findings, so that a problem is reported only once."""
     return f"job/{job}", f"job/{job}/missed"
 
 
 def of_standing(standing: Standing, told: Iterable[str]) -> tuple[list[Trouble], list[str]]:
-    """What speaks against ``safe``, and which of the troubles that were told are over.
+    """Return the alerts of a status assessment and the reported keys that are resolved.
 
-    While a vault does not answer, nothing that only it could tell is over.
+    While a vault is unreachable, alerts that depend on vault contents stay open.
     """
-    troubles = [
-        Trouble(each.key, "missed" if each.overdue else "failure", each.text, each.hint)
-        for each in standing.findings
-        if each.weight != NOTE and each.key != BUSY
+    alerts = [
+        Trouble(finding.key, "missed" if finding.overdue else "failure", finding.text, finding.hint)
+        for finding in standing.findings
+        if finding.weight != NOTE and finding.key != BUSY
     ]
-    still = {each.key for each in troubles}
-    silent = any(not each.answers for each in standing.known.vaults)
-    return troubles, [
+    active = {alert.key for alert in alerts}
+    vault_unreachable = any(not vault.answers for vault in standing.known.vaults)
+    return alerts, [
         key
         for key in told
-        if key not in still
-        and (standing.known.jobs if key.startswith("job/") else not silent or key.startswith("vault"))
+        if key not in active
+        and (standing.known.jobs if key.startswith("job/") else not vault_unreachable or key.startswith("vault"))
     ]

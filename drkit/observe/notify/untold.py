@@ -1,7 +1,4 @@
-"""What nobody took: it is told with the news of whichever job comes next, though it may be over by then.
-
-Each time has a file of its own, so that whoever comes while another one is sending can leave his and go on.
-"""
+"""The notifier behind the scheduler and ``drkit notify``, and its queue of undelivered alerts."""
 
 from __future__ import annotations
 
@@ -26,12 +23,11 @@ _LARGEST_BYTES = 4 * 1024 * 1024
 
 @dataclass(frozen=True)
 class Untold:
-    """All of it.
+    """Queued alerts. They are sent with the next job event, even if they are resolved by then.
 
     Attributes:
-        troubles: by key, each as it was seen last.
-        since: when each was seen first (RFC 3339, UTC); those that are over and not among ``troubles`` too.
-        files: where it is kept.
+        alerts: the latest version of each alert, by key.
+        first_seen: the first occurrence of each alert, including resolved alerts.
     """
 
     troubles: dict[str, Trouble] = field(default_factory=dict)
@@ -41,16 +37,17 @@ class Untold:
     def added(
         self, memory: Memory, troubles: Iterable[Trouble], well: Iterable[str], *, tells_ends: bool
     ) -> tuple[Memory, list[Trouble], tuple[str, ...]]:
-        """What people know of, troubles and keys that are well, as ``news`` takes them, with what is kept here. Pure.
+        """Merge the queue into the reported alerts, active alerts and resolved keys, for ``select_changes``.
 
-        What is over by now is told as that; to who wants to hear of no end, as the trouble that it was.
+        A queued alert that has ended is reported as resolved. If recovery notifications are disabled, it is reported as
+        the original alert.
         """
-        present, ended = list(troubles), set(well)
-        newer = {each.key for each in present}
-        over = {key: told for key, told in self.since.items() if key in ended or key not in self.troubles}
-        over = {key: told for key, told in over.items() if key not in newer and tells_ends}
-        present += [each for key, each in self.troubles.items() if key not in newer and key not in over]
-        return {**over, **memory}, present, tuple({*ended, *over} - {each.key for each in present})
+        active, ended_keys = list(troubles), set(well)
+        active_keys = {alert.key for alert in active}
+        resolved = {key: entry for key, entry in self.since.items() if key in ended_keys or key not in self.troubles}
+        resolved = {key: entry for key, entry in resolved.items() if key not in active_keys and tells_ends}
+        active += [alert for key, alert in self.troubles.items() if key not in active_keys and key not in resolved]
+        return {**resolved, **memory}, active, tuple({*ended_keys, *resolved} - {alert.key for alert in active})
 
 
 @dataclass(frozen=True)
@@ -64,38 +61,37 @@ _FILE = TypeAdapter(_Kept)
 
 
 def read(directory: Path) -> Untold:
-    """What is kept there; what cannot be read is passed over, and goes with the rest."""
-    files = tuple(sorted(directory.glob("*.json"), key=lambda each: each.name))
-    found = Untold(files=files)
-    for each in files:
+    """Read the queue. Unreadable files are skipped, and later deleted with the others."""
+    files = tuple(sorted(directory.glob("*.json"), key=lambda path: path.name))
+    queued = Untold(files=files)
+    for path in files:
         try:
-            if each.stat().st_size > _LARGEST_BYTES:
+            if path.stat().st_size > _LARGEST_BYTES:
                 continue
-            kept = _FILE.validate_json(each.read_bytes())
+            entry = _FILE.validate_json(path.read_bytes())
         except (OSError, ValidationError):
             continue
-        for trouble in kept.troubles:
-            found.troubles[trouble.key] = trouble
-            found.since.setdefault(trouble.key, Told(trouble.text, kept.at, kept.at))
-        found.since.update({key: told for key, told in kept.over.items() if key not in found.since})
-    return found
+        for alert in entry.troubles:
+            queued.troubles[alert.key] = alert
+            queued.since.setdefault(alert.key, Told(alert.text, entry.at, entry.at))
+        queued.since.update({key: resolved for key, resolved in entry.over.items() if key not in queued.since})
+    return queued
 
 
 def keep(directory: Path, troubles: Iterable[Trouble], over: Mapping[str, Told], at: str) -> None:
-    """Keep troubles, and what was one and is over.
+    """Add active and resolved alerts to the queue.
+
+    Each call writes its own file, so it needs no lock while another process is sending.
 
     Args:
-        directory: where.
-        troubles: seen now, or kept before.
-        over: by key, with when it was seen first.
-        at: the time, RFC 3339 in UTC.
+        timestamp: the current time (RFC 3339, UTC).
     """
-    kept = _Kept(tuple(troubles), dict(over), at)
-    if kept.troubles or kept.over:
-        state.write_durably(directory / f"{at.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(kept)))
+    entry = _Kept(tuple(troubles), dict(over), at)
+    if entry.troubles or entry.over:
+        state.write_durably(directory / f"{at.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(entry)))
 
 
 def forget(untold: Untold) -> None:
-    """It was told, or is kept anew."""
-    for each in untold.files:
-        each.unlink(missing_ok=True)
+    """Delete queue files whose alerts were delivered or queued again."""
+    for path in untold.files:
+        path.unlink(missing_ok=True)

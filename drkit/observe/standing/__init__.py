@@ -1,1 +1,1 @@
-"""Could a cluster be lost right now? Asked of the vaults and of this machine's records; judged from values alone."""
+"""Whether a cluster could be restored right now, based on the vaults and on local records."""

@@ -15,16 +15,12 @@ if TYPE_CHECKING:
 
 
 def seen(config: Config, text: str) -> EscrowSeen | None:
-    """What is known of the bundle that this machine made last. ``drkit check`` looks closer, and asks the vaults.
+    """Return the state of the last escrow bundle from the local record, without contacting a vault.
 
-    A configuration that says something else now makes no bundle useless: keys alone count here.
-
-    Args:
-        config: what ``drkit.yaml`` says.
-        text: how it says it.
+    Only changed keys make a bundle outdated; a changed configuration does not. ``drkit check`` is more thorough.
 
     Returns:
-        None in a cluster's pod, which makes no bundle, and where a key cannot be read.
+        None inside a pod, which exports no bundle, or if a key is unreadable.
     """
     if config.cluster.kubeconfig == "in-cluster":
         return None

@@ -1,4 +1,4 @@
-"""Asks all that is known: the vaults, and what this machine keeps of restores and drills. Changes nothing."""
+"""Read-only collection of status facts from the vaults and from local records."""
 
 from __future__ import annotations
 
@@ -50,27 +50,21 @@ def gather(
     jobs: Sequence[JobSeen] = (),
     escrow: EscrowSeen | None = None,
 ) -> Known:
-    """All that is known now. What does not answer is told as a value: this does not fail because a vault does.
+    """Return the current status facts. An unreachable vault is recorded as a fact instead of raising.
 
     Args:
-        config: what is configured.
-        vaults: the newest point's descriptor is read from them.
-        verifier: pins the public keys.
-        remembered: what this machine knew of the vaults before they were asked.
-        asked: what they hold; see ``catalogue.ask``.
-        now: the time.
-        jobs: where the schedule's jobs stand.
-        escrow: what is known of the escrow bundle.
+        recorded: the archives that this machine had recorded before the vaults were listed.
+        responses: the listings and errors of the vaults.
     """
     cluster = names.slug(config.cluster.name)
-    catalogue = vanished.judged(catalogues.assemble(cluster, asked.listings, verifier), config.retention, remembered)
-    missed = vanished.look(cluster, asked.listings, remembered, config.retention, verifier)
-    catalogue = replace(catalogue, problems=(*asked.unreachable, *_missed(missed), *catalogue.problems))
-    catalogue, newest = _newest(catalogue, vaults, verifier)
+    catalog = vanished.judged(catalogues.assemble(cluster, asked.listings, verifier), config.retention, remembered)
+    missing = vanished.look(cluster, asked.listings, remembered, config.retention, verifier)
+    catalog = replace(catalog, problems=(*asked.unreachable, *_missed(missing), *catalog.problems))
+    catalog, newest = _newest(catalog, vaults, verifier)
     return Known(
         now=now,
-        status=stand(config, catalogue, now, newest),
-        vaults=tuple(_with_storage_box(_vault(name, config, asked, catalogue, now), config) for name in vaults),
+        status=stand(config, catalog, now, newest),
+        vaults=tuple(_with_storage_box(_vault(name, config, asked, catalog, now), config) for name in vaults),
         points=tuple(
             PointSeen(
                 point.id,
@@ -78,24 +72,24 @@ def gather(
                 point.complete or point.thinned_out,
                 *((point.verified.level, point.verified.at) if point.verified else ()),
             )
-            for point in catalogue.points
+            for point in catalog.points
         ),
         drills=drills(config.cluster.name),
         restores=restores(state.state_dir() / "reports"),
         jobs=tuple(jobs),
-        shrinkage=tuple(shrinkage.unaccepted(catalogue.points)),
+        shrinkage=tuple(shrinkage.unaccepted(catalog.points)),
         escrow=escrow,
         proof_every=limits.every(config.schedule.verify_deep.cron) if config.schedule.verify_deep else None,
-        wrong={key: f"{each.text} (found {each.at})" for key, each in verified.read(config.cluster.name).items()},
+        wrong={key: f"{failure.text} (found {failure.at})" for key, failure in verified.read(config.cluster.name).items()},
     )
 
 
 def _missed(looked: Mapping[str, Looked]) -> Iterator[DrkitError]:
-    """One for each vault: which archives, ``drkit verify`` says, and the same trouble is told once."""
-    for vault, found in looked.items():
-        if found.vanished:
+    """Yield one error per vault, without archive names so that the alert is stable. ``drkit verify`` lists them."""
+    for vault, result in looked.items():
+        if result.vanished:
             yield VerificationFailed(
-                f"vault {vault}: sealed archives are gone or changed, and retention removed none of them"
+                f"vault {vault}: sealed archives are missing or changed, and were not pruned by retention"
             )
 
 
@@ -134,32 +128,32 @@ def _with_storage_box(vault: VaultSeen, config: Config) -> VaultSeen:
     if vault.name not in storage_box.vault_names(config):
         return vault
     try:
-        found = storage_box.of_vault(config, vault.name)
+        result = storage_box.of_vault(config, vault.name)
     except DrkitError as error:
         return replace(vault, storage_box_error=error.message)
-    return replace(vault, storage_box=found[1] if found else None)
+    return replace(vault, storage_box=result[1] if result else None)
 
 
 def drills(cluster: str) -> tuple[Verdict, ...]:
-    """The newest verdict on each scenario of a cluster, by name; what cannot be read is passed over."""
-    found = []
+    """Return the newest verdict of each scenario, sorted by name. Unreadable files are skipped."""
+    verdicts = []
     for scenario, past in sorted(history.newest(cluster).items()):
         try:
-            found.append(files.read(history.directory() / f"{past.run}{history.VERDICT}"))
+            verdicts.append(files.read(history.directory() / f"{past.run}{history.VERDICT}"))
         except (OSError, ValueError):
             continue
-        if found[-1].scenario != scenario:
-            found.pop()
-    return tuple(found)
+        if verdicts[-1].scenario != scenario:
+            verdicts.pop()
+    return tuple(verdicts)
 
 
 def restores(reports: Path) -> tuple[RestoreSeen, ...]:
-    """The newest restore to each target, newest first, from the reports in a directory; see ``restore/reports.py``."""
+    """Return the newest restore to each target from the report directory, newest first."""
     newest: list[RestoreSeen | None] = []
     for directory in sorted(reports.glob("*/")):
-        read = (_restore(path) for path in sorted(directory.glob("*.json"), reverse=True))
-        newest.append(next((each for each in read if each is not None), None))
-    return tuple(sorted((each for each in newest if each), key=lambda each: each.started, reverse=True))
+        parsed = (_restore(path) for path in sorted(directory.glob("*.json"), reverse=True))
+        newest.append(next((restore for restore in parsed if restore is not None), None))
+    return tuple(sorted((restore for restore in newest if restore), key=lambda restore: restore.started, reverse=True))
 
 
 def _restore(path: Path) -> RestoreSeen | None:
@@ -170,7 +164,7 @@ def _restore(path: Path) -> RestoreSeen | None:
         started = fields.text(document, "started")
         from_text(started)
         seconds = float(document["rto_seconds"])
-        ages = [float(each["age"]) for each in document["draws_on"]]
+        ages = [float(backup["age"]) for backup in document["draws_on"]]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
     return RestoreSeen(

@@ -1,4 +1,4 @@
-"""Where the schedule's jobs stand, from the scheduler's own records on this machine."""
+"""The state of scheduled jobs, read from the scheduler's local records."""
 
 from __future__ import annotations
 
@@ -24,25 +24,19 @@ if TYPE_CHECKING:
 
 
 def seen(config: Config, file: Path, now: datetime) -> tuple[JobSeen, ...]:
-    """The jobs that a scheduler on this machine knows; none where none ever ran here.
-
-    Args:
-        config: what was read from ``file``.
-        file: the configuration.
-        now: the time.
-    """
+    """Return the state of each job that a scheduler has recorded on this machine."""
     cluster = config.cluster.name
-    wanted, whole = jobs(config, file), one(config, file, BACKUP)
-    known = Store(cluster, TextLog()).all(job.name for job in (*wanted, *((whole,) if whole else ())))
-    if whole is not None and f"{BACKUP}/cluster" not in known:
-        # Whoever keeps the times, such as Kubernetes, has everything backed up by one job in place of the two.
-        wanted = (whole, *wanted)
-    runs = state.holder(lock_name(cluster)) is not None
-    return tuple(_seen(job, known[job.name], now, runs=runs) for job in wanted if job.name in known)
+    configured, full_backup = jobs(config, file), one(config, file, BACKUP)
+    by_name = Store(cluster, TextLog()).all(job.name for job in (*configured, *((full_backup,) if full_backup else ())))
+    if full_backup is not None and f"{BACKUP}/cluster" not in by_name:
+        # An external scheduler, such as Kubernetes, runs one backup job instead of one per vault.
+        configured = (full_backup, *configured)
+    scheduler_running = state.holder(lock_name(cluster)) is not None
+    return tuple(_seen(job, by_name[job.name], now, runs=scheduler_running) for job in configured if job.name in by_name)
 
 
 def _seen(job: Job, found: Record, now: datetime, *, runs: bool) -> JobSeen:
-    # A scheduler that runs lets jobs wait for a vault that another one uses: due in the past is late without one alone.
+    # A running scheduler may queue a job behind another one, so a past due time only counts as late without it.
     due = max(records.upcoming(found), now) if runs else records.upcoming(found)
     last = found.last
     return JobSeen(

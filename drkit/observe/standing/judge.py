@@ -1,4 +1,4 @@
-"""Could this cluster be lost right now? The judgement, from what is known. Pure."""
+"""Assessment of status facts: the findings and the overall verdict."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 SAFE, AT_RISK, WOULD_BE_LOST = "safe", "at risk", "would be lost"
 VERDICTS = (SAFE, AT_RISK, WOULD_BE_LOST)
 NOTE = "note"
-"""Worth knowing, and no reason for a worse verdict."""
+"""The weight of an informational finding, which does not affect the verdict."""
 BUSY = "vaults-in-use"
-"""The key of what passes by itself: nobody is told, and nobody can say meanwhile that all is well."""
+"""Key of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
 _LONG_AGO = 1e9
 _DIGITS = 12
 
@@ -39,11 +39,10 @@ class Finding:
     """One reason for the verdict.
 
     Attributes:
-        key: names it for good, so that it is known again: ``source/database/shop``.
+        key: a stable identifier, such as ``source/database/shop``.
         weight: ``note``, ``at risk`` or ``would be lost``.
-        text: one sentence.
         hint: what to do next.
-        overdue: whether it is that something did not come.
+        overdue: whether the finding is about a missed run.
     """
 
     key: str
@@ -54,7 +53,7 @@ class Finding:
 
 
 class Verified(NamedTuple):
-    """The newest point of those that were verified so deeply, and when the last such verification was (UTC)."""
+    """The newest point verified at a given level, and the time of the last such verification (UTC)."""
 
     point: str
     created: str
@@ -63,14 +62,15 @@ class Verified(NamedTuple):
 
 @dataclass(frozen=True)
 class Standing:
-    """Where a cluster stands.
+    """The verdict on whether a cluster could be restored, with its reasons.
 
     Attributes:
-        verdict: ``safe``, ``at risk`` or ``would be lost``: as bad as the worst finding.
-        findings: the worst first.
-        limits: for each source, how old its newest whole backup may be, seconds.
-        verified: the last verification of any kind; ``deep``: the last one that restored.
-        unknown: sources of which only a vault that does not answer could tell.
+        verdict: ``safe``, or the weight of the worst finding.
+        findings: worst first.
+        limits: the maximum backup age of each source, in seconds.
+        verified: the last verification at any level.
+        deep: the last verification by a restore.
+        unknown: sources whose state is unknown because their vault is unreachable.
     """
 
     known: Known
@@ -83,87 +83,86 @@ class Standing:
 
     @property
     def why(self) -> tuple[str, ...]:
-        """What speaks against ``safe``, one sentence each."""
-        return tuple(each.text for each in self.findings if each.weight != NOTE)
+        """The text of each finding that affects the verdict."""
+        return tuple(finding.text for finding in self.findings if finding.weight != NOTE)
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
-        known = self.known
-        document = known.status.as_json()
+        facts = self.known
+        document = facts.status.as_json()
         for source in document["sources"]:
             source["age_limit"] = round(self.limits[source["source"]])
         return {
             "verdict": self.verdict,
             "why": list(self.why),
-            "at": to_text(known.now),
+            "at": to_text(facts.now),
             **document,
-            "findings": [asdict(each) for each in self.findings],
-            "vaults": [asdict(each) for each in known.vaults],
+            "findings": [asdict(finding) for finding in self.findings],
+            "vaults": [asdict(vault) for vault in facts.vaults],
             "verified": None if self.verified is None else self.verified._asdict(),
             "verified_by_a_restore": None if self.deep is None else self.deep._asdict(),
             "drills": [
-                {"scenario": each.scenario, "outcome": each.outcome, "started": each.started, "run": each.run}
-                for each in known.drills
+                {"scenario": drill.scenario, "outcome": drill.outcome, "started": drill.started, "run": drill.run}
+                for drill in facts.drills
             ],
-            "restores": [asdict(each) for each in known.restores],
-            "jobs": [asdict(each) for each in known.jobs],
-            "escrow": None if known.escrow is None else asdict(known.escrow),
+            "restores": [asdict(restore) for restore in facts.restores],
+            "jobs": [asdict(job) for job in facts.jobs],
+            "escrow": None if facts.escrow is None else asdict(facts.escrow),
         }
 
 
 def judge(known: Known) -> Standing:
-    """Judge what is known."""
-    every = {each.name: each.every for each in known.vaults}
-    took: defaultdict[str | None, float] = defaultdict(float)
-    for each in known.status.sources:
-        took[each.point] += each.seconds or 0.0  # one after the other, and the point counts when the last one is there
-    bounds = {
-        each.source: limits.allowed(every.get(group(each.kind)), limits.UNSCHEDULED_SECONDS, took[each.point])
-        for each in known.status.sources
+    """Derive the findings and the verdict from the facts."""
+    intervals = {vault.name: vault.every for vault in known.vaults}
+    durations: defaultdict[str | None, float] = defaultdict(float)
+    for source in known.status.sources:
+        durations[source.point] += source.seconds or 0.0  # a point is sealed after all its sources, in sequence
+    age_limits = {
+        source.source: limits.allowed(intervals.get(group(source.kind)), limits.UNSCHEDULED_SECONDS, durations[source.point])
+        for source in known.status.sources
     }
-    verified = _newest([each for each in known.points if each.level])
-    deep = _newest([each for each in known.points if each.level == RESTORED])
-    unknown = _unknown(known, bounds)
-    found = [*_vaults(known), *_sources(known, bounds, unknown), *_points(known), *_wrong(known)]
-    found += [*_proof(known, deep, unknown), *_rest(known)]
-    found += _unread(known)
-    found += _storage_boxes(known)
+    verified = _newest([point for point in known.points if point.level])
+    deep = _newest([point for point in known.points if point.level == RESTORED])
+    unknown = _unknown(known, age_limits)
+    findings = [*_vaults(known), *_sources(known, age_limits, unknown), *_points(known), *_wrong(known)]
+    findings += [*_proof(known, deep, unknown), *_rest(known)]
+    findings += _unread(known)
+    findings += _storage_boxes(known)
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
-    found.sort(key=lambda each: order.index(each.weight))
-    verdict = found[0].weight if found and found[0].weight != NOTE else SAFE
-    return Standing(known, verdict, tuple(found), bounds, verified, deep, unknown)
+    findings.sort(key=lambda finding: order.index(finding.weight))
+    verdict = findings[0].weight if findings and findings[0].weight != NOTE else SAFE
+    return Standing(known, verdict, tuple(findings), age_limits, verified, deep, unknown)
 
 
 def _newest(points: list[PointSeen]) -> Verified | None:
     if not points:
         return None
-    newest = max(points, key=lambda each: each.created)
-    return Verified(newest.id, newest.created, max(each.at for each in points))
+    newest = max(points, key=lambda point: point.created)
+    return Verified(newest.id, newest.created, max(point.at for point in points))
 
 
 def _vaults(known: Known) -> Iterator[Finding]:
-    busy = [each.name for each in known.vaults if each.busy]
-    silent = [each for each in known.vaults if not each.answers and not each.busy]
+    busy = [vault.name for vault in known.vaults if vault.busy]
+    unreachable = [vault for vault in known.vaults if not vault.answers and not vault.busy]
     if busy:
-        text = f"in use, by a backup maybe, and not to be read meanwhile: vault {', '.join(busy)}"
-        yield Finding(BUSY, AT_RISK, text, "ask again when that has ended: drkit schedule show")
-    elif silent and len(silent) == len(known.vaults):
-        said = "; ".join(f"{each.name}: {each.error}" for each in silent)
-        yield Finding("vaults", WOULD_BE_LOST, f"no vault can be read: {said}", "drkit check")
+        text = f"vault {', '.join(busy)} is in use, possibly by a backup, and cannot be read now"
+        yield Finding(BUSY, AT_RISK, text, "try again when the job has finished: drkit schedule show")
+    elif unreachable and len(unreachable) == len(known.vaults):
+        errors = "; ".join(f"{vault.name}: {vault.error}" for vault in unreachable)
+        yield Finding("vaults", WOULD_BE_LOST, f"no vault can be read: {errors}", "drkit check")
         return
-    for each in silent:
+    for vault in unreachable:
         yield Finding(
-            f"vault/{each.name}", AT_RISK, f"the vault {each.name} cannot be read: {each.error}", "drkit check"
+            f"vault/{vault.name}", AT_RISK, f"the vault {vault.name} cannot be read: {vault.error}", "drkit check"
         )
     if not known.points and not busy:
-        yield Finding("points", WOULD_BE_LOST, "there is no recovery point", "make one: drkit backup")
-    for each in known.vaults:
-        if known.points and each.answers and not (each.points or each.in_parts):
-            text = f"nothing was ever backed up into the vault {each.name}"
-            # Where its job runs well, and has nothing to put there, there is nothing to lose.
-            well = any(job.name == f"backup/{each.name}" and job.succeeded and not job.failing for job in known.jobs)
-            weight = NOTE if well else AT_RISK
-            yield Finding(f"vault/{each.name}/empty", weight, text, "drkit backup; or take it out of drkit.yaml")
+        yield Finding("points", WOULD_BE_LOST, "there is no recovery point", "drkit backup")
+    for vault in known.vaults:
+        if known.points and vault.answers and not (vault.points or vault.in_parts):
+            text = f"the vault {vault.name} has no backups"
+            # If the job succeeds and stores nothing, there is nothing to lose.
+            job_succeeds = any(job.name == f"backup/{vault.name}" and job.succeeded and not job.failing for job in known.jobs)
+            weight = NOTE if job_succeeds else AT_RISK
+            yield Finding(f"vault/{vault.name}/empty", weight, text, "drkit backup; or remove the vault from drkit.yaml")
 
 
 def _unread(known: Known) -> Iterator[Finding]:
@@ -187,91 +186,91 @@ def _storage_boxes(known: Known) -> Iterator[Finding]:
 
 
 def _unknown(known: Known, bounds: Mapping[str, float]) -> frozenset[str]:
-    """What another vault knows of an old backup, made of everything at once, says nothing of those since."""
-    silent = {each.name for each in known.vaults if not each.answers}
+    """Return the sources that look overdue but may have newer backups in an unreachable vault."""
+    unreachable = {vault.name for vault in known.vaults if not vault.answers}
     return frozenset(
-        each.source
-        for each in known.status.sources
-        if (each.age is None or each.age > bounds[each.source]) and (each.vault or group(each.kind)) in silent
+        source.source
+        for source in known.status.sources
+        if (source.age is None or source.age > bounds[source.source]) and (source.vault or group(source.kind)) in unreachable
     )
 
 
 def _sources(known: Known, bounds: Mapping[str, float], unknown: Collection[str]) -> Iterator[Finding]:
-    for each in known.status.sources:
-        key = f"source/{each.source}"
-        if each.source in unknown:
+    for source in known.status.sources:
+        key = f"source/{source.source}"
+        if source.source in unknown:
             continue
-        if each.gone:
+        if source.gone:
             yield Finding(
-                key, NOTE, f"{each.source} is not there any more; its backups stay as retention says", "drkit points"
+                key, NOTE, f"{source.source} no longer exists; retention still applies to its backups", "drkit points"
             )
-        elif each.age is None:
-            said = f": {each.error}" if each.error else ""
-            yield Finding(key, WOULD_BE_LOST, f"{each.source} was never backed up whole{said}", "drkit backup")
-        elif each.age > bounds[each.source]:
-            allowed = age(bounds[each.source])
-            said = f"; the last run failed: {each.error}" if each.error else ""
-            text = f"the newest whole backup of {each.source} is {age(each.age)} old; {allowed} is allowed{said}"
-            yield Finding(key, AT_RISK, text, "drkit backup; what keeps it from running: drkit check", overdue=True)
-        elif each.result and each.result != "ok":
-            text = f"the last run could not back up {each.source} whole: {each.error or each.result}"
+        elif source.age is None:
+            detail = f": {source.error}" if source.error else ""
+            yield Finding(key, WOULD_BE_LOST, f"{source.source} has no complete backup{detail}", "drkit backup")
+        elif source.age > bounds[source.source]:
+            allowed = age(bounds[source.source])
+            detail = f"; the last run failed: {source.error}" if source.error else ""
+            text = f"the newest complete backup of {source.source} is {age(source.age)} old (limit {allowed}){detail}"
+            yield Finding(key, AT_RISK, text, "drkit backup; to find the cause: drkit check", overdue=True)
+        elif source.result and source.result != "ok":
+            text = f"the last backup of {source.source} is incomplete: {source.error or source.result}"
             yield Finding(key, AT_RISK, text, "drkit check; then drkit backup")
 
 
 def _points(known: Known) -> Iterator[Finding]:
-    silent = {each.error for each in known.vaults if not each.answers}
+    vault_errors = {vault.error for vault in known.vaults if not vault.answers}
     for problem in known.status.problems:
-        if problem not in silent and not _told_elsewhere(problem, known):
-            # Each backup has a point of its own, and may have the same trouble.
+        if problem not in vault_errors and not _told_elsewhere(problem, known):
+            # Leave point ids out of the key, so that a recurring problem keeps the same key.
             key = hashlib.sha256(names.without_points(problem).encode()).hexdigest()[:_DIGITS]
             yield Finding(f"problem/{key}", AT_RISK, problem, "drkit verify")
     for notice in shrinkage.notices(known.shrinkage):
         yield Finding(notice.key, AT_RISK, notice.message, notice.hint)
     for volume in known.status.volumes:
         name = f"{volume['namespace']}/{volume['claim']}"
-        text = f"no source has the data of the volume {shown(volume)}"
+        text = f"the volume {shown(volume)} is not backed up"
         yield Finding(f"volume/{name}", AT_RISK, text, "its data would be lost with its node: keep a copy elsewhere")
 
 
 def _wrong(known: Known) -> Iterator[Finding]:
     for key, text in known.wrong.items():
-        hint = "keep the vault as it is until you know why; then: drkit verify --deep"
-        yield Finding(f"wrong/{key}", AT_RISK, f"a verification found wrong: {key}: {text}", hint)
+        hint = "do not change the vault until you know the cause; then: drkit verify --deep"
+        yield Finding(f"wrong/{key}", AT_RISK, f"verification failed: {key}: {text}", hint)
 
 
 def _told_elsewhere(problem: str, known: Known) -> bool:
-    """Debris goes with the next run, and what an incomplete point lacks is told of each source."""
-    lacks = any(each.result not in {"", "ok"} for each in known.status.sources)
-    return problem.endswith(UNSEALED) or (problem.endswith(INCOMPLETE) and lacks)
+    """Skip unsealed archives, which the next run removes, and gaps that are already reported per source."""
+    source_failed = any(source.result not in {"", "ok"} for source in known.status.sources)
+    return problem.endswith(UNSEALED) or (problem.endswith(INCOMPLETE) and source_failed)
 
 
 def proof_limit(known: Known) -> float:
-    """How old the last proof by a restore may be, seconds: by the jobs that ran here, else by the configuration."""
-    between = min((each.every for each in known.jobs if each.kind == "verify-deep" and each.every), default=None)
-    if between is None and known.proof_every is not None:
+    """Return the maximum age of the last deep verification in seconds, from local jobs or the configuration."""
+    interval = min((job.every for job in known.jobs if job.kind == "verify-deep" and job.every), default=None)
+    if interval is None and known.proof_every is not None:
         return max(limits.PROOF_SECONDS, limits.allowed(known.proof_every, limits.PROOF_SECONDS))
-    return limits.allowed(between, limits.PROOF_SECONDS)
+    return limits.allowed(interval, limits.PROOF_SECONDS)
 
 
 def _proof(known: Known, deep: Verified | None, unknown: Collection[str]) -> Iterator[Finding]:
     if not known.points:
         return
-    bound = proof_limit(known)
+    limit = proof_limit(known)
     if deep is None:
-        yield Finding("proof", AT_RISK, "no backup was ever proven by a restore", "drkit verify --deep")
-    elif (old := _since(known.now, deep.at)) > bound:
-        text = f"the last proof by a restore is {age(old)} old; {age(bound)} is allowed"
+        yield Finding("proof", AT_RISK, "no backup has been verified by a restore", "drkit verify --deep")
+    elif (elapsed := _since(known.now, deep.at)) > limit:
+        text = f"the last deep verification was {age(elapsed)} ago (limit {age(limit)})"
         yield Finding("proof", AT_RISK, text, "drkit verify --deep", overdue=True)
     else:
-        for each in known.status.sources:
-            if each.age is None or each.gone or each.source in unknown:
+        for source in known.status.sources:
+            if source.age is None or source.gone or source.source in unknown:
                 continue
-            if each.proven is None:
-                text = f"no copy of {each.source} was ever proven by a restore"
-                yield Finding(f"proof/{each.source}", AT_RISK, text, "drkit verify --deep")
-            elif (old := _since(known.now, each.proven)) > bound:
-                text = f"the last proof of {each.source} by a restore is {age(old)} old; {age(bound)} is allowed"
-                yield Finding(f"proof/{each.source}", AT_RISK, text, "drkit verify --deep", overdue=True)
+            if source.proven is None:
+                text = f"no backup of {source.source} has been verified by a restore"
+                yield Finding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep")
+            elif (elapsed := _since(known.now, source.proven)) > limit:
+                text = f"the last deep verification of {source.source} was {age(elapsed)} ago (limit {age(limit)})"
+                yield Finding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep", overdue=True)
 
 
 def _rest(known: Known) -> Iterator[Finding]:
@@ -282,15 +281,15 @@ def _rest(known: Known) -> Iterator[Finding]:
         if drill.outcome == LOST:
             yield Finding(f"drill/{drill.scenario}", AT_RISK, f"{text}lost acknowledged writes", hint)
         elif drill.outcome in {EXCEEDED, INVALID}:
-            said = "exceeded its window" if drill.outcome == EXCEEDED else "proved nothing"
-            yield Finding(f"drill/{drill.scenario}", NOTE, text + said, hint)
+            outcome = "exceeded its window" if drill.outcome == EXCEEDED else "was invalid"
+            yield Finding(f"drill/{drill.scenario}", NOTE, text + outcome, hint)
     for restore in known.restores:
         if not restore.finished:
-            text = f"the last restore to {restore.target} ({restore.started}) did not come to its end"
+            text = f"the last restore to {restore.target} ({restore.started}) did not finish"
             yield Finding(f"restore/{restore.target}", NOTE, text, f"drkit restore --to {restore.target} --resume")
     if known.escrow is not None:
         if known.escrow.made is None:
-            text = "there is no escrow bundle: whoever loses this machine cannot open the vaults"
+            text = "there is no escrow bundle: if this machine is lost, the vaults cannot be decrypted"
             yield Finding("escrow", AT_RISK, text, "drkit keys export")
         elif known.escrow.newer:
             text = f"the escrow bundle is older than {', '.join(known.escrow.newer)}"
@@ -299,16 +298,16 @@ def _rest(known: Known) -> Iterator[Finding]:
 
 def _job(now: datetime, job: JobSeen) -> Iterator[Finding]:
     if job.failing:
-        said = f": {job.summary}" if job.summary else ""
-        yield Finding(f"job/{job.name}", AT_RISK, f"the job {job.name} fails{said}", "drkit schedule show")
+        detail = f": {job.summary}" if job.summary else ""
+        yield Finding(f"job/{job.name}", AT_RISK, f"the job {job.name} is failing{detail}", "drkit schedule show")
     elif job.due is not None and (late := _since(now, job.due)) > limits.LATE_SECONDS:
         text = f"the job {job.name} should have run {age(late)} ago"
-        hint = "does the scheduler run? drkit schedule show"
+        hint = "check that the scheduler is running: drkit schedule show"
         yield Finding(f"job/{job.name}/missed", AT_RISK, text, hint, overdue=True)
 
 
 def _since(now: datetime, moment: str) -> float:
-    """Seconds since a time that somebody else wrote down; what is no time was never."""
+    """Treat an invalid timestamp as long ago."""
     try:
         return (now - from_text(moment)).total_seconds()
     except ValueError:

@@ -1,4 +1,4 @@
-"""All that is known of how well a cluster is protected, as plain frozen values: what is judged, shown and measured."""
+"""The facts behind the status and the metrics, gathered read-only from the vaults and from local records."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class VaultSeen:
-    """A vault: whether it answered, and if not, why.
+    """The state of a vault.
 
     Attributes:
-        schedule: as ``drkit.yaml`` has it; empty where it has none.
-        every: the longest time between two of its runs, seconds; None where no schedule says.
-        points: how many recovery points have their descriptor in it.
-        unsealed: archives of runs that never sealed.
-        busy: whether it did not answer because somebody uses it, as a backup does as long as it writes.
-        in_parts: whether pods back up into repositories beside it, and nothing into this one.
-        coverage: how much of it was read when; None if it did not answer.
-        storage_box: the Storage Box that holds it, if a token shows it.
-        storage_box_error: why Hetzner's API did not show it.
+        answers: whether the vault could be queried.
+        schedule: the cron expression from ``drkit.yaml``, if any.
+        every: the longest interval between scheduled runs, in seconds.
+        points: the number of recovery points with a descriptor in this vault.
+        unsealed: the number of archives from runs that never sealed a point.
+        busy: whether another process holds the vault's lock.
+        in_parts: whether CronJob pods write to separate repositories instead of this one.
+        coverage: which archives were read recently; None if the vault is unreachable.
+        storage_box: the Storage Box that holds the vault, if a token gives access to it.
+        storage_box_error: why the Storage Box could not be queried.
     """
 
     name: str
@@ -48,12 +49,12 @@ class VaultSeen:
 
 @dataclass(frozen=True)
 class PointSeen:
-    """A recovery point: when it was made, and how all of it was verified (RFC 3339, UTC).
+    """The state of a recovery point. Times are RFC 3339 in UTC.
 
     Attributes:
-        complete: whether it lacks nothing but what retention removed.
-        level: ``checksums``, ``restored``, or empty where it never was, or in part alone.
-        at: when that was.
+        complete: whether all sources are present, apart from pruned ones.
+        level: ``checksums`` or ``restored``; empty unless the entire point was verified.
+        at: time of that verification.
     """
 
     id: str
@@ -68,9 +69,9 @@ class RestoreSeen:
     """The newest restore to a target.
 
     Attributes:
-        seconds: from the command to the last proof: the RTO, measured.
-        oldest: seconds that the oldest backup it drew on was old when it began: the RPO, measured.
-        finished: whether it came to its end, which it does only when every proof is equal.
+        seconds: the measured RTO, including verification.
+        oldest: the measured RPO: the age in seconds of the oldest backup used, at the start of the restore.
+        finished: whether the restore finished with all fingerprints matching.
     """
 
     target: str
@@ -84,16 +85,16 @@ class RestoreSeen:
 
 @dataclass(frozen=True)
 class JobSeen:
-    """Where a job of the schedule stands; times are RFC 3339 in UTC, None for what never was.
+    """The state of a scheduled job. Times are RFC 3339 in UTC, or None if there was no such run.
 
     Attributes:
-        name: such as ``backup/databases``; ``kind`` is one of ``drkit.schedule.jobs.KINDS``.
-        failing: whether its last run that says anything failed.
-        exit_code: of its last run.
-        began: when that began, and ``ended`` when it ended.
-        succeeded: when the last good run ended.
-        due: when the next run is due.
-        every: the longest time between two of its runs, seconds.
+        name: such as ``backup/databases``.
+        failing: whether the last conclusive run failed.
+        began: start of the last run.
+        ended: end of the last run.
+        succeeded: end of the last successful run.
+        due: time of the next run.
+        every: the longest interval between runs, in seconds.
     """
 
     name: str
@@ -110,7 +111,7 @@ class JobSeen:
 
 @dataclass(frozen=True)
 class EscrowSeen:
-    """The escrow bundle: when it was made (RFC 3339, UTC; None where there is none), and the keys that are newer."""
+    """The export time of the escrow bundle (RFC 3339, UTC; None without a bundle), and the keys changed since."""
 
     made: str | None
     newer: tuple[str, ...] = ()
@@ -118,17 +119,17 @@ class EscrowSeen:
 
 @dataclass(frozen=True)
 class Known:
-    """The whole, at one moment.
+    """All facts about a cluster's backups, restores, drills and jobs at one moment.
 
     Attributes:
         points: newest first.
-        drills: the newest verdict on each scenario, of this cluster.
-        restores: the newest one to each target, newest first.
-        jobs: of the schedule; none where no scheduler ran on this machine.
+        drills: the newest verdict of each scenario.
+        restores: the newest restore to each target, newest first.
+        jobs: empty if no scheduler has run on this machine.
+        escrow: None if the bundle was not checked.
+        deep_verify_interval: the longest configured interval between deep verifications, in seconds.
+        verification_failures: messages of unresolved verification failures on this machine, by key.
         shrinkage: each unaccepted loss, with the id of the point that reports it.
-        escrow: None where nobody looked for it.
-        proof_every: the longest time between two deep verifications as the configuration has it, seconds.
-        wrong: what verifications on this machine found wrong and none has found well since, a sentence each, by key.
     """
 
     now: datetime

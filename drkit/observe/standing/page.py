@@ -17,39 +17,39 @@ if TYPE_CHECKING:
 
     from drkit.observe.standing.judge import Standing
 
-_STYLE = Path(__file__).with_name("page.css")
+_STYLE = Path(__file__).with_name("status_report.css")
 _LOOKS = {SAFE: "good", AT_RISK: "warning", WOULD_BE_LOST: "bad"}
 _SAID = {
-    SAFE: "Safe: every source has a backup that is young enough, and was proven by a restore.",
-    AT_RISK: "At risk: something that should protect this cluster does not.",
-    WOULD_BE_LOST: "Would be lost: for some of it, nothing could bring it back.",
+    SAFE: "Safe: every source has a recent backup and has been verified by a restore.",
+    AT_RISK: "At risk: this cluster is not fully protected.",
+    WOULD_BE_LOST: "Would be lost: some or all of this cluster could not be restored.",
 }
-_HEADINGS = {WOULD_BE_LOST: "What would be lost", AT_RISK: "What puts it at risk", NOTE: "Worth knowing"}
+_HEADINGS = {WOULD_BE_LOST: "What would be lost", AT_RISK: "Risks", NOTE: "Notes"}
 
 
 def html(standing: Standing) -> str:
-    """The page."""
+    """Render the status as an HTML page."""
     cluster = standing.known.status.cluster
-    foot = f"drkit status, {to_text(standing.known.now)}: as old as this page"
-    return document(f"Could {cluster} be lost right now?", _STYLE, _body(standing), foot)
+    footer = f"drkit status as of {to_text(standing.known.now)}"
+    return document(f"Could {cluster} be restored right now?", _STYLE, _body(standing), footer)
 
 
 def _body(standing: Standing) -> Iterator[str]:
     yield f'<p class="state verdict {_LOOKS[standing.verdict]}">{markup(_SAID[standing.verdict])}</p>'
     yield facts(_facts(standing))
-    for weight, found in groupby(standing.findings, key=lambda each: each.weight):
+    for weight, findings in groupby(standing.findings, key=lambda finding: finding.weight):
         yield f'<h2>{_HEADINGS[weight]}</h2>\n<ul class="findings {_LOOKS.get(weight, "note")}">'
-        for each in found:
-            yield f"<li>{markup(each.text)}<span>{markup(each.hint)}</span></li>"
+        for finding in findings:
+            yield f"<li>{markup(finding.text)}<span>{markup(finding.hint)}</span></li>"
         yield "</ul>"
-    for part in rows.parts(standing):
-        yield from table(part.heading, part.columns, part.rows)
+    for section in rows.parts(standing):
+        yield from table(section.heading, section.columns, section.rows)
 
 
 def _facts(standing: Standing) -> Iterator[tuple[str, str, str]]:
-    ages = [each.age for each in standing.known.status.sources if each.age is not None and not each.gone]
-    yield "oldest source (RPO as it is)", age(max(ages)) if ages else rows.NEVER, ""
-    yield "sources", str(sum(not each.gone for each in standing.known.status.sources)), ""
+    ages = [source.age for source in standing.known.status.sources if source.age is not None and not source.gone]
+    yield "oldest source (current RPO)", age(max(ages)) if ages else rows.NEVER, ""
+    yield "sources", str(sum(not source.gone for source in standing.known.status.sources)), ""
     yield "recovery points", str(standing.known.status.points), ""
-    for what, when in rows.proofs(standing):
-        yield what, when, "small"
+    for label, value in rows.proofs(standing):
+        yield label, value, "small"

@@ -1,4 +1,4 @@
-"""The parts of the screen that tells where a cluster stands, as headings and rows, for text and page alike. Pure."""
+"""The status report, as text for a terminal and as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MOST_ROWS = 200
 
 
 class Part(NamedTuple):
-    """A table: its heading; its columns, and whether each holds figures; its rows."""
+    """A table of the report. Each column has a name and a flag that marks it as numeric."""
 
     heading: str
     columns: tuple[tuple[str, int], ...]
@@ -29,41 +29,41 @@ class Part(NamedTuple):
 
 
 def parts(standing: Standing) -> Iterator[Part]:
-    """All tables that have rows."""
-    for table in (_sources, _vaults, _coverage, _storage_boxes, _drills, _restores, _jobs):
-        part = table(standing)
-        if part.rows:
-            left = len(part.rows) - MOST_ROWS
-            rest = [(f"and {left} more: drkit status --json", *[""] * (len(part.columns) - 1))] if left > 0 else []
-            yield part._replace(rows=[*part.rows[:MOST_ROWS], *rest])
+    """Yield all non-empty tables, each limited to ``MAX_ROWS`` rows."""
+    for build in (_sources, _vaults, _coverage, _storage_boxes, _drills, _restores, _jobs):
+        section = build(standing)
+        if section.rows:
+            omitted = len(section.rows) - MOST_ROWS
+            rest = [(f"and {omitted} more: drkit status --json", *[""] * (len(section.columns) - 1))] if omitted > 0 else []
+            yield section._replace(rows=[*section.rows[:MOST_ROWS], *rest])
 
 
 def headline(standing: Standing) -> str:
-    """The answer in one line."""
-    worst = [each for each in standing.findings if each.weight == standing.verdict]
+    """Return the verdict and its main reason as one line."""
+    worst = [finding for finding in standing.findings if finding.weight == standing.verdict]
     if not worst:
         return f"{standing.known.status.cluster}: {standing.verdict.upper()}"
-    more = sum(each.weight != NOTE for each in standing.findings) - 1
+    more = sum(finding.weight != NOTE for finding in standing.findings) - 1
     rest = f" (and {more} more)" if more else ""
     return f"{standing.known.status.cluster}: {standing.verdict.upper()}: {worst[0].text}{rest}"
 
 
 def proofs(standing: Standing) -> list[tuple[str, str]]:
-    """The last verification, the last one by a restore, the last restore, and the escrow bundle: what and when."""
-    known = standing.known
-    done = next((each for each in known.restores if each.finished), None)
-    told = [
+    """Return a label and a value for the last verifications, the last restore and the escrow bundle."""
+    facts = standing.known
+    last_restore = next((restore for restore in facts.restores if restore.finished), None)
+    entries = [
         ("last verification", _verified(standing, standing.verified)),
-        ("last proof by a restore", _verified(standing, standing.deep)),
+        ("last deep verification", _verified(standing, standing.deep)),
         (
             "RTO of the last restore",
-            NEVER if done is None else f"{duration(done.seconds)} ({done.target}, {ago(standing, done.started)})",
+            NEVER if last_restore is None else f"{duration(last_restore.seconds)} ({last_restore.target}, {ago(standing, last_restore.started)})",
         ),
     ]
-    if known.escrow is not None:
-        made = "none" if known.escrow.made is None else ago(standing, known.escrow.made)
-        told.append(("escrow bundle", made + (", older than the keys" if known.escrow.newer else "")))
-    return told
+    if facts.escrow is not None:
+        exported = "none" if facts.escrow.made is None else ago(standing, facts.escrow.made)
+        entries.append(("escrow bundle", exported + (", older than the keys" if facts.escrow.newer else "")))
+    return entries
 
 
 def _verified(standing: Standing, verified: Verified | None) -> str:
@@ -71,7 +71,7 @@ def _verified(standing: Standing, verified: Verified | None) -> str:
 
 
 def ago(standing: Standing, moment: str | None) -> str:
-    """How long ago a time was; what is no time is told as it is."""
+    """Format a timestamp relative to now. An invalid timestamp is returned unchanged."""
     if moment is None:
         return NEVER
     try:
@@ -81,56 +81,56 @@ def ago(standing: Standing, moment: str | None) -> str:
 
 
 def _sources(standing: Standing) -> Part:
-    columns = (
+    headings = (
         ("source", 0),
-        ("newest whole backup", 0),
+        ("newest complete backup", 0),
         ("age", 1),
-        ("allowed", 1),
+        ("limit", 1),
         ("size", 1),
-        ("proven by a restore", 0),
+        ("verified by a restore", 0),
     )
     rows = [
         (
-            each.source,
-            _point(standing, each),
-            "" if each.age is None else f"{'TOO OLD: ' if _late(standing, each) else ''}{age(each.age)}",
-            "not there any more" if each.gone else age(standing.limits[each.source]),
-            size(each.size) if each.point else "",
-            ago(standing, each.proven),
+            source.source,
+            _point(standing, source),
+            "" if source.age is None else f"{'TOO OLD: ' if _late(standing, source) else ''}{age(source.age)}",
+            "removed" if source.gone else age(standing.limits[source.source]),
+            size(source.size) if source.point else "",
+            ago(standing, source.proven),
         )
-        for each in standing.known.status.sources
+        for source in standing.known.status.sources
     ]
-    return Part("Sources", columns, rows)
+    return Part("Sources", headings, rows)
 
 
 def _point(standing: Standing, source: SourceStatus) -> str:
     if source.source in standing.unknown:
-        said = "not known: its vault does not answer"
-        return f"{source.point}; newer ones are {said}" if source.point else said
+        message = "not known: the vault is unavailable"
+        return f"{source.point}; newer ones are {message}" if source.point else message
     return source.point or "NEVER BACKED UP"
 
 
 def _late(standing: Standing, source: SourceStatus) -> bool:
-    known = not source.gone and source.source not in standing.unknown
-    return known and source.age is not None and source.age > standing.limits[source.source]
+    comparable = not source.gone and source.source not in standing.unknown
+    return comparable and source.age is not None and source.age > standing.limits[source.source]
 
 
 def _vaults(standing: Standing) -> Part:
-    columns = (("vault", 0), ("answers", 0), ("recovery points", 1), ("schedule", 0))
+    headings = (("vault", 0), ("reachable", 0), ("recovery points", 1), ("schedule", 0))
     rows = [
         (
-            each.name,
-            (each.error or "yes") if each.answers else f"{'in use' if each.busy else 'NO'}: {each.error}",
-            str(each.points),
-            each.schedule or "none",
+            vault.name,
+            (vault.error or "yes") if vault.answers else f"{'in use' if vault.busy else 'NO'}: {vault.error}",
+            str(vault.points),
+            vault.schedule or "none",
         )
-        for each in standing.known.vaults
+        for vault in standing.known.vaults
     ]
-    return Part("Vaults", columns, rows)
+    return Part("Vaults", headings, rows)
 
 
 def _coverage(standing: Standing) -> Part:
-    columns = (("vault", 0), ("read and intact", 0), ("size", 1), ("within", 1), ("last read", 0), ("oldest read", 0))
+    headings = (("vault", 0), ("read and intact", 0), ("size", 1), ("within", 1), ("last read", 0), ("oldest read", 0))
     rows = [
         (
             vault.name,
@@ -143,56 +143,56 @@ def _coverage(standing: Standing) -> Part:
         for vault in standing.known.vaults
         if (coverage := vault.coverage) and coverage.archives
     ]
-    return Part("Archives read", columns, rows)
+    return Part("Archives read", headings, rows)
 
 
 def _storage_boxes(standing: Standing) -> Part:
-    columns = (("vault", 0), ("Storage Box", 0), ("fill level", 0), ("snapshot plan", 0))
+    headings = (("vault", 0), ("Storage Box", 0), ("fill level", 0), ("snapshot plan", 0))
     rows = [
         (vault.name, box.name, box.fill_level, "yes" if box.has_snapshot_plan else "NONE")
         for vault in standing.known.vaults
         if (box := vault.storage_box)
     ]
-    return Part("Storage Boxes", columns, rows)
+    return Part("Storage Boxes", headings, rows)
 
 
 def _drills(standing: Standing) -> Part:
-    columns = (("drill", 0), ("last verdict", 0), ("when", 0), ("longest outage", 1), ("window", 1))
+    headings = (("drill", 0), ("last verdict", 0), ("when", 0), ("longest outage", 1), ("window", 1))
     rows = [
-        (each.scenario, each.outcome, ago(standing, each.started), *_longest(each)) for each in standing.known.drills
+        (drill.scenario, drill.outcome, ago(standing, drill.started), *_longest(drill)) for drill in standing.known.drills
     ]
-    return Part("Drills", columns, rows)
+    return Part("Drills", headings, rows)
 
 
 def _longest(drill: Verdict) -> tuple[str, str]:
-    """Of what was judged: the longest outage, and what it was allowed."""
-    judged = [each for each in drill.series if each.window is not None]
-    if not judged:
+    """Return the longest outage among the series that have a window, and that window."""
+    with_window = [series for series in drill.series if series.window is not None]
+    if not with_window:
         return "", ""
-    longest = max(judged, key=lambda each: each.longest)
+    longest = max(with_window, key=lambda series: series.longest)
     return duration(longest.longest), duration(longest.window or 0.0)
 
 
 def _restores(standing: Standing) -> Part:
-    columns = (("restored to", 0), ("when", 0), ("result", 0), ("RTO, measured", 1), ("RPO, measured", 1), ("mode", 0))
+    headings = (("restored to", 0), ("when", 0), ("result", 0), ("measured RTO", 1), ("measured RPO", 1), ("mode", 0))
     rows = [
         (
-            each.target,
-            ago(standing, each.started),
-            "every proof equal" if each.finished else "NOT FINISHED",
-            duration(each.seconds),
-            "" if each.oldest is None else age(each.oldest),
-            each.mode,
+            restore.target,
+            ago(standing, restore.started),
+            "verified" if restore.finished else "NOT FINISHED",
+            duration(restore.seconds),
+            "" if restore.oldest is None else age(restore.oldest),
+            restore.mode,
         )
-        for each in standing.known.restores
+        for restore in standing.known.restores
     ]
-    return Part("Restores", columns, rows)
+    return Part("Restores", headings, rows)
 
 
 def _jobs(standing: Standing) -> Part:
-    columns = (("job", 0), ("stands", 0), ("last good run", 0), ("next run", 0))
+    headings = (("job", 0), ("status", 0), ("last success", 0), ("next run", 0))
     rows = [
-        (each.name, "FAILS" if each.failing else "well", ago(standing, each.succeeded), each.due or "")
-        for each in standing.known.jobs
+        (job.name, "FAILING" if job.failing else "ok", ago(standing, job.succeeded), job.due or "")
+        for job in standing.known.jobs
     ]
-    return Part("Jobs", columns, rows)
+    return Part("Jobs", headings, rows)

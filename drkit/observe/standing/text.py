@@ -17,19 +17,19 @@ _MOST_FINDINGS = 20
 
 
 def of_standing(standing: Standing) -> Iterator[str]:
-    """The screen; its first line is the answer."""
+    """Yield the lines of the terminal report, starting with the verdict."""
     yield printable(rows.headline(standing))
-    for each in standing.findings[:_MOST_FINDINGS]:
-        mark = "-" if each.weight == NOTE else "!"
-        yield printable(f"  {mark} {each.text}")
-        yield printable(f"      {each.hint}")
+    for finding in standing.findings[:_MOST_FINDINGS]:
+        mark = "-" if finding.weight == NOTE else "!"
+        yield printable(f"  {mark} {finding.text}")
+        yield printable(f"      {finding.hint}")
     if len(standing.findings) > _MOST_FINDINGS:
-        yield f"    and {len(standing.findings) - _MOST_FINDINGS} more: --json has them all"
+        yield f"    and {len(standing.findings) - _MOST_FINDINGS} more: drkit status --json"
     yield ""
-    width = max(len(what) for what, _ in rows.proofs(standing))
-    for what, when in rows.proofs(standing):
-        yield printable(f"{what.ljust(width)}  {when}")
-    for part in rows.parts(standing):
+    width = max(len(label) for label, _ in rows.proofs(standing))
+    for label, value in rows.proofs(standing):
+        yield printable(f"{label.ljust(width)}  {value}")
+    for section in rows.parts(standing):
         yield ""
-        headings = [name.upper() for name, _ in part.columns]
-        yield from columns(headings, [[printable(cell) for cell in row] for row in part.rows])
+        headings = [name.upper() for name, _ in section.columns]
+        yield from columns(headings, [[printable(cell) for cell in row] for row in section.rows])

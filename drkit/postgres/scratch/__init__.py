@@ -1,1 +1,1 @@
-"""A PostgreSQL server for the time of one verification: by this machine's programs, or in a container."""
+"""A disposable PostgreSQL server for verification, in a sandbox or a container."""

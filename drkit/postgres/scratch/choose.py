@@ -1,4 +1,4 @@
-"""Which scratch server: by this machine's own programs if they can be sandboxed, else in a container."""
+"""Choose how to run a scratch server."""
 
 from __future__ import annotations
 
@@ -19,16 +19,14 @@ if TYPE_CHECKING:
 
 
 def server(major: int, config: Postgresql, parent: Path | None, reporter: Reporter) -> AbstractContextManager[Scratch]:
-    """A fresh server of this major version; gone, with its data, after the body.
+    """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
 
     Args:
-        major: the version, exactly: other versions would not prove that this one can restore.
-        config: where else PostgreSQL's programs may be, and which image has them.
-        parent: where there is room, if the user named a place.
-        reporter: told where it runs, if that is not here.
+        major: the exact major version, since a restore into another version would not verify this one.
+        parent: the staging directory, if configured.
 
     Raises:
-        PreflightFailed: neither sandboxed programs nor a container of this version can be had.
+        PreflightFailed: neither sandboxed programs nor a container are available for this version.
     """
     bin_dirs = tuple(config.bin_dirs)
     bin_dir = programs.server(major, bin_dirs)

@@ -1,7 +1,7 @@
-"""A scratch server that runs this machine's own programs in a sandbox.
+"""Start a scratch server: with local programs in a sandbox if possible, otherwise in a container.
 
-A dump contains code, such as functions in constraints, that runs as the server's superuser and can start programs.
-So drkit treats the server as hostile: it uses no path that the server can change, and sandboxes the clients too.
+A dump contains code, such as functions in constraints, that runs as the server's superuser and can start programs. So
+drkit treats the server as hostile: it uses no path that the server can change, and sandboxes the clients too.
 """
 
 from __future__ import annotations
@@ -33,22 +33,19 @@ _SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace
 def server(
     major: int, bin_dir: Path, bin_dirs: tuple[Path, ...], parent: Path | None, sandbox: Sandbox
 ) -> Iterator[Scratch]:
-    """A fresh server; gone, with its data, after the body.
+    """Start a sandboxed server from ``bin_dir``. Leaving the block deletes the server and its data.
 
     Args:
-        major: the major version of the programs in ``bin_dir``.
-        bin_dir: where the server's programs are.
-        bin_dirs: where client programs may be, besides the usual places.
-        parent: where its data goes, if its user can get there; else the system's temporary directory.
-        sandbox: confines the server and its clients.
+        bin_dirs: additional directories with client programs.
+        parent: the preferred location for the data, if the server's user can enter it.
 
     Raises:
-        PreflightFailed: no directory can be entered by the server's user, or the server could not be made.
+        PreflightFailed: the server's user can enter no directory, or initdb failed.
     """
     bin_dir = bin_dir.resolve()
-    with workspace(_enterable(parent, sandbox.user).resolve()) as own:
-        directory, sockets, dumps = _make_directories(own, sandbox.user)
-        data, log = directory / "data", own / "log"
+    with workspace(_enterable(parent, sandbox.user).resolve()) as root:
+        directory, sockets, dumps = _make_directories(root, sandbox.user)
+        data, log = directory / "data", root / "log"
         _initialise(bin_dir, data, sandbox.user)
 
         def client(program: str) -> list[str]:
@@ -90,19 +87,18 @@ def _installation(bin_dir: Path) -> list[Path]:
 
 
 def _enterable(parent: Path | None, user: str | None) -> Path:
-    """The first directory where the server's user can get: ``parent``, the temporary directory, the system's own."""
     if parent is not None:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     for candidate in [*([parent] if parent else []), Path(tempfile.gettempdir()), *_SYSTEM_TEMPORARY]:
         if process.run(["test", "-x", str(candidate)], deadline=START_SECONDS, user=user).status == 0:
             return candidate
     raise PreflightFailed(
-        f"no directory for the scratch PostgreSQL that the user {user} can enter", "make TMPDIR or staging one"
+        f"no directory for the scratch PostgreSQL that the user {user} can enter", "set TMPDIR or staging to such a directory"
     )
 
 
 def _initialise(bin_dir: Path, data: Path, user: str | None) -> None:
     argv = initdb(str(bin_dir / "initdb"), str(data))
-    done = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
-    if done.status != 0:
-        raise PreflightFailed(f"the scratch PostgreSQL could not be made\n{process.tail(done.stderr)}")
+    result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
+    if result.status != 0:
+        raise PreflightFailed(f"the scratch PostgreSQL could not be initialized\n{process.tail(result.stderr)}")

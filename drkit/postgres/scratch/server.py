@@ -1,4 +1,4 @@
-"""What every scratch server is, wherever it runs: how it is made and started, and how it is reached."""
+"""The settings, commands and address that local and container scratch servers share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _USER = "drkit"
 _SOCKET = ".s.PGSQL.5432"
 _SETTINGS = {
     "listen_addresses": "",
-    # Nothing in it outlives the verification, so nothing has to survive a power cut.
+    # The data is disposable, so durability is off.
     "fsync": "off",
     "full_page_writes": "off",
     "synchronous_commit": "off",
@@ -26,7 +26,7 @@ _SETTINGS = {
     "max_wal_size": "4GB",
     "max_locks_per_transaction": "1024",
     "logging_collector": "off",
-    # Not in /dev/shm, where others of the same user keep what is to be on no disk.
+    # Avoid /dev/shm, where other processes of this user keep secrets.
     "dynamic_shared_memory_type": "mmap",
 }
 
@@ -37,14 +37,13 @@ class Scratch:
 
     major: int
     directory: Path
-    """Where its socket is; nobody but drkit's user, the server's and root gets there."""
+    """The socket directory, accessible only to drkit's user, the server's user and root."""
     dumps: Path
-    """Where a dump may be unpacked: the clients can read it, and the server cannot write to it."""
+    """The directory for unpacked dumps. Clients can read it, and the server cannot write to it."""
     client: Callable[[str], Sequence[str]]
-    """How a client program (``pg_restore``) is called; ``PreflightFailed`` where there is none that fits."""
+    """Returns the command for a client such as ``pg_restore``, or raises ``PreflightFailed``."""
 
     def dsn(self, database: str) -> Dsn:
-        """How one of its databases is reached."""
         parameters = {"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}
         # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
         return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=True)
@@ -59,12 +58,12 @@ class Scratch:
 
 
 def initdb(program: str, data: str) -> list[str]:
-    """How its data directory is made. It trusts whoever reaches its socket, which is in a private directory."""
+    """Return the initdb command. Trust authentication is safe because the socket directory is private."""
     # The C locale and UTF-8 are in every build; each database gets the encoding of its original.
     return [program, "-D", data, "-U", _USER, "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"]
 
 
 def postgres(program: str, data: str, directory: Path) -> list[str]:
-    """How it is started, with its socket in ``directory``."""
+    """Return the command that starts the server with its socket in ``directory``."""
     settings = [argument for name, value in _SETTINGS.items() for argument in ("-c", f"{name}={value}")]
     return [program, "-D", data, "-k", str(directory), *settings]

@@ -1,10 +1,10 @@
-"""Load balancers and the names that lead to them, from the topology of Hetzner Cloud. Pure."""
+"""Load balancer health checks and DNS TTLs, read from the Hetzner Cloud topology."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.settings import Check, Setting
 from drkit.topology.select import addresses_of, matches
 
@@ -15,45 +15,45 @@ if TYPE_CHECKING:
     from drkit.posture.snapshot import Snapshot
 
 _DEFAULTS: Final = {"interval": 15.0, "timeout": 10.0, "retries": 3.0}
-"""Hetzner's, where a service says nothing (its console's and the API's own)."""
+"""Hetzner's health check defaults, in both the console and the API."""
 
 
 def checks(snapshot: Snapshot) -> tuple[Check, ...]:
-    """How each port of each load balancer is checked."""
+    """Return the health check of each port of each load balancer."""
     return tuple(
         _check(balancer, service, tuple(targets(snapshot, balancer)))
         for balancer in snapshot.hetzner("load_balancers")
-        for service in look.items(balancer, "services")
+        for service in fields.items(balancer, "services")
     )
 
 
 def _check(balancer: dict[str, Any], service: Any, targets: tuple[str, ...]) -> Check:
-    name = look.text(balancer, "name")
-    port = int(look.number(service, "listen_port") or 0)
-    given = look.mapping(service, "health_check")
+    name = fields.text(balancer, "name")
+    port = int(fields.number(service, "listen_port") or 0)
+    configured = fields.mapping(service, "health_check")
 
     def setting(key: str) -> Setting:
-        found = look.number(given, key)
-        where = f"health check of {name}, port {port}"
-        return Setting(_DEFAULTS[key], "Hetzner's default") if found is None else Setting(found, where)
+        value = fields.number(configured, key)
+        origin = f"health check of {name}, port {port}"
+        return Setting(_DEFAULTS[key], "Hetzner's default") if value is None else Setting(value, origin)
 
     return Check(
         balancer=name,
         port=port,
-        destination=int(look.number(service, "destination_port") or port),
+        destination=int(fields.number(service, "destination_port") or port),
         targets=targets,
         interval=setting("interval"),
         timeout=setting("timeout"),
         retries=setting("retries"),
-        proxy=look.at(service, "proxyprotocol") is True,
+        proxy=fields.at(service, "proxyprotocol") is True,
     )
 
 
 def targets(snapshot: Snapshot, balancer: dict[str, Any]) -> Iterator[str]:
-    """Names of the nodes that a load balancer leads to; the bare address where it is no node's."""
+    """Yield the node name of each load balancer target, or its address if it is not a node."""
     servers = snapshot.hetzner("servers")
     seen = set()
-    for target in look.items(balancer, "targets"):
+    for target in fields.items(balancer, "targets"):
         for name in _names(target, servers):
             node = _node(snapshot, name, servers)
             if node not in seen:
@@ -62,58 +62,58 @@ def targets(snapshot: Snapshot, balancer: dict[str, Any]) -> Iterator[str]:
 
 
 def _names(target: Any, servers: Iterable[dict[str, Any]]) -> list[str]:
-    match look.text(target, "type"):
+    match fields.text(target, "type"):
         case "server":
-            wanted = look.at(target, "server", "id")
-            return [look.text(each, "name") for each in servers if each.get("id") == wanted]
+            server_id = fields.at(target, "server", "id")
+            return [fields.text(server, "name") for server in servers if server.get("id") == server_id]
         case "label_selector":
-            selector = look.text(target, "label_selector", "selector")
-            return [look.text(each, "name") for each in servers if matches(selector, look.mapping(each, "labels"))]
+            selector = fields.text(target, "label_selector", "selector")
+            return [fields.text(server, "name") for server in servers if matches(selector, fields.mapping(server, "labels"))]
         case "ip":
-            address = look.text(target, "ip", "ip")
-            return [look.text(each, "name") for each in servers if address in addresses_of(each)] or [address]
+            address = fields.text(target, "ip", "ip")
+            return [fields.text(server, "name") for server in servers if address in addresses_of(server)] or [address]
         case _:
             return []
 
 
 def _node(snapshot: Snapshot, server: str, servers: Iterable[dict[str, Any]]) -> str:
-    """The node that a server is: the one of its name, else the one with one of its addresses."""
+    """Match a server to a node by name, then by address."""
     nodes = snapshot.of("nodes")
-    if any(look.name(node) == server for node in nodes):
+    if any(fields.name(node) == server for node in nodes):
         return server
-    owned = {address for each in servers if look.text(each, "name") == server for address in addresses_of(each)}
+    addresses = {address for entry in servers if fields.text(entry, "name") == server for address in addresses_of(entry)}
     for node in nodes:
-        if owned & {look.text(each, "address") for each in look.items(node, "status", "addresses")}:
-            return look.name(node)
+        if addresses & {fields.text(entry, "address") for entry in fields.items(node, "status", "addresses")}:
+            return fields.name(node)
     return server
 
 
 def dns_ttl(snapshot: Snapshot) -> Setting | None:
-    """How long the longest-lived of the records may be remembered that lead to a load balancer."""
-    balanced = {address for each in snapshot.hetzner("load_balancers") for address in addresses_of(each)}
-    found = []
+    """Return the longest TTL of the records that point at a load balancer."""
+    balancer_addresses = {address for balancer in snapshot.hetzner("load_balancers") for address in addresses_of(balancer)}
+    ttls = []
     for zone in snapshot.hetzner("zones"):
-        for rrset in look.items(zone, "rrsets"):
-            values = {look.text(record, "value") for record in look.items(rrset, "records")}
-            if look.text(rrset, "type") in {"A", "AAAA"} and values & balanced:
-                ttl = look.number(rrset, "ttl") or look.number(zone, "ttl")
-                name = f"{look.text(rrset, 'name')}.{look.text(zone, 'name')}".removeprefix("@.")
-                found += [] if ttl is None else [Setting(ttl, f"{look.text(rrset, 'type')} record {name}")]
-    return max(found, key=lambda each: each.value, default=None)
+        for rrset in fields.items(zone, "rrsets"):
+            values = {fields.text(record, "value") for record in fields.items(rrset, "records")}
+            if fields.text(rrset, "type") in {"A", "AAAA"} and values & balancer_addresses:
+                ttl = fields.number(rrset, "ttl") or fields.number(zone, "ttl")
+                name = f"{fields.text(rrset, 'name')}.{fields.text(zone, 'name')}".removeprefix("@.")
+                ttls += [] if ttl is None else [Setting(ttl, f"{fields.text(rrset, 'type')} record {name}")]
+    return max(ttls, key=lambda setting: setting.value, default=None)
 
 
 def lab_checks(setting: lab.Setting, balancer: str) -> tuple[Check, ...]:
-    """How the lab's load balancer checks its targets, whose names are those of the nodes."""
-    where = f"the lab's load balancer {balancer}"
+    """Convert the configuration of the lab's load balancer, whose targets are named after nodes."""
+    origin = f"the lab's load balancer {balancer}"
     return tuple(
         Check(
             balancer=balancer,
             port=service.listen,
             destination=service.destination,
             targets=tuple(sorted(setting.targets)),
-            interval=Setting(service.check.interval, where),
-            timeout=Setting(service.check.timeout, where),
-            retries=Setting(service.check.retries, where),
+            interval=Setting(service.check.interval, origin),
+            timeout=Setting(service.check.timeout, origin),
+            retries=Setting(service.check.retries, origin),
             proxy=service.proxy,
         )
         for service in setting.services

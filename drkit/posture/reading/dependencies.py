@@ -1,6 +1,7 @@
-"""Which PostgreSQL a workload is configured to ask, by the names in its environment and its files. Pure.
+"""Dependencies along a request: the workload behind each Ingress, and the PostgreSQL services that it uses.
 
-What of it a page asks, and when, no setting says.
+Database dependencies are inferred from host names in a workload's configuration. The configuration does not show which
+requests need the database.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.reading.routes import routes
 from drkit.posture.reading.workloads import RUNNING
 
@@ -25,88 +26,88 @@ _ROLES: Final = ("rw", "ro", "r")
 
 
 def services(snapshot: Snapshot) -> tuple[str, ...]:
-    """The services by which PostgreSQL is asked, as ``namespace/name``: those of poolers and of clusters.
+    """Return ``namespace/name`` of the services of all poolers and PostgreSQL clusters.
 
     Source: CloudNativePG, docs/src/service_management.md.
     """
-    pooled = [f"{look.namespace(each)}/{look.name(each)}" for each in snapshot.of("poolers.postgresql.cnpg.io")]
-    clusters = [f"{look.namespace(each)}/{look.name(each)}" for each in snapshot.of("clusters.postgresql.cnpg.io")]
-    return (*pooled, *(f"{each}-{role}" for each in clusters for role in _ROLES))
+    poolers = [f"{fields.namespace(pooler)}/{fields.name(pooler)}" for pooler in snapshot.of("poolers.postgresql.cnpg.io")]
+    clusters = [f"{fields.namespace(cluster)}/{fields.name(cluster)}" for cluster in snapshot.of("clusters.postgresql.cnpg.io")]
+    return (*poolers, *(f"{cluster}-{role}" for cluster in clusters for role in _ROLES))
 
 
 def with_asked(snapshot: Snapshot, workloads: Iterable[Workload]) -> tuple[Workload, ...]:
-    """Workloads, with the services of PostgreSQL that the configuration of each names."""
-    known = services(snapshot)
+    """Return the workloads with the PostgreSQL services that their configuration refers to."""
+    candidates = services(snapshot)
     objects = {
-        (kind, look.namespace(each), look.name(each)): each
-        for listed, kind in RUNNING.items()
-        for each in snapshot.of(listed)
+        (kind, fields.namespace(obj), fields.name(obj)): obj
+        for resource, kind in RUNNING.items()
+        for obj in snapshot.of(resource)
     }
     return tuple(
-        replace(each, asks=_asks(snapshot, objects[each.kind, each.namespace, each.name], known)) for each in workloads
+        replace(workload, asks=_asks(snapshot, objects[workload.kind, workload.namespace, workload.name], candidates)) for workload in workloads
     )
 
 
 def _asks(snapshot: Snapshot, workload: Object, known: Sequence[str]) -> tuple[str, ...]:
-    namespace = look.namespace(workload)
-    found = {one for text in _written(snapshot, workload) for one in named(text, namespace, known)}
-    found.update(one for name in secrets_of(workload) for one in snapshot.named.get(f"{namespace}/{name}", ()))
-    return tuple(sorted(found))
+    namespace = fields.namespace(workload)
+    used = {service for text in _written(snapshot, workload) for service in named(text, namespace, known)}
+    used.update(service for name in secrets_of(workload) for service in snapshot.named.get(f"{namespace}/{name}", ()))
+    return tuple(sorted(used))
 
 
 def named(text: str, namespace: str, known: Iterable[str]) -> Iterator[str]:
-    """The services that a text names as a host: ``name.namespace``, or ``name`` alone from their own namespace."""
-    for each in known:
-        where, _, name = each.partition("/")
-        rest = "" if where == namespace else rf"\.{re.escape(where)}"
-        if re.search(rf"(?<![\w.-]){re.escape(name)}{rest}(?![\w-])", text):
-            yield each
+    """Yield the services that a text mentions as ``name.namespace``, or as ``name`` within the same namespace."""
+    for service in known:
+        service_namespace, _, name = service.partition("/")
+        suffix = "" if service_namespace == namespace else rf"\.{re.escape(service_namespace)}"
+        if re.search(rf"(?<![\w.-]){re.escape(name)}{suffix}(?![\w-])", text):
+            yield service
 
 
 def named_by(secret: Object, known: Iterable[str]) -> tuple[str, ...]:
-    """The services that a Secret's values name; nothing else of them is kept."""
-    wanted = tuple(known)
+    """Return the services that the values of a Secret mention."""
+    names = tuple(known)
     texts = []
-    for value in look.strings(secret, "data").values():
+    for value in fields.strings(secret, "data").values():
         try:
             texts.append(base64.b64decode(value).decode())
         except ValueError:
             continue
-    return tuple(sorted({one for text in texts for one in named(text, look.namespace(secret), wanted)}))
+    return tuple(sorted({service for text in texts for service in named(text, fields.namespace(secret), names)}))
 
 
 def secrets_behind(snapshot: Snapshot) -> set[tuple[str, str]]:
-    """The namespaces and names of the Secrets that the workloads behind ingresses are made of."""
-    behind = {route.workload for route in routes(snapshot)}
+    """Return the namespace and name of each Secret that an ingress backend uses."""
+    backends = {route.workload for route in routes(snapshot)}
     return {
-        (look.namespace(each), name)
+        (fields.namespace(workload), name)
         for kind in RUNNING
-        for each in snapshot.of(kind)
-        if f"{look.namespace(each)}/{look.name(each)}" in behind
-        for name in secrets_of(each)
+        for workload in snapshot.of(kind)
+        if f"{fields.namespace(workload)}/{fields.name(workload)}" in backends
+        for name in secrets_of(workload)
     }
 
 
 def secrets_of(workload: Object) -> tuple[str, ...]:
-    """The names of the Secrets that a workload's containers and volumes are made of."""
+    """Return the names of the Secrets that a workload's containers and volumes refer to."""
     return tuple(sorted(set(_referred(workload, "secretKeyRef", "secretRef", "secret", "secretName")) - {""}))
 
 
 def _referred(workload: Object, key: str, whole: str, volume: str, name: str) -> Iterator[str]:
-    pod = look.mapping(workload, "spec", "template", "spec")
-    for container in look.items(pod, "containers"):
-        yield from (look.text(each, "valueFrom", key, "name") for each in look.items(container, "env"))
-        yield from (look.text(each, whole, "name") for each in look.items(container, "envFrom"))
-    yield from (look.text(each, volume, name) for each in look.items(pod, "volumes"))
+    pod = fields.mapping(workload, "spec", "template", "spec")
+    for container in fields.items(pod, "containers"):
+        yield from (fields.text(entry, "valueFrom", key, "name") for entry in fields.items(container, "env"))
+        yield from (fields.text(entry, whole, "name") for entry in fields.items(container, "envFrom"))
+    yield from (fields.text(entry, volume, name) for entry in fields.items(pod, "volumes"))
 
 
 def _written(snapshot: Snapshot, workload: Object) -> Iterator[str]:
-    """What stands in the open: values in the environment and in command lines, and in config maps."""
-    for container in look.items(workload, "spec", "template", "spec", "containers"):
-        yield from (look.text(each, "value") for each in look.items(container, "env"))
+    """Yield environment values, command-line arguments and ConfigMap values."""
+    for container in fields.items(workload, "spec", "template", "spec", "containers"):
+        yield from (fields.text(variable, "value") for variable in fields.items(container, "env"))
         for key in ("command", "args"):
-            yield from (word for word in look.items(container, key) if isinstance(word, str))
-    wanted = set(_referred(workload, "configMapKeyRef", "configMapRef", "configMap", "name"))
-    for each in snapshot.of("configmaps"):
-        if look.namespace(each) == look.namespace(workload) and look.name(each) in wanted:
-            yield from look.strings(each, "data").values()
+            yield from (arg for arg in fields.items(container, key) if isinstance(arg, str))
+    referenced = set(_referred(workload, "configMapKeyRef", "configMapRef", "configMap", "name"))
+    for config_map in snapshot.of("configmaps"):
+        if fields.namespace(config_map) == fields.namespace(workload) and fields.name(config_map) in referenced:
+            yield from fields.strings(config_map, "data").values()

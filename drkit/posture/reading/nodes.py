@@ -1,11 +1,11 @@
-"""What nodes say of how they were started, and what follows for how their loss is noticed. Pure."""
+"""Kubernetes settings of nodes and workloads: failure detection, eviction, replicas and probes."""
 
 from __future__ import annotations
 
 import json
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.config.times import length
 from drkit.posture.settings import NodeLoss, Setting
 from drkit.posture.snapshot import is_server
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from drkit.posture.snapshot import Snapshot
 
 _ARGUMENTS: Final = "k3s.io/node-args"
-"""The annotation in which k3s keeps what it was started with: its configuration files and command line, as a JSON list
-(pkg/nodeconfig/nodeconfig.go); secrets are replaced by asterisks there."""
+"""Holds the arguments of k3s as a JSON list, with secrets masked (k3s: pkg/nodeconfig/nodeconfig.go)."""
 
 HEARTBEAT: Final = Setting(10, "kubelet's default: a quarter of the lease of 40 s")
 PERIOD: Final = Setting(5, "default of node-monitor-period")
@@ -29,63 +28,63 @@ EVICTION: Final = Setting(300, "default of default-unreachable-toleration-second
 
 
 def words(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
-    """The words that k3s was started with, by node."""
-    found = {look.name(node): _annotated(node) for node in snapshot.of("nodes")}
-    return {name: annotated or tuple(snapshot.told.get(name, ())) for name, annotated in found.items()}
+    """Return the arguments that k3s was started with, by node."""
+    by_node = {fields.name(node): _annotated(node) for node in snapshot.of("nodes")}
+    return {name: annotated or tuple(snapshot.told.get(name, ())) for name, annotated in by_node.items()}
 
 
 def _annotated(node: Object) -> tuple[str, ...]:
     try:
-        found = json.loads(look.text(node, "metadata", "annotations", _ARGUMENTS))
+        args = json.loads(fields.text(node, "metadata", "annotations", _ARGUMENTS))
     except (ValueError, RecursionError):
         return ()
-    return tuple(each for each in found if isinstance(each, str)) if isinstance(found, list) else ()
+    return tuple(arg for arg in args if isinstance(arg, str)) if isinstance(args, list) else ()
 
 
 def addresses(nodes: Iterable[Object]) -> tuple[tuple[str, str], ...]:
-    """Every address of every node, with its name."""
-    found = {
-        (look.text(each, "address"), look.name(node))
+    """Return a pair of address and node name for every node address."""
+    pairs = {
+        (fields.text(address, "address"), fields.name(node))
         for node in nodes
-        for each in look.items(node, "status", "addresses")
-        if look.text(each, "type") in {"InternalIP", "ExternalIP"}
+        for address in fields.items(node, "status", "addresses")
+        if fields.text(address, "type") in {"InternalIP", "ExternalIP"}
     }
-    return tuple(sorted(found))
+    return tuple(sorted(pairs))
 
 
 def version(nodes: Iterable[Object]) -> str:
-    """That of the servers; the oldest where they differ, and of all nodes where no server is known."""
-    listed = list(nodes)
-    chosen = [node for node in listed if is_server(node)] or listed
-    known = [look.text(node, "status", "nodeInfo", "kubeletVersion") for node in chosen]
-    return min(filter(look.version, known), key=lambda each: look.version(each) or (0, 0, 0), default="")
+    """Return the oldest server version, or the oldest node version if no server is known."""
+    all_nodes = list(nodes)
+    candidates = [node for node in all_nodes if is_server(node)] or all_nodes
+    versions = [fields.text(node, "status", "nodeInfo", "kubeletVersion") for node in candidates]
+    return min(filter(fields.version, versions), key=lambda text: fields.version(text) or (0, 0, 0), default="")
 
 
 def component(told: Mapping[str, Sequence[str]], option: str, argument: str) -> tuple[str, str] | None:
-    """What k3s was told to tell a component, such as ``kube-controller-manager-arg``: the value, and where it stands.
+    """Return the value and origin of a component argument, such as one in ``kube-controller-manager-arg``.
 
-    Of several servers the one with the highest value is taken: any of them may be the one that leads.
+    If servers differ, the highest value is returned, because any server may be the leader.
     """
-    found = []
-    for node, said in told.items():
-        for each in look.options(said, option):
-            key, equals, value = each.removeprefix("--").partition("=")
+    matches = []
+    for node, args in told.items():
+        for entry in fields.options(args, option):
+            key, equals, value = entry.removeprefix("--").partition("=")
             if key == argument and equals:
-                found.append((value, f"{option} of {node}: {argument}={value}"))
-    return max(found, key=lambda each: length(each[0]) or 0.0, default=None)
+                matches.append((value, f"{option} of {node}: {argument}={value}"))
+    return max(matches, key=lambda entry: length(entry[0]) or 0.0, default=None)
 
 
 def _duration(told: Mapping[str, Sequence[str]], option: str, argument: str, default: Setting) -> Setting:
-    found = component(told, option, argument)
-    seconds = length(found[0]) if found else None
-    return default if found is None or not seconds else Setting(seconds, found[1])
+    configured = component(told, option, argument)
+    seconds = length(configured[0]) if configured else None
+    return default if configured is None or not seconds else Setting(seconds, configured[1])
 
 
 def loss(nodes: Iterable[Object], told: Mapping[str, Sequence[str]]) -> NodeLoss:
-    """How the loss of a node is noticed."""
+    """Return the settings for the detection of a lost node."""
     manager = "kube-controller-manager-arg"
-    known = look.version(version(nodes))
-    grace = _OLD_GRACE if known is not None and known < _LONGER_GRACE else _GRACE
+    server_version = fields.version(version(nodes))
+    grace = _OLD_GRACE if server_version is not None and server_version < _LONGER_GRACE else _GRACE
     return NodeLoss(
         HEARTBEAT,
         _duration(told, manager, "node-monitor-period", PERIOD),
@@ -94,7 +93,7 @@ def loss(nodes: Iterable[Object], told: Mapping[str, Sequence[str]]) -> NodeLoss
 
 
 def eviction(told: Mapping[str, Sequence[str]]) -> Setting:
-    """How long pods stay on a lost node that say nothing of it themselves.
+    """Return how long pods without their own toleration stay on a lost node.
 
     Source: Kubernetes, plugin/pkg/admission/defaulttolerationseconds.
     """
@@ -102,5 +101,5 @@ def eviction(told: Mapping[str, Sequence[str]]) -> Setting:
 
 
 def election() -> Setting:
-    """After which silence etcd elects another leader; k3s gives its etcd no option for it to be read from."""
-    return Setting(5, "k3s's: ElectionTimeout of pkg/etcd/etcd.go")
+    """Return etcd's election timeout, which is set in the source of k3s."""
+    return Setting(5, "k3s default: ElectionTimeout in pkg/etcd/etcd.go")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.settings import ProbeTimes, Setting, Workload
 from drkit.posture.snapshot import nodes_of
 
@@ -26,89 +26,89 @@ _INGRESSES: Final = frozenset({"traefik", "ingress-nginx", "haproxy-ingress", "k
 
 
 def workloads(snapshot: Snapshot, eviction: Setting) -> tuple[Workload, ...]:
-    """All of them, by namespace and name."""
-    found = [
-        _workload(snapshot, kind, obj, eviction) for listed, kind in RUNNING.items() for obj in snapshot.of(listed)
+    """Return the settings of all workloads, sorted by namespace and name."""
+    result = [
+        _workload(snapshot, kind, obj, eviction) for resource, kind in RUNNING.items() for obj in snapshot.of(resource)
     ]
-    return tuple(sorted(found, key=lambda each: (each.namespace, each.name, each.kind)))
+    return tuple(sorted(result, key=lambda workload: (workload.namespace, workload.name, workload.kind)))
 
 
 def _workload(snapshot: Snapshot, kind: str, obj: Object, eviction: Setting) -> Workload:
-    where = f"{kind} {look.namespace(obj)}/{look.name(obj)}"
-    pod = look.mapping(obj, "spec", "template", "spec")
-    pods = snapshot.pods_of(look.namespace(obj), look.mapping(obj, "spec", "selector"))
-    termination = look.number(pod, "terminationGracePeriodSeconds")
+    origin = f"{kind} {fields.namespace(obj)}/{fields.name(obj)}"
+    pod = fields.mapping(obj, "spec", "template", "spec")
+    pods = snapshot.pods_of(fields.namespace(obj), fields.mapping(obj, "spec", "selector"))
+    termination = fields.number(pod, "terminationGracePeriodSeconds")
     return Workload(
         kind=kind,
-        namespace=look.namespace(obj),
-        name=look.name(obj),
+        namespace=fields.namespace(obj),
+        name=fields.name(obj),
         replicas=replicas(kind, obj),
         nodes=nodes_of(pods),
-        eviction=stays(pod, where, eviction) if kind == "Deployment" else _never(kind),
-        termination=Setting(30, "Kubernetes' default") if termination is None else Setting(termination, where),
-        readiness=_times(pod, "readinessProbe", where),
-        liveness=_times(pod, "livenessProbe", where),
+        eviction=stays(pod, origin, eviction) if kind == "Deployment" else _never(kind),
+        termination=Setting(30, "Kubernetes' default") if termination is None else Setting(termination, origin),
+        readiness=_times(pod, "readinessProbe", origin),
+        liveness=_times(pod, "livenessProbe", origin),
         ingress=is_ingress(obj),
     )
 
 
 def replicas(kind: str, obj: Object) -> int:
-    """How many pods a workload wants."""
+    """Return the number of pods that a workload should have."""
     if kind == "DaemonSet":
-        return int(look.number(obj, "status", "desiredNumberScheduled") or 0)
-    found = look.number(obj, "spec", "replicas")
-    return 1 if found is None else int(found)
+        return int(fields.number(obj, "status", "desiredNumberScheduled") or 0)
+    count = fields.number(obj, "spec", "replicas")
+    return 1 if count is None else int(count)
 
 
 def _never(kind: str) -> Setting:
-    """A DaemonSet's pod belongs to its node; a StatefulSet's is not replaced before its node says that it ended."""
+    """Return infinity: DaemonSet pods are bound to a node, and StatefulSet pods wait for confirmed termination."""
     return Setting(math.inf, f"a {kind}'s pods are not replaced elsewhere")
 
 
 def stays(pod: Any, where: str, default: Setting) -> Setting:
-    """How long a pod stays on a node that is unreachable.
+    """Return how long a pod stays on an unreachable node.
 
-    Source: kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration: no seconds mean for ever; of several
-    the first one counts (Kubernetes, GetMatchingTolerations of pkg/apis/core/v1/helper).
+    A toleration without seconds never expires (kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration).
+    The first match applies (Kubernetes: GetMatchingTolerations in pkg/apis/core/v1/helper).
     """
-    for each in look.items(pod, "tolerations"):
-        if _tolerates(each):
-            seconds = look.number(each, "tolerationSeconds")
+    for toleration in fields.items(pod, "tolerations"):
+        if _tolerates(toleration):
+            seconds = fields.number(toleration, "tolerationSeconds")
             return Setting(math.inf if seconds is None else seconds, f"tolerations of {where}")
     return default
 
 
 def _tolerates(toleration: Any) -> bool:
-    operator = look.text(toleration, "operator") or "Equal"
-    key, effect = look.text(toleration, "key"), look.text(toleration, "effect")
-    named = key == _UNREACHABLE and (operator == "Exists" or not look.text(toleration, "value"))
-    return effect in {"", "NoExecute"} and (named or (not key and operator == "Exists"))
+    operator = fields.text(toleration, "operator") or "Equal"
+    key, effect = fields.text(toleration, "key"), fields.text(toleration, "effect")
+    matches_key = key == _UNREACHABLE and (operator == "Exists" or not fields.text(toleration, "value"))
+    return effect in {"", "NoExecute"} and (matches_key or (not key and operator == "Exists"))
 
 
 def _times(pod: Any, probe: str, where: str) -> ProbeTimes | None:
-    """The probe of the first container that has it. Source of the defaults: the Pod API, ``Probe``."""
-    for container in look.items(pod, "containers"):
-        given = look.mapping(container, probe)
-        if given:
+    """Read the probe of the first container that has one. Defaults are those of ``Probe`` in the Pod API."""
+    for container in fields.items(pod, "containers"):
+        configured = fields.mapping(container, probe)
+        if configured:
             return ProbeTimes(
-                _given(given, "periodSeconds", 10, probe, where),
-                _given(given, "failureThreshold", 3, probe, where),
-                _given(given, "timeoutSeconds", 1, probe, where),
-                _given(given, "initialDelaySeconds", 0, probe, where),
+                _given(configured, "periodSeconds", 10, probe, where),
+                _given(configured, "failureThreshold", 3, probe, where),
+                _given(configured, "timeoutSeconds", 1, probe, where),
+                _given(configured, "initialDelaySeconds", 0, probe, where),
             )
     return None
 
 
 def _given(probe: Mapping[str, Any], key: str, default: float, which: str, where: str) -> Setting:
-    found = look.number(probe, key)
-    return Setting(default, f"Kubernetes' default of {key}") if found is None else Setting(found, f"{which} of {where}")
+    value = fields.number(probe, key)
+    return Setting(default, f"Kubernetes' default of {key}") if value is None else Setting(value, f"{which} of {where}")
 
 
 def is_ingress(obj: Object) -> bool:
-    """Whether traffic from outside comes to a workload first: on the nodes' own web ports, or by the name it has."""
-    template = look.mapping(obj, "spec", "template")
-    ports = [port for each in look.items(template, "spec", "containers") for port in look.items(each, "ports")]
-    if any(look.number(port, "hostPort") in _WEB for port in ports):
+    """Return whether a workload is an ingress controller, judging by its host ports or its labels."""
+    template = fields.mapping(obj, "spec", "template")
+    ports = [port for container in fields.items(template, "spec", "containers") for port in fields.items(container, "ports")]
+    if any(fields.number(port, "hostPort") in _WEB for port in ports):
         return True
-    labels = look.mapping(template, "metadata", "labels")
-    return bool({look.text(labels, "app.kubernetes.io/name"), look.text(labels, "app")} & _INGRESSES)
+    labels = fields.mapping(template, "metadata", "labels")
+    return bool({fields.text(labels, "app.kubernetes.io/name"), fields.text(labels, "app")} & _INGRESSES)

@@ -1,4 +1,4 @@
-"""An audit as one HTML page that needs nothing else: no script, no font, nothing from elsewhere. Pure."""
+"""Audit reports: a self-contained HTML page, SARIF, and text for a terminal."""
 
 from __future__ import annotations
 
@@ -19,17 +19,15 @@ if TYPE_CHECKING:
     from drkit.posture.rules.rule import Finding, Rule
     from drkit.runbook.pages import Page
 
-_STYLE = Path(__file__).with_name("page.css")
+_STYLE = Path(__file__).with_name("audit_report.css")
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 
 
 def html(audit: Audit, guides: Mapping[str, Page]) -> str:
-    """The page.
+    """Render an audit as an HTML page without scripts or external resources.
 
     Args:
-        audit: what was found.
-        guides: the runbook's pages by their paths in this repository; those that findings lead to are part of the page,
-            which then needs nothing else on the day when it is read.
+        runbooks: runbook pages by repository path. Pages that findings refer to are embedded.
     """
     title = f"Audit of {markup(audit.cluster)}"
     return "\n".join(
@@ -50,34 +48,34 @@ def html(audit: Audit, guides: Mapping[str, Page]) -> str:
 
 
 def _head(audit: Audit) -> Iterator[str]:
-    found = [rule.severity for rule, _ in audit.findings()]
-    counts = [(each, found.count(each)) for each in SEVERITIES]
-    state = f'<p class="state bad">{len(found)} findings</p>' if found else '<p class="state good">No findings.</p>'
+    severities = [rule.severity for rule, _ in audit.findings()]
+    counts = [(severity, severities.count(severity)) for severity in SEVERITIES]
+    state = f'<p class="state bad">{len(severities)} findings</p>' if severities else '<p class="state good">No findings.</p>'
     yield state
     facts = "".join(f'<div class="{name}"><dt>{name}</dt><dd>{number}</dd></div>' for name, number in counts)
     yield f'<dl class="facts">{facts}</dl>'
 
 
 def _level(audit: Audit) -> Iterator[str]:
-    now = audit.level
-    rungs = "".join(f"<li{' class=reached' if n <= now.number else ''}>{n}</li>" for n in range(5))
-    yield f'<h2>Level {now.number}: {markup(now.title)}</h2>\n<ol class="ladder" aria-hidden="true">{rungs}</ol>'
-    yield f"<p>It bears {markup(now.bears)}. <small>{markup(now.why)}</small></p>"
-    if now.next:
-        steps = "".join(f"<li>{markup(each)}</li>" for each in now.next)
-        yield f"<p>What level {now.number + 1} takes:</p>\n<ul>{steps}</ul>"
+    level = audit.level
+    rungs = "".join(f"<li{' class=reached' if n <= level.number else ''}>{n}</li>" for n in range(5))
+    yield f'<h2>Level {level.number}: {markup(level.title)}</h2>\n<ol class="ladder" aria-hidden="true">{rungs}</ol>'
+    yield f"<p>Tolerates {markup(level.bears)}. <small>{markup(level.why)}</small></p>"
+    if level.next:
+        steps = "".join(f"<li>{markup(step)}</li>" for step in level.next)
+        yield f"<p>To reach level {level.number + 1}:</p>\n<ul>{steps}</ul>"
 
 
 def _findings(audit: Audit, guides: Mapping[str, Page]) -> Iterator[str]:
-    found = list(audit.findings())
-    if found:
+    findings = list(audit.findings())
+    if findings:
         yield "<h2>Findings</h2>"
-        yield from (_finding(rule, finding, guides) for rule, finding in found)
+        yield from (_finding(rule, finding, guides) for rule, finding in findings)
 
 
 def _finding(rule: Rule, finding: Finding, guides: Mapping[str, Page]) -> str:
-    said = cost(finding)
-    costs = f"<dt>Costs</dt><dd>{markup(said)}</dd>" if said else ""
+    impact = cost(finding)
+    impact_row = f"<dt>Impact</dt><dd>{markup(impact)}</dd>" if impact else ""
     patch = ""
     if finding.fix.patch:
         text = json.dumps(dict(finding.fix.patch), indent=2, ensure_ascii=False)
@@ -86,7 +84,7 @@ def _finding(rule: Rule, finding: Finding, guides: Mapping[str, Page]) -> str:
         patch += f"<pre>{markup(chr(10).join(finding.fix.commands))}</pre>"
     return (
         f'<section class="finding {rule.severity}">\n<h3><b>{rule.severity}</b> {markup(finding.what)}</h3>\n'
-        f"<p>{markup(finding.said)}</p>\n<dl>{costs}<dt>Fix</dt><dd>{markup(finding.fix.how)}{patch}</dd>"
+        f"<p>{markup(finding.said)}</p>\n<dl>{impact_row}<dt>Fix</dt><dd>{markup(finding.fix.how)}{patch}</dd>"
         f"<dt>Rule</dt><dd>{rule.id}, {_link(rule, guides)}</dd></dl>\n</section>"
     )
 
@@ -111,18 +109,18 @@ def _guides(audit: Audit, guides: Mapping[str, Page]) -> Iterator[str]:
 def _windows(audit: Audit) -> Iterator[str]:
     if not audit.outlook:
         return
-    yield f"<h2>Windows, {'with ' + markup(audit.what_if) if audit.what_if else 'from the settings'}</h2>"
+    yield f"<h2>Predicted outages {'with ' + markup(audit.what_if) if audit.what_if else 'with current settings'}</h2>"
     longest = max((row.prediction.seconds + row.prediction.error for row in audit.outlook if _ends(row)), default=1.0)
-    before = '<th scope="col">before</th>' if audit.what_if else ""
+    baseline_heading = '<th scope="col">before</th>' if audit.what_if else ""
     yield (
-        '<div class="scroll" tabindex="0"><table>\n<thead><tr><th scope="col">probe</th><th scope="col">when</th>'
-        f'<th scope="col">fails for</th>{before}<th scope="col">where the seconds go</th></tr></thead>\n<tbody>'
+        '<div class="scroll" tabindex="0"><table>\n<thead><tr><th scope="col">probe</th><th scope="col">failure</th>'
+        f'<th scope="col">outage</th>{baseline_heading}<th scope="col">breakdown</th></tr></thead>\n<tbody>'
     )
-    for row, was in compared(audit.outlook, audit.before):
-        earlier = f"<td>{markup(was)}</td>" if audit.what_if else ""
+    for row, baseline in compared(audit.outlook, audit.before):
+        baseline_cell = f"<td>{markup(baseline)}</td>" if audit.what_if else ""
         yield (
             f"<tr><td>{markup(row.probe)}</td><td>{markup(row.failure)}</td><td>{markup(window(row.prediction))}</td>"
-            f"{earlier}<td>{_bar(row, longest)}</td></tr>"
+            f"{baseline_cell}<td>{_bar(row, longest)}</td></tr>"
         )
     yield "</tbody>\n</table></div>"
 
@@ -132,7 +130,7 @@ def _ends(row: Row) -> bool:
 
 
 def _bar(row: Row, longest: float) -> str:
-    """The parts as a bar, to one scale for all rows."""
+    """Render the breakdown as a bar. All rows share one scale."""
     if row.prediction.lasting or not row.prediction.seconds:
         return ""
     pieces = "".join(
@@ -143,9 +141,9 @@ def _bar(row: Row, longest: float) -> str:
 
 
 def _unchecked(audit: Audit) -> Iterator[str]:
-    left = [each for each in audit.checked if each.unchecked]
-    if left:
-        listed = "".join(f"<li>{each.rule.id}: {markup(each.unchecked)}</li>" for each in left)
-        yield f"<h2>Not checked</h2>\n<ul>{listed}</ul>"
+    skipped = [result for result in audit.checked if result.unchecked]
+    if skipped:
+        items = "".join(f"<li>{result.rule.id}: {markup(result.unchecked)}</li>" for result in skipped)
+        yield f"<h2>Not checked</h2>\n<ul>{items}</ul>"
     if audit.untold:
-        yield f"<h2>Not known</h2>\n<ul>{''.join(f'<li>{markup(each)}</li>' for each in audit.untold)}</ul>"
+        yield f"<h2>Limitations</h2>\n<ul>{''.join(f'<li>{markup(note)}</li>' for note in audit.untold)}</ul>"

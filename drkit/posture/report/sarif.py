@@ -19,22 +19,26 @@ if TYPE_CHECKING:
 
 _LEVELS: Final = {CRITICAL: "error", HIGH: "error", MEDIUM: "warning", LOW: "note"}
 _SCORES: Final = {CRITICAL: "9.5", HIGH: "8.0", MEDIUM: "5.0", LOW: "2.0"}
-"""GitHub's ``security-severity``: from 9 critical, from 7 high, from 4 medium."""
+"""GitHub's ``security-severity``: critical from 9, high from 7, medium from 4."""
 _SCHEMA: Final = "https://json.schemastore.org/sarif-2.1.0.json"
 
 
 def sarif(audit: Audit) -> dict[str, Any]:
-    """The document."""
-    rules = [each.rule for each in audit.checked]
-    numbers = {rule.id: number for number, rule in enumerate(rules)}
+    """Render an audit as SARIF 2.1.0 (OASIS Static Analysis Results Interchange Format).
+
+    Findings concern a cluster, so they have logical locations. The runbook serves as the physical location for viewers
+    that require one.
+    """
+    rules = [result.rule for result in audit.checked]
+    indexes = {rule.id: index for index, rule in enumerate(rules)}
     return {
         "$schema": _SCHEMA,
         "version": "2.1.0",
         "runs": [
             {
-                "tool": {"driver": {"name": "drkit audit", "version": __version__, "rules": [_rule(r) for r in rules]}},
+                "tool": {"driver": {"name": "drkit audit", "version": __version__, "rules": [_rule(rule) for rule in rules]}},
                 "automationDetails": {"id": f"drkit-audit/{audit.cluster}/"},
-                "results": [_result(audit, rule, finding, numbers) for rule, finding in audit.findings()],
+                "results": [_result(audit, rule, finding, indexes) for rule, finding in audit.findings()],
                 "invocations": [
                     {
                         "executionSuccessful": True,
@@ -42,13 +46,13 @@ def sarif(audit: Audit) -> dict[str, Any]:
                             *(
                                 {
                                     "level": "warning",
-                                    "message": {"text": f"not checked: {each.unchecked}"},
-                                    "associatedRule": {"id": each.rule.id, "index": numbers[each.rule.id]},
+                                    "message": {"text": f"not checked: {result.unchecked}"},
+                                    "associatedRule": {"id": result.rule.id, "index": indexes[result.rule.id]},
                                 }
-                                for each in audit.checked
-                                if each.unchecked
+                                for result in audit.checked
+                                if result.unchecked
                             ),
-                            *({"level": "note", "message": {"text": each}} for each in audit.untold),
+                            *({"level": "note", "message": {"text": note}} for note in audit.untold),
                         ],
                     }
                 ],
@@ -68,20 +72,20 @@ def _rule(rule: Rule) -> dict[str, Any]:
 
 
 def _result(audit: Audit, rule: Rule, finding: Finding, numbers: dict[str, int]) -> dict[str, Any]:
-    costs = f" Costs {cost(finding)}." if cost(finding) else ""
-    copied = "".join(f"\n{each}" for each in ways(finding.fix))
-    # The same finding is the same tomorrow, whatever its numbers are then.
-    print_of = hashlib.sha256(f"{audit.cluster}\0{rule.id}\0{finding.what}".encode()).hexdigest()
+    impact = f" Impact: {cost(finding)}." if cost(finding) else ""
+    fix_lines = "".join(f"\n{line}" for line in ways(finding.fix))
+    # The fingerprint leaves out the message, whose numbers change between runs.
+    fingerprint = hashlib.sha256(f"{audit.cluster}\0{rule.id}\0{finding.what}".encode()).hexdigest()
     return {
         "ruleId": rule.id,
         "ruleIndex": numbers[rule.id],
         "level": _LEVELS[rule.severity],
-        "message": {"text": f"{finding.what}: {finding.said}.{costs} Fix: {finding.fix.how}.{copied}"},
+        "message": {"text": f"{finding.what}: {finding.said}.{impact} Fix: {finding.fix.how}.{fix_lines}"},
         "locations": [
             {
                 "physicalLocation": {"artifactLocation": {"uri": rule.runbook}, "region": {"startLine": 1}},
                 "logicalLocations": [{"fullyQualifiedName": finding.what, "kind": "resource"}],
             }
         ],
-        "partialFingerprints": {"drkit/v1": print_of},
+        "partialFingerprints": {"drkit/v1": fingerprint},
     }

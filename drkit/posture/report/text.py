@@ -15,49 +15,49 @@ if TYPE_CHECKING:
 
 
 def lines(audit: Audit) -> Iterator[str]:
-    """The whole, line by line; what came from the cluster is made printable."""
+    """Yield the lines of the terminal report, with control characters escaped. The caller masks secrets."""
     yield f"cluster {printable(audit.cluster)}, {audit.of}, {audit.taken}"
-    yield f"level {audit.level.number} of 4: {audit.level.title}; bears {audit.level.bears}"
+    yield f"level {audit.level.number} of 4: {audit.level.title}; tolerates {audit.level.bears}"
     yield printable(f"  {audit.level.why}")
     for step in audit.level.next:
         yield f"  to level {audit.level.number + 1}: {step}"
     yield ""
     yield from _findings(audit)
     yield from _outlook(audit)
-    unchecked = [each for each in audit.checked if each.unchecked]
+    unchecked = [result for result in audit.checked if result.unchecked]
     if unchecked:
         yield ""
         yield f"NOT CHECKED: {len(unchecked)} rules"
         reasons: dict[str, list[str]] = {}
-        for each in unchecked:
-            reasons.setdefault(each.unchecked, []).append(each.rule.id)
-        for why, ids in reasons.items():
-            yield printable(f"  {', '.join(ids)}: {why}")
+        for result in unchecked:
+            reasons.setdefault(result.unchecked, []).append(result.rule.id)
+        for reason, ids in reasons.items():
+            yield printable(f"  {', '.join(ids)}: {reason}")
     if audit.untold:
         yield ""
-        yield "NOT KNOWN"
-        yield from (printable(f"  {each}") for each in audit.untold)
+        yield "LIMITATIONS"
+        yield from (printable(f"  {note}") for note in audit.untold)
 
 
 def _findings(audit: Audit) -> Iterator[str]:
-    found = list(audit.findings())
-    if not found:
+    findings = list(audit.findings())
+    if not findings:
         yield "no findings"
     for severity in SEVERITIES:
-        for rule, finding in found:
+        for rule, finding in findings:
             if rule.severity != severity:
                 continue
             yield f"{severity.upper():9}{rule.id}: {printable(finding.what)}"
             yield printable(f"         {finding.said}")
-            if said := cost(finding):
-                yield printable(f"         costs {said}")
+            if impact := cost(finding):
+                yield printable(f"         impact: {impact}")
             yield printable(f"         fix: {finding.fix.how} ({rule.runbook})")
-            yield from (printable(f"           {each}") for each in ways(finding.fix))
-    if found:
-        counted = [(sum(rule.severity == each for rule, _ in found), each) for each in SEVERITIES]
+            yield from (printable(f"           {line}") for line in ways(finding.fix))
+    if findings:
+        counts = [(sum(rule.severity == severity for rule, _ in findings), severity) for severity in SEVERITIES]
         yield ""
-        yield f"{len(found)} findings: " + ", ".join(f"{number} {name}" for number, name in counted if number)
-        yield f"the page about one, with your own names in it: drkit runbook {found[0][0].id}"
+        yield f"{len(findings)} findings: " + ", ".join(f"{number} {name}" for number, name in counts if number)
+        yield f"show the runbook for a finding: drkit runbook {findings[0][0].id}"
 
 
 def _outlook(audit: Audit) -> Iterator[str]:
@@ -65,16 +65,16 @@ def _outlook(audit: Audit) -> Iterator[str]:
     if not rows:
         return
     yield ""
-    yield f"WINDOWS with {audit.what_if}" if audit.what_if else "WINDOWS, from the settings"
-    headings = ["PROBE", "WHEN", "FAILS FOR", *(["BEFORE"] if audit.what_if else []), "OF WHICH"]
+    yield f"PREDICTED OUTAGES with {audit.what_if}" if audit.what_if else "PREDICTED OUTAGES with current settings"
+    headings = ["PROBE", "FAILURE", "OUTAGE", *(["BEFORE"] if audit.what_if else []), "BREAKDOWN"]
     cells = [
         [
             printable(row.probe),
             row.failure,
             window(row.prediction),
-            *([was] if audit.what_if else []),
+            *([baseline] if audit.what_if else []),
             parts(row.prediction),
         ]
-        for row, was in rows
+        for row, baseline in rows
     ]
     yield from columns(headings, cells)

@@ -1,4 +1,4 @@
-"""The audit's rules: small pure functions over a snapshot of a cluster, one family a file."""
+"""Audit rules: pure functions over a cluster snapshot, one family per file."""
 
 from __future__ import annotations
 
@@ -45,12 +45,11 @@ RULES: Final[tuple[Rule, ...]] = (
     *secrets.RULES,
     *backups.RULES,
 )
-"""All of them, in the order in which they are listed."""
 
 
 @dataclass(frozen=True)
 class Checked:
-    """What became of a rule: its findings, or why it was not checked."""
+    """The findings of a rule, or the reason why it was not checked."""
 
     rule: Rule
     findings: tuple[Finding, ...] = ()
@@ -58,16 +57,16 @@ class Checked:
 
 
 def check(snapshot: Snapshot, settings: Settings) -> tuple[Checked, ...]:
-    """Check all rules, the most severe ones first; within a severity in the order of ``RULES``.
+    """Check all rules and return the results by severity, then in the order of ``RULES``.
 
-    A rule that needs what is not known is not checked: the absence of a finding would look like an all-clear.
+    A rule whose input is unavailable is reported as not checked, because an empty result would look like a pass.
     """
-    seen = Seen(snapshot, settings)
-    found = []
+    context = Seen(snapshot, settings)
+    results = []
     for rule in RULES:
-        unknown = [snapshot.unknown[each] for each in rule.needs if each in snapshot.unknown]
+        unknown = [snapshot.unknown[part] for part in rule.needs if part in snapshot.unknown]
         if unknown:
-            found.append(Checked(rule, unchecked="; ".join(unknown)))
+            results.append(Checked(rule, unchecked="; ".join(unknown)))
         else:
-            found.append(Checked(rule, tuple(rule.check(seen))))
-    return tuple(sorted(found, key=lambda each: SEVERITIES.index(each.rule.severity)))
+            results.append(Checked(rule, tuple(rule.check(context))))
+    return tuple(sorted(results, key=lambda result: SEVERITIES.index(result.rule.severity)))

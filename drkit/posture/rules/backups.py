@@ -1,4 +1,4 @@
-"""Backups: how old, how proven, and what they share their fate with. Pure."""
+"""Rules for the age, verification, escrow and location of backups, and for drill predictions."""
 
 from __future__ import annotations
 
@@ -25,70 +25,70 @@ def _known(seen: Seen) -> Iterator[Backups]:
 
 def _none(seen: Seen) -> Iterator[Finding]:
     for backups in _known(seen):
-        if all(each.age is None for each in backups.sources):
+        if all(source.age is None for source in backups.sources):
             yield Finding(
                 "backups",
-                "there is none",
-                Fix("make one, then set vaults.*.schedule", commands=("drkit backup",)),
-                data="all",
+                "no backup exists",
+                Fix("run a backup, then set vaults.*.schedule", commands=("drkit backup",)),
+                data="everything",
             )
 
 
 def _old(seen: Seen) -> Iterator[Finding]:
     for backups in _known(seen):
-        for each in backups.sources:
-            if each.age is not None and each.age > each.limit:
+        for source in backups.sources:
+            if source.age is not None and source.age > source.limit:
                 yield Finding(
-                    f"source {each.source}",
-                    f"its newest whole backup is {each.age / _HOUR:.0f} h old; the limit is {each.limit / _HOUR:.0f} h",
-                    Fix("see why, then make one", commands=("drkit status", "drkit backup")),
-                    data=f"the last {each.age / _HOUR:.0f} hours",
+                    f"source {source.source}",
+                    f"newest complete backup is {source.age / _HOUR:.0f} h old (limit {source.limit / _HOUR:.0f} h)",
+                    Fix("find the cause, then run a backup", commands=("drkit status", "drkit backup")),
+                    data=f"the last {source.age / _HOUR:.0f} hours",
                 )
 
 
 def _lacking(seen: Seen) -> Iterator[Finding]:
     for backups in _known(seen):
-        lacking = [each for each in backups.sources if each.age is None]
-        if len(lacking) < len(backups.sources):
-            for each in lacking:
+        missing = [source for source in backups.sources if source.age is None]
+        if len(missing) < len(backups.sources):
+            for source in missing:
                 yield Finding(
-                    f"source {each.source}",
-                    "it was never backed up whole",
-                    Fix("make one, which says why where it cannot", commands=("drkit backup",)),
-                    data="all of it",
+                    f"source {source.source}",
+                    "no complete backup exists",
+                    Fix("run a backup and check its errors", commands=("drkit backup",)),
+                    data="the entire source",
                 )
-        if not backups.complete and not lacking:
+        if not backups.complete and not missing:
             yield Finding(
                 "backups",
                 "the newest recovery point is incomplete",
-                Fix("see what failed, then make one", commands=("drkit points show latest", "drkit backup")),
+                Fix("check what failed, then run a backup", commands=("drkit points show latest", "drkit backup")),
             )
 
 
 def _unverified(seen: Seen) -> Iterator[Finding]:
     for backups in _known(seen):
-        if all(each.age is None for each in backups.sources):
-            continue  # there is nothing to be read
+        if all(source.age is None for source in backups.sources):
+            continue  # nothing to verify
         if backups.verified is None or seen.snapshot.taken - backups.verified > _WEEK:
-            last = "never" if backups.verified is None else f"last on {backups.verified:%Y-%m-%d}"
+            last = "never verified" if backups.verified is None else f"last verified on {backups.verified:%Y-%m-%d}"
             yield Finding(
                 "backups",
-                f"a point was {last} read back whole: a disk of the vault may have gone bad since",
-                Fix("read the newest one back, and do so every week", commands=("drkit verify latest",)),
-                data="what of it cannot be read any more",
+                f"{last}: corruption in the vault would go unnoticed",
+                Fix("verify the newest recovery point, and repeat this weekly", commands=("drkit verify latest",)),
+                data="any archive that has become unreadable",
             )
 
 
 def _unproven(seen: Seen) -> Iterator[Finding]:
     for backups in _known(seen):
-        found = [each for each in backups.sources if each.source.startswith("database/") and each.age is not None]
-        for each in found:
-            if each.proven is None:
+        databases = [source for source in backups.sources if source.source.startswith("database/") and source.age is not None]
+        for source in databases:
+            if source.proven is None:
                 yield Finding(
-                    f"source {each.source}",
-                    "it was never proven by a restore",
-                    Fix("restore it into scratch, and do so every night", commands=("drkit verify --deep",)),
-                    data="the database, should its dump not load",
+                    f"source {source.source}",
+                    "never verified by a restore",
+                    Fix("restore it into a scratch server, and repeat this nightly", commands=("drkit verify --deep",)),
+                    data="the database, if its dump fails to load",
                 )
 
 
@@ -97,9 +97,9 @@ def _escrow(seen: Seen) -> Iterator[Finding]:
         if not backups.escrow:
             yield Finding(
                 "keys",
-                "nobody but this machine can open the backups: with its disk they are lost",
+                "no escrow recipient is configured: if this machine is lost, the backups cannot be decrypted",
                 Fix(
-                    "name who shall be able to, and export the bundle to where they keep it",
+                    "add escrow recipients, then export the bundle and store it elsewhere",
                     {"escrow": {"recipients": ["age1…"]}},
                     "drkit",
                 ),
@@ -108,13 +108,12 @@ def _escrow(seen: Seen) -> Iterator[Finding]:
 
 
 def _one_place(seen: Seen) -> Iterator[Finding]:
-    """Whether all copies, and the cluster itself, are at one provider."""
     provider = "hetzner" if seen.snapshot.hetzner("servers") else ""
     for backups in _known(seen):
         if provider and backups.places and set(backups.places) == {provider}:
             yield Finding(
                 "backups",
-                "the cluster and all copies of it are at Hetzner: one account that is locked takes both",
+                "the cluster and all its backups are at Hetzner: a locked account blocks access to both",
                 Fix(
                     "add a vault at another provider, or at home",
                     {
@@ -128,21 +127,21 @@ def _one_place(seen: Seen) -> Iterator[Finding]:
                     },
                     "drkit",
                 ),
-                data="all, where the account is lost",
+                data="everything, if the account is lost",
             )
 
 
 def _off(seen: Seen) -> Iterator[Finding]:
-    for each in seen.snapshot.drills:
-        off = abs(each.measured - each.predicted)
-        allowed = each.predicted_error + each.measured_error
-        if off > allowed:
+    for drill in seen.snapshot.drills:
+        deviation = abs(drill.measured - drill.predicted)
+        margin = drill.predicted_error + drill.measured_error
+        if deviation > margin:
             yield Finding(
-                f"drill {each.run}, {each.probe}",
-                f"{each.predicted:.1f} ± {each.predicted_error:.1f} s were predicted, and {each.measured:.1f} ± "
-                f"{each.measured_error:.1f} s measured",
+                f"drill {drill.run}, {drill.probe}",
+                f"predicted {drill.predicted:.1f} ± {drill.predicted_error:.1f} s, but measured {drill.measured:.1f} ± "
+                f"{drill.measured_error:.1f} s",
                 Fix(
-                    f"see where its seconds went, in the record of {each.run}; a setting is not what it seems",
+                    f"check the outage breakdown of {drill.run}; a setting may not be in effect",
                     commands=("drkit drill report <record>",),
                 ),
             )
@@ -150,11 +149,11 @@ def _off(seen: Seen) -> Iterator[Finding]:
 
 RULES: Final = (
     Rule("no-backup", CRITICAL, "There is no backup", _RUNBOOK, _none, (BACKUPS,)),
-    Rule("backup-old", HIGH, "A backup is old", _RUNBOOK, _old, (BACKUPS,)),
-    Rule("backup-lacking", HIGH, "The backup lacks something", _RUNBOOK, _lacking, (BACKUPS,)),
+    Rule("backup-old", HIGH, "A backup is too old", _RUNBOOK, _old, (BACKUPS,)),
+    Rule("backup-lacking", HIGH, "A backup is incomplete", _RUNBOOK, _lacking, (BACKUPS,)),
     Rule("backup-unverified", MEDIUM, "Backups are not verified", _RUNBOOK, _unverified, (BACKUPS,)),
     Rule("backup-unproven", MEDIUM, "A database was never restored from its backup", _RUNBOOK, _unproven, (BACKUPS,)),
-    Rule("no-escrow", HIGH, "Nobody else can open the backups", _RUNBOOK, _escrow, (BACKUPS,)),
+    Rule("no-escrow", HIGH, "No escrow recipient is configured", _RUNBOOK, _escrow, (BACKUPS,)),
     Rule("one-provider", MEDIUM, "All copies are at one provider", _RUNBOOK, _one_place, (BACKUPS,)),
-    Rule("prediction-off", LOW, "A drill took another time than predicted", page("timing"), _off, (DRILLS,)),
+    Rule("prediction-off", LOW, "A drill result differs from its prediction", page("timing"), _off, (DRILLS,)),
 )

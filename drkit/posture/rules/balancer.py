@@ -1,10 +1,10 @@
-"""The load balancer, its targets, and the names that lead to it. Pure."""
+"""Rules for load balancers, their targets and the DNS records that point at them."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture import windows
 from drkit.posture.rules.pods import running, takes_workloads
 from drkit.posture.rules.rule import CRITICAL, HIGH, LOW, MEDIUM, Finding, Fix, Rule, Seen, command, page
@@ -23,29 +23,29 @@ _API: Final = 6443
 
 
 def _balancers(seen: Seen) -> dict[str, list[Check]]:
-    found: dict[str, list[Check]] = {}
+    by_name: dict[str, list[Check]] = {}
     for check in seen.settings.checks:
-        found.setdefault(check.balancer, []).append(check)
-    return found
+        by_name.setdefault(check.balancer, []).append(check)
+    return by_name
 
 
 def _for_pages(seen: Seen) -> dict[str, list[Check]]:
-    """Those that lead to the ingress: what leads to the servers' API has other targets, and no PROXY protocol."""
-    found = {name: [each for each in checks if each.destination != _API] for name, checks in _balancers(seen).items()}
-    return {name: checks for name, checks in found.items() if checks}
+    """Leave out Kubernetes API services, which have other targets and no PROXY protocol."""
+    by_name = {name: [check for check in checks if check.destination != _API] for name, checks in _balancers(seen).items()}
+    return {name: checks for name, checks in by_name.items() if checks}
 
 
 def _slow(seen: Seen) -> Iterator[Finding]:
     for name, checks in _balancers(seen).items():
-        slow = [each for each in checks if windows.black_holed(each).high > _SLOW]
+        slow = [check for check in checks if windows.black_holed(check).high > _SLOW]
         if slow:
-            worst = max(windows.black_holed(each).high for each in slow)
-            quick = ("--health-check-interval", "3s", "--health-check-timeout", "1s", "--health-check-retries", 3)
-            told = tuple(_service(name, each.port, *quick) for each in slow)
+            worst = max(windows.black_holed(check).high for check in slow)
+            options = ("--health-check-interval", "3s", "--health-check-timeout", "1s", "--health-check-retries", 3)
+            commands = tuple(_service(name, check.port, *options) for check in slow)
             yield Finding(
                 f"load balancer {name}",
-                f"a node that answers nothing gets its share of the questions for up to {worst:.0f} s",
-                Fix("check every 3 s, for 1 s, three times", commands=told),
+                f"an unresponsive node keeps receiving requests for up to {worst:.0f} s",
+                Fix("check every 3 s, with a timeout of 1 s and 3 retries", commands=commands),
                 seconds=worst,
             )
 
@@ -55,26 +55,26 @@ def _service(balancer: str, port: int, *told: object) -> str:
 
 
 def _serving(seen: Seen) -> set[str]:
-    return {node for each in running(seen) if each.role == "ingress" for node in each.nodes}
+    return {node for workload in running(seen) if workload.role == "ingress" for node in workload.nodes}
 
 
 def _target(seen: Seen, balancer: str, node: str, verb: str) -> tuple[str, ...]:
-    """What adds or removes a node as a target; nothing where the provider has no server of that name."""
-    if not any(look.text(each, "name") == node for each in seen.snapshot.hetzner("servers")):
+    """Return the command that adds or removes a target; empty if the provider has no such server."""
+    if not any(fields.text(resource, "name") == node for resource in seen.snapshot.hetzner("servers")):
         return ()
-    found = [each for each in seen.snapshot.hetzner("load_balancers") if look.text(each, "name") == balancer]
-    inside = any(look.items(each, "private_net") for each in found) and verb == "add-target"
-    private = ("--use-private-ip",) if inside else ()
-    return (command("hcloud", "load-balancer", verb, "--server", node, *private, balancer),)
+    matching = [resource for resource in seen.snapshot.hetzner("load_balancers") if fields.text(resource, "name") == balancer]
+    use_private_ip = any(fields.items(resource, "private_net") for resource in matching) and verb == "add-target"
+    options = ("--use-private-ip",) if use_private_ip else ()
+    return (command("hcloud", "load-balancer", verb, "--server", node, *options, balancer),)
 
 
 def _single(seen: Seen) -> Iterator[Finding]:
     for name, checks in _for_pages(seen).items():
-        if len(checks[0].targets) < 2:  # noqa: PLR2004 - a pair
-            only = checks[0].targets[0] if checks[0].targets else "nothing"
+        if len(checks[0].targets) < 2:  # noqa: PLR2004 - the minimum for redundancy
+            target = checks[0].targets[0] if checks[0].targets else "none"
             yield Finding(
                 f"load balancer {name}",
-                f"it leads to {only} alone: with that node every page is gone",
+                f"fewer than two targets ({target}): one node failure takes all sites offline",
                 Fix(
                     "add every node that the ingress runs on as a target",
                     commands=tuple(
@@ -88,43 +88,43 @@ def _single(seen: Seen) -> Iterator[Finding]:
 
 
 def _forwarded(seen: Seen, checks: list[Check]) -> bool:
-    """Whether every node leads on what comes to these ports, wherever the ingress runs: those of a Service do.
+    """Return whether all destinations are node ports, which every node forwards to the ingress.
 
-    Source: kubernetes.io/docs/reference/networking/virtual-ips: with ``externalTrafficPolicy: Local`` none does.
+    Nodes do not forward with ``externalTrafficPolicy: Local`` (kubernetes.io/docs/reference/networking/virtual-ips).
     """
     ports = {
-        look.number(port, "nodePort")
+        fields.number(port, "nodePort")
         for service in seen.snapshot.of("services")
-        if look.text(service, "spec", "externalTrafficPolicy") != "Local"
-        for port in look.items(service, "spec", "ports")
+        if fields.text(service, "spec", "externalTrafficPolicy") != "Local"
+        for port in fields.items(service, "spec", "ports")
     }
-    return all(each.destination in ports for each in checks)
+    return all(check.destination in ports for check in checks)
 
 
 def _targets(seen: Seen) -> Iterator[Finding]:
-    serving = _serving(seen)
-    # k3s's own ingress runs there as well; to lead questions to it would undo what the taint is for.
-    free = {look.name(node) for node in seen.snapshot.of("nodes") if is_server(node) and not takes_workloads(node)}
-    for name, checks in _for_pages(seen).items() if serving else ():
+    ingress_nodes = _serving(seen)
+    # The bundled ingress also runs on tainted servers. Sending traffic there would defeat the taint.
+    tainted_servers = {fields.name(node) for node in seen.snapshot.of("nodes") if is_server(node) and not takes_workloads(node)}
+    for name, checks in _for_pages(seen).items() if ingress_nodes else ():
         if _forwarded(seen, checks):
             continue
         targets = set(checks[0].targets)
-        for node in sorted(serving - targets - free):
+        for node in sorted(ingress_nodes - targets - tainted_servers):
             yield Finding(
                 f"load balancer {name}",
-                f"the ingress runs on {node}, which is no target: what it could carry is not used",
+                f"the ingress runs on {node}, which is not a target: its capacity is unused",
                 Fix(
-                    f"add {node} as a target, or choose targets by a label",
+                    f"add {node} as a target, or select targets by label",
                     commands=_target(seen, name, node, "add-target"),
                 ),
                 lasting=True,
             )
-        for node in sorted(targets - serving):
+        for node in sorted(targets - ingress_nodes):
             yield Finding(
                 f"load balancer {name}",
-                f"the target {node} runs no ingress: questions that come to it are lost unless others take them",
+                f"target {node} runs no ingress: requests to it fail unless they are forwarded",
                 Fix(
-                    f"remove {node}, or let the ingress run there",
+                    f"remove {node} from the targets, or run the ingress there",
                     commands=_target(seen, name, node, "remove-target"),
                 ),
                 lasting=True,
@@ -132,113 +132,111 @@ def _targets(seen: Seen) -> Iterator[Finding]:
 
 
 def _proxy(seen: Seen) -> Iterator[Finding]:
-    takes = _takes_proxy(seen)
+    accepted = _takes_proxy(seen)
     for name, checks in _for_pages(seen).items():
-        sent = [each.port for each in checks if each.proxy]
-        if sent and not takes:
+        proxy_ports = [check.port for check in checks if check.proxy]
+        if proxy_ports and not accepted:
             yield Finding(
                 f"load balancer {name}",
-                f"it speaks PROXY protocol on {', '.join(map(str, sent))}, and the ingress is not told to expect it: "
+                f"PROXY protocol is enabled on {', '.join(map(str, proxy_ports))}, but the ingress does not expect it: "
                 "every request is refused",
                 Fix(
-                    "tell neither, which these do; or both: Traefik takes it with "
+                    "disable it with these commands, or enable it in the ingress: for Traefik, set "
                     "ports.websecure.proxyProtocol.trustedIPs",
-                    commands=tuple(_service(name, port, "--proxy-protocol=false") for port in sent),
+                    commands=tuple(_service(name, port, "--proxy-protocol=false") for port in proxy_ports),
                 ),
                 lasting=True,
             )
-        silent = [each.port for each in checks if not each.proxy]
-        if silent and _insists(seen):
+        plain_ports = [check.port for check in checks if not check.proxy]
+        if plain_ports and _insists(seen):
             yield Finding(
                 f"load balancer {name}",
-                f"the ingress insists on PROXY protocol, and {', '.join(map(str, silent))} do not speak it",
+                f"the ingress requires PROXY protocol, but it is disabled on {', '.join(map(str, plain_ports))}",
                 Fix(
-                    "tell both, which these do, or neither",
-                    commands=tuple(_service(name, port, "--proxy-protocol=true") for port in silent),
+                    "enable it with these commands, or disable it in the ingress",
+                    commands=tuple(_service(name, port, "--proxy-protocol=true") for port in plain_ports),
                 ),
                 lasting=True,
             )
 
 
 def _takes_proxy(seen: Seen) -> bool:
-    for each in running(seen):
-        words = [
-            word
-            for container in look.items(each.spec, "containers")
+    for workload in running(seen):
+        args = [
+            arg
+            for container in fields.items(workload.spec, "containers")
             for key in ("args", "command")
-            for word in look.items(container, key)
+            for arg in fields.items(container, key)
         ]
-        if each.role == "ingress" and any("proxyprotocol" in str(word).lower() for word in words):
+        if workload.role == "ingress" and any("proxyprotocol" in str(arg).lower() for arg in args):
             return True
     charts = seen.snapshot.of("helmchartconfigs.helm.cattle.io")
-    return _insists(seen) or any("proxyprotocol" in look.text(each, "spec", "valuesContent").lower() for each in charts)
+    return _insists(seen) or any("proxyprotocol" in fields.text(chart, "spec", "valuesContent").lower() for chart in charts)
 
 
 def _insists(seen: Seen) -> bool:
-    """ingress-nginx takes nothing else once it is told (its ConfigMap's ``use-proxy-protocol``)."""
-    return any(look.text(each, "data", "use-proxy-protocol") == "true" for each in seen.snapshot.of("configmaps"))
+    """Detect ``use-proxy-protocol``, which makes ingress-nginx reject plain connections."""
+    return any(fields.text(config_map, "data", "use-proxy-protocol") == "true" for config_map in seen.snapshot.of("configmaps"))
 
 
 def _of_pages(seen: Seen) -> list[dict[str, Any]]:
-    """The provider's load balancers that lead to the ingress."""
     names = _for_pages(seen)
-    return [each for each in seen.snapshot.hetzner("load_balancers") if look.text(each, "name") in names]
+    return [balancer for balancer in seen.snapshot.hetzner("load_balancers") if fields.text(balancer, "name") in names]
 
 
 def _names(seen: Seen) -> Iterator[Finding]:
-    balanced = {address for each in _of_pages(seen) for address in addresses_of(each)}
-    if not balanced:
+    balancer_addresses = {address for balancer in _of_pages(seen) for address in addresses_of(balancer)}
+    if not balancer_addresses:
         return
-    for host in sorted({each.host for each in seen.settings.routes if each.host}):
+    for host in sorted({route.host for route in seen.settings.routes if route.host}):
         records = _records(seen, host)
         values = {value for _, rrset in records for value in _values(rrset)}
-        wrong = sorted(values - balanced)
-        if values and wrong:
+        bypassing = sorted(values - balancer_addresses)
+        if values and bypassing:
             yield Finding(
                 f"name {host}",
-                f"it leads to {', '.join(wrong)}, which is no load balancer: a node that fails takes its share with it",
+                f"resolves to {', '.join(bypassing)}, which is not a load balancer: requests fail when that node does",
                 Fix(
-                    "let it lead to the load balancer's addresses alone",
-                    commands=tuple(_led(seen, zone, rrset) for zone, rrset in records if _values(rrset) - balanced),
+                    "point the name only at the load balancer's addresses",
+                    commands=tuple(_led(seen, zone, rrset) for zone, rrset in records if _values(rrset) - balancer_addresses),
                 ),
                 lasting=True,
             )
 
 
 def _led(seen: Seen, zone: str, rrset: Any) -> str:
-    """What leads a name to a load balancer: the one that some of its records lead to, else the first for pages."""
-    kind = look.text(rrset, "type")
-    known = _of_pages(seen)
+    """Point a name at the load balancer that it already uses, or else at the first ingress load balancer."""
+    kind = fields.text(rrset, "type")
+    balancers = _of_pages(seen)
     family = "ipv4" if kind == "A" else "ipv6"
-    chosen = next((each for each in known if addresses_of(each) & _values(rrset)), known[0])
-    address = look.text(chosen, "public_net", family, "ip")
-    about = (zone, look.text(rrset, "name"), kind)
+    selected = next((balancer for balancer in balancers if addresses_of(balancer) & _values(rrset)), balancers[0])
+    address = fields.text(selected, "public_net", family, "ip")
+    record_args = (zone, fields.text(rrset, "name"), kind)
     if not address:
-        return command("hcloud", "zone", "rrset", "delete", *about)
-    return command("hcloud", "zone", "rrset", "set-records", "--record", address, *about)
+        return command("hcloud", "zone", "rrset", "delete", *record_args)
+    return command("hcloud", "zone", "rrset", "set-records", "--record", address, *record_args)
 
 
 def _values(rrset: Any) -> set[str]:
-    return {look.text(each, "value") for each in look.items(rrset, "records")}
+    return {fields.text(record, "value") for record in fields.items(rrset, "records")}
 
 
 def _rrsets(seen: Seen) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Sets of addresses, with their zones."""
     for zone in seen.snapshot.hetzner("zones"):
-        for rrset in look.items(zone, "rrsets"):
-            if look.text(rrset, "type") in {"A", "AAAA"}:
+        for rrset in fields.items(zone, "rrsets"):
+            if fields.text(rrset, "type") in {"A", "AAAA"}:
                 yield zone, rrset
 
 
 def _records(seen: Seen, host: str) -> list[tuple[str, Any]]:
-    """The records of a name, and their zones' names; those of a wildcard where it has none itself."""
-    found: dict[str, list[tuple[str, Any]]] = {}
+    """Return a host's record sets with their zone names, falling back to a wildcard."""
+    by_name: dict[str, list[tuple[str, Any]]] = {}
     for zone, rrset in _rrsets(seen):
-        inside, name = look.text(zone, "name"), look.text(rrset, "name")
-        whole = inside if name == "@" else f"{name}.{inside}"
+        zone_name, name = fields.text(zone, "name"), fields.text(rrset, "name")
+        fqdn = zone_name if name == "@" else f"{name}.{zone_name}"
         if _values(rrset):
-            found.setdefault(whole, []).append((inside, rrset))
-    return found.get(host) or found.get(f"*.{host.partition('.')[2]}", [])
+            by_name.setdefault(fqdn, []).append((zone_name, rrset))
+    return by_name.get(host) or by_name.get(f"*.{host.partition('.')[2]}", [])
 
 
 def _ttl(seen: Seen) -> Iterator[Finding]:
@@ -246,23 +244,23 @@ def _ttl(seen: Seen) -> Iterator[Finding]:
     if ttl is not None and ttl.value > _LONG_TTL:
         yield Finding(
             ttl.where,
-            f"it may be remembered for {ttl.value:.0f} s: so long do users go to a cluster that was given up",
-            Fix("a time to live of 300 s or less", commands=tuple(_forgotten(seen))),
+            f"cached for up to {ttl.value:.0f} s: after a cutover, users reach the old cluster for that long",
+            Fix("set a TTL of 300 s or less", commands=tuple(_forgotten(seen))),
             seconds=ttl.value,
         )
 
 
 def _forgotten(seen: Seen) -> Iterator[str]:
-    balanced = {address for each in seen.snapshot.hetzner("load_balancers") for address in addresses_of(each)}
+    balancer_addresses = {address for balancer in seen.snapshot.hetzner("load_balancers") for address in addresses_of(balancer)}
     for zone, rrset in _rrsets(seen):
-        ttl = look.number(rrset, "ttl") or look.number(zone, "ttl") or 0.0
-        if ttl > _LONG_TTL and _values(rrset) & balanced:
-            about = (look.text(zone, "name"), look.text(rrset, "name"), look.text(rrset, "type"))
-            yield command("hcloud", "zone", "rrset", "change-ttl", "--ttl", int(_LONG_TTL), *about)
+        ttl = fields.number(rrset, "ttl") or fields.number(zone, "ttl") or 0.0
+        if ttl > _LONG_TTL and _values(rrset) & balancer_addresses:
+            record_args = (fields.text(zone, "name"), fields.text(rrset, "name"), fields.text(rrset, "type"))
+            yield command("hcloud", "zone", "rrset", "change-ttl", "--ttl", int(_LONG_TTL), *record_args)
 
 
 RULES: Final = (
-    Rule("balancer-checks-slow", MEDIUM, "A load balancer notices lost nodes late", _RUNBOOK, _slow, (BALANCER,)),
+    Rule("balancer-checks-slow", MEDIUM, "A load balancer detects lost nodes late", _RUNBOOK, _slow, (BALANCER,)),
     Rule("balancer-one-target", HIGH, "A load balancer has one target", _RUNBOOK, _single, (BALANCER,)),
     Rule("balancer-targets", MEDIUM, "Targets and ingress are not on the same nodes", _RUNBOOK, _targets, (BALANCER,)),
     Rule(
@@ -273,6 +271,6 @@ RULES: Final = (
         _proxy,
         (BALANCER,),
     ),
-    Rule("dns-past-the-balancer", HIGH, "A name does not lead to the load balancer", _RUNBOOK, _names, (PROVIDER,)),
-    Rule("dns-remembered-long", LOW, "Names are remembered for long", _RUNBOOK, _ttl, (PROVIDER,)),
+    Rule("dns-past-the-balancer", HIGH, "A DNS record bypasses the load balancer", _RUNBOOK, _names, (PROVIDER,)),
+    Rule("dns-remembered-long", LOW, "A DNS record has a long TTL", _RUNBOOK, _ttl, (PROVIDER,)),
 )

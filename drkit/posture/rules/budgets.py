@@ -1,10 +1,10 @@
-"""PodDisruptionBudgets: what a drain may take at once. Pure."""
+"""Rules for PodDisruptionBudgets."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.reading.workloads import RUNNING
 from drkit.posture.rules.pods import Running, running, started_in
 from drkit.posture.rules.rule import LOW, MEDIUM, Finding, Fix, Rule, Seen, applied, command, page
@@ -23,47 +23,47 @@ def _fix(namespace: str, name: str, how: str, spec: dict[str, object]) -> Fix:
 
 
 def _covers(budget: Object, workload: Running) -> bool:
-    selector = look.at(budget, "spec", "selector")
-    # An empty selector means all pods of the namespace, one that lacks means none.
-    same = look.namespace(budget) == workload.namespace
-    return same and isinstance(selector, dict) and look.selects(selector, workload.labels)
+    selector = fields.at(budget, "spec", "selector")
+    # An empty selector matches all pods of the namespace; a missing selector matches none.
+    same_namespace = fields.namespace(budget) == workload.namespace
+    return same_namespace and isinstance(selector, dict) and fields.selects(selector, workload.labels)
 
 
 def _missing(seen: Seen) -> Iterator[Finding]:
     budgets = seen.snapshot.of("poddisruptionbudgets.policy")
-    for each in running(seen, "Deployment", "StatefulSet"):
-        if each.replicas > 1 and not any(_covers(budget, each) for budget in budgets):
-            spec = {"maxUnavailable": 1, "selector": {"matchLabels": each.chosen}}
+    for workload in running(seen, "Deployment", "StatefulSet"):
+        if workload.replicas > 1 and not any(_covers(budget, workload) for budget in budgets):
+            spec = {"maxUnavailable": 1, "selector": {"matchLabels": workload.chosen}}
             yield Finding(
-                str(each),
-                f"no disruption budget: draining nodes may take all {each.replicas} pods at once",
-                _fix(each.namespace, each.name, "let one pod at a time be taken", spec),
-                seconds=started_in(seen, each),
+                str(workload),
+                f"no disruption budget: draining nodes may evict all {workload.replicas} pods at once",
+                _fix(workload.namespace, workload.name, "allow one eviction at a time", spec),
+                seconds=started_in(seen, workload),
             )
 
 
 def _impossible(seen: Seen) -> Iterator[Finding]:
-    found = list(running(seen))
+    workloads = list(running(seen))
     for budget in seen.snapshot.of("poddisruptionbudgets.policy"):
-        covered = [each for each in found if _covers(budget, each)]
-        wanted = sum(each.replicas for each in covered)
-        if covered and not _leaves_room(budget, wanted):
+        covered = [workload for workload in workloads if _covers(budget, workload)]
+        replicas = sum(workload.replicas for workload in covered)
+        if covered and not _leaves_room(budget, replicas):
             spec = {"maxUnavailable": 1, "minAvailable": None}
             yield Finding(
-                f"PodDisruptionBudget {look.namespace(budget)}/{look.name(budget)}",
-                f"of {wanted} pods none may ever be taken: drains, and upgrades that drain, do not end",
-                _fix(look.namespace(budget), look.name(budget), "let one pod at a time be taken", dict(spec)),
+                f"PodDisruptionBudget {fields.namespace(budget)}/{fields.name(budget)}",
+                f"none of the {replicas} pods may be evicted: drains, including those of upgrades, never finish",
+                _fix(fields.namespace(budget), fields.name(budget), "allow one eviction at a time", dict(spec)),
                 lasting=True,
             )
 
 
 def _leaves_room(budget: Object, wanted: int) -> bool:
-    """Source: kubernetes.io/docs/tasks/run-application/configure-pdb: percentages are rounded up."""
-    least = _count(look.at(budget, "spec", "minAvailable"), wanted)
-    most = _count(look.at(budget, "spec", "maxUnavailable"), wanted)
-    if most is not None:
-        return most > 0
-    return least is None or least < wanted
+    """Round percentages up, as Kubernetes does (kubernetes.io/docs/tasks/run-application/configure-pdb)."""
+    min_available = _count(fields.at(budget, "spec", "minAvailable"), wanted)
+    max_unavailable = _count(fields.at(budget, "spec", "maxUnavailable"), wanted)
+    if max_unavailable is not None:
+        return max_unavailable > 0
+    return min_available is None or min_available < wanted
 
 
 def _count(given: object, of: int) -> int | None:
@@ -76,25 +76,25 @@ def _count(given: object, of: int) -> int | None:
 
 def _idle(seen: Seen) -> Iterator[Finding]:
     templates = [
-        (look.namespace(each), look.strings(each, "spec", "template", "metadata", "labels"))
+        (fields.namespace(workload), fields.strings(workload, "spec", "template", "metadata", "labels"))
         for kind in RUNNING
-        for each in seen.snapshot.of(kind)
+        for workload in seen.snapshot.of(kind)
     ]
     for budget in seen.snapshot.of("poddisruptionbudgets.policy"):
-        selector = look.at(budget, "spec", "selector")
-        pods = [look.labels(pod) for pod in seen.snapshot.of("pods") if look.namespace(pod) == look.namespace(budget)]
-        # What is scaled to nothing for a while gets its pods back.
-        pods += [labels for where, labels in templates if where == look.namespace(budget)]
-        if isinstance(selector, dict) and not any(look.selects(selector, labels) for labels in pods):
+        selector = fields.at(budget, "spec", "selector")
+        pods = [fields.labels(pod) for pod in seen.snapshot.of("pods") if fields.namespace(pod) == fields.namespace(budget)]
+        # Include workloads that are temporarily scaled to zero.
+        pods += [labels for namespace, labels in templates if namespace == fields.namespace(budget)]
+        if isinstance(selector, dict) and not any(fields.selects(selector, labels) for labels in pods):
             yield Finding(
-                f"PodDisruptionBudget {look.namespace(budget)}/{look.name(budget)}",
-                "it means no pod that there is: what it was to protect is not protected",
+                f"PodDisruptionBudget {fields.namespace(budget)}/{fields.name(budget)}",
+                "the selector matches no pods, so the budget protects nothing",
                 Fix(
-                    "delete it; or give it the labels of the pods that it is for",
+                    "delete the budget, or correct its selector",
                     commands=(
                         command(
-                            *("kubectl", "delete", "poddisruptionbudget", look.name(budget)),
-                            *("--namespace", look.namespace(budget)),
+                            *("kubectl", "delete", "poddisruptionbudget", fields.name(budget)),
+                            *("--namespace", fields.namespace(budget)),
                         ),
                     ),
                 ),
@@ -103,6 +103,6 @@ def _idle(seen: Seen) -> Iterator[Finding]:
 
 RULES: Final = (
     Rule("no-disruption-budget", LOW, "A workload has no disruption budget", _RUNBOOK, _missing),
-    Rule("disruption-budget-impossible", MEDIUM, "A disruption budget lets nothing be drained", _RUNBOOK, _impossible),
+    Rule("disruption-budget-impossible", MEDIUM, "A disruption budget blocks drains", _RUNBOOK, _impossible),
     Rule("disruption-budget-idle", LOW, "A disruption budget protects nothing", _RUNBOOK, _idle),
 )

@@ -1,4 +1,4 @@
-"""Certificates that are about to end. Pure."""
+"""Rules for certificates that are about to expire."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 
 _RUNBOOK: Final = page("certificates")
 _SHARE: Final = 6
-"""cert-manager renews with a third of the lifetime left: with this part of it left, it has failed for a while."""
+"""cert-manager renews with a third of the lifetime left. With a sixth left, renewal has been failing for a while."""
 
 
 def _ending(days: int, fix: Callable[[Certificate], Fix], *kinds: str) -> Callable[[Seen], Iterator[Finding]]:
     def check(seen: Seen) -> Iterator[Finding]:
-        for each in sorted(seen.snapshot.certificates, key=lambda each: (each.expires, each.where)):
-            left = each.expires - seen.snapshot.taken
-            if each.kind in kinds and left < _least(each, timedelta(days=days)):
-                ended = left < timedelta()
-                when = f"{each.expires:%Y-%m-%d %H:%M} UTC"
+        for certificate in sorted(seen.snapshot.certificates, key=lambda certificate: (certificate.expires, certificate.where)):
+            remaining = certificate.expires - seen.snapshot.taken
+            if certificate.kind in kinds and remaining < _least(certificate, timedelta(days=days)):
+                expired = remaining < timedelta()
+                expiry = f"{certificate.expires:%Y-%m-%d %H:%M} UTC"
                 yield Finding(
-                    each.where,
-                    f"it ended on {when}" if ended else f"it ends on {when}, in {left.days} days",
-                    fix(each),
+                    certificate.where,
+                    f"expired on {expiry}" if expired else f"expires on {expiry}, in {remaining.days} days",
+                    fix(certificate),
                     lasting=True,
                 )
 
@@ -36,22 +36,23 @@ def _ending(days: int, fix: Callable[[Certificate], Fix], *kinds: str) -> Callab
 
 
 def _least(found: Certificate, usual: timedelta) -> timedelta:
-    """How much has to be left: less of one that lives for days by design, as of ACME's short-lived profiles."""
+    """Lower the threshold for certificates that are short-lived by design, as in some ACME profiles."""
     return usual if found.begins is None else min(usual, (found.expires - found.begins) / _SHARE)
 
 
 def _restart(found: Certificate) -> Fix:
     node = found.where.partition(":")[0]
-    how = (
-        f"restart k3s on {node}, on an agent k3s-agent: it renews what ends within 90 days; else k3s certificate rotate"
+    advice = (
+        f"restart k3s on {node} (k3s-agent on an agent) to renew certificates that expire within 90 days,"
+        " or run k3s certificate rotate"
     )
-    return Fix(how, commands=("systemctl restart k3s",))
+    return Fix(advice, commands=("systemctl restart k3s",))
 
 
 def _renew(found: Certificate) -> Fix:
     namespace = found.where.rpartition(" ")[2].partition("/")[0]
-    asked = command("kubectl", "describe", "certificates,challenges", "--namespace", namespace)
-    return Fix("see why cert-manager has not renewed it", commands=(asked,))
+    describe = command("kubectl", "describe", "certificates,challenges", "--namespace", namespace)
+    return Fix("check why cert-manager has not renewed the certificate", commands=(describe,))
 
 
 def _rotate(_: Certificate) -> Fix:
@@ -59,14 +60,14 @@ def _rotate(_: Certificate) -> Fix:
 
 
 _ROTATE: Final = (
-    "make new authorities that the old ones sign, k3s certificate rotate-ca, restart k3s on every node, and back up:"
-    " older points bring the old ones back"
+    "create new CAs signed by the old ones, run k3s certificate rotate-ca, restart k3s on every node, then back up:"
+    " older recovery points restore the old CAs"
 )
 RULES: Final = (
     Rule(
         "k3s-certificate-ends",
         HIGH,
-        "A certificate of k3s is about to end",
+        "A k3s certificate is about to expire",
         _RUNBOOK,
         _ending(30, _restart, "k3s"),
         (CERTIFICATES,),
@@ -74,7 +75,7 @@ RULES: Final = (
     Rule(
         "etcd-certificate-ends",
         CRITICAL,
-        "A certificate of etcd is about to end",
+        "An etcd certificate is about to expire",
         _RUNBOOK,
         _ending(30, _restart, "etcd"),
         (CERTIFICATES,),
@@ -82,7 +83,7 @@ RULES: Final = (
     Rule(
         "authority-ends",
         CRITICAL,
-        "An authority that signs the cluster's certificates is about to end",
+        "A cluster CA is about to expire",
         _RUNBOOK,
         _ending(180, _rotate, "k3s-authority", "etcd-authority"),
         (CERTIFICATES,),
@@ -90,7 +91,7 @@ RULES: Final = (
     Rule(
         "ingress-certificate-ends",
         HIGH,
-        "A certificate that users see is about to end",
+        "An ingress certificate is about to expire",
         _RUNBOOK,
         _ending(14, _renew, "ingress"),
         (SERVED,),

@@ -1,10 +1,10 @@
-"""etcd's database, and the way between its members. Pure."""
+"""Rules for the size of the etcd database and the latency between members."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture import windows
 from drkit.posture.reading import nodes as reading
 from drkit.posture.rules.rule import HIGH, LOW, MEDIUM, Finding, Fix, Rule, Seen, command, page
@@ -17,7 +17,7 @@ _RUNBOOK: Final = page("etcd")
 _NEAR: Final = 0.75
 _HALF: Final = 0.5
 _WORTH: Final = 100 * 1024 * 1024
-"""Bytes: a smaller database is not worth the time in which a member stands still."""
+"""Defragmentation blocks a member, which is not worth it for a smaller database."""
 _MIB: Final = 1024 * 1024
 _ENOUGH: Final = 4096 * _MIB
 _TLS: Final = "/var/lib/rancher/k3s/server/tls/etcd"
@@ -26,18 +26,18 @@ _DEFRAGMENT: Final = command(
     *("--cert", f"{_TLS}/client.crt", "--key", f"{_TLS}/client.key", "defrag"),
 )
 _PUBLIC: Final = ("vpn-auth", "vpn-auth-file", "flannel-external-ip")
-"""What k3s is told where its nodes reach each other over the internet (docs.k3s.io: distributed hybrid)."""
+"""k3s options for nodes that communicate over the internet (docs.k3s.io: distributed hybrid)."""
 
 
 def _quota(seen: Seen) -> Iterator[Finding]:
-    for each in seen.snapshot.etcd:
-        if each.quota and each.size >= _NEAR * each.quota:
+    for member in seen.snapshot.etcd:
+        if member.quota and member.size >= _NEAR * member.quota:
             yield Finding(
-                f"etcd of {each.node}",
-                f"{each.size // _MIB} of {each.quota // _MIB} MiB: beyond that the cluster takes no write any more",
+                f"etcd of {member.node}",
+                f"{member.size // _MIB} of {member.quota // _MIB} MiB used: at the quota, etcd rejects all writes",
                 Fix(
-                    "find what fills it, then defragment one member after the other; a larger quota is a reprieve",
-                    {"etcd-arg": [f"quota-backend-bytes={max(_ENOUGH, 2 * each.quota)}"]},
+                    "find what fills it, then defragment one member at a time; a larger quota only buys time",
+                    {"etcd-arg": [f"quota-backend-bytes={max(_ENOUGH, 2 * member.quota)}"]},
                     "k3s",
                 ),
                 lasting=True,
@@ -45,35 +45,35 @@ def _quota(seen: Seen) -> Iterator[Finding]:
 
 
 def _fragmented(seen: Seen) -> Iterator[Finding]:
-    for each in seen.snapshot.etcd:
-        if each.size >= _WORTH and 0 < each.in_use < _HALF * each.size:
+    for member in seen.snapshot.etcd:
+        if member.size >= _WORTH and 0 < member.in_use < _HALF * member.size:
             yield Finding(
-                f"etcd of {each.node}",
-                f"of {each.size // _MIB} MiB {each.in_use // _MIB} are in use: snapshots and restores carry the rest",
+                f"etcd of {member.node}",
+                f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use: the rest inflates snapshots",
                 Fix(
-                    f"defragment it on {each.node}, one member after the other, the leader last",
+                    f"defragment on {member.node}; do one member at a time, the leader last",
                     commands=(_DEFRAGMENT,),
                 ),
             )
 
 
 def _across(seen: Seen) -> Iterator[Finding]:
-    members = {look.name(node) for node in seen.snapshot.of("nodes") if is_etcd_member(node)}
-    told = reading.words(seen.snapshot)
+    members = {fields.name(node) for node in seen.snapshot.of("nodes") if is_etcd_member(node)}
+    k3s_args = reading.words(seen.snapshot)
     public = sorted(
-        name for name in members if any(word.partition("=")[0].lstrip("-") in _PUBLIC for word in told.get(name, ()))
+        name for name in members if any(arg.partition("=")[0].lstrip("-") in _PUBLIC for arg in k3s_args.get(name, ()))
     )
     zones = {
-        look.text(each, "location", "network_zone") or look.text(each, "datacenter", "location", "network_zone")
-        for each in seen.snapshot.hetzner("servers")
-        if look.text(each, "name") in members
+        fields.text(server, "location", "network_zone") or fields.text(server, "datacenter", "location", "network_zone")
+        for server in seen.snapshot.hetzner("servers")
+        if fields.text(server, "name") in members
     } - {""}
     if len(members) > 1 and (public or len(zones) > 1):
-        where = f"in {', '.join(sorted(zones))}" if len(zones) > 1 else f"over the internet ({', '.join(public)})"
+        route = f"across {', '.join(sorted(zones))}" if len(zones) > 1 else f"over the internet ({', '.join(public)})"
         yield Finding(
             "etcd",
-            f"its members talk {where}: a slow way makes it elect leaders again and again",
-            Fix("keep all members in one network zone; put agents alone elsewhere"),
+            f"members communicate {route}: high latency causes repeated leader elections",
+            Fix("keep all members in one network zone, and run only agents elsewhere"),
             seconds=windows.election(seen.settings).high,
         )
 

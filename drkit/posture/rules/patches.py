@@ -1,4 +1,4 @@
-"""Declared patches that the cluster has lost. Pure."""
+"""Rules for declared patches that are not in effect."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ _APPLYING: Final = ("drkit harden --plan", "drkit harden")
 
 
 def _drifted(seen: Seen) -> Iterator[Finding]:
-    for each in drifted(seen.snapshot.patches):
-        if each.state != REFUSED:
-            how = "apply them; the plan shows each field"
-            if each.state == CONFLICT:
-                how = f"{each.owners}: see who that is, then declare take_over: true in patches[{each.number}]"
-            yield Finding(each.what, _lost(each), Fix(how, commands=_APPLYING))
+    for result in drifted(seen.snapshot.patches):
+        if result.state != REFUSED:
+            advice = "apply the patches; the plan shows each field"
+            if result.state == CONFLICT:
+                advice = f"{result.owners}: check this field manager, then set take_over: true in patches[{result.number}]"
+            yield Finding(result.what, _lost(result), Fix(advice, commands=_APPLYING))
 
 
 def _lost(found: Found) -> str:
     if found.change is not None and found.change.change == ADDED:
-        return "it is declared, and not there"
-    return f"it is not as declared: {few(found.fields, _SHOWN)}"
+        return "declared but not found"
+    return f"differs from the declared patch: {few(found.fields, _SHOWN)}"
 
 
 def _refused(seen: Seen) -> Iterator[Finding]:
-    for each in drifted(seen.snapshot.patches):
-        if each.state == REFUSED:
+    for result in drifted(seen.snapshot.patches):
+        if result.state == REFUSED:
             yield Finding(
-                each.what,
-                f"patches[{each.number}] cannot be applied: {each.why}",
-                Fix(f"correct patches[{each.number}] in drkit.yaml, then see the plan", commands=_APPLYING),
+                result.what,
+                f"patches[{result.number}] cannot be applied: {result.why}",
+                Fix(f"correct patches[{result.number}] in drkit.yaml, then check the plan", commands=_APPLYING),
             )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.posture import windows
 from drkit.posture.reading.nodes import EVICTION
@@ -26,13 +26,14 @@ HOSTNAME = "kubernetes.io/hostname"
 
 @dataclass(frozen=True)
 class Running:
-    """A workload as it was listed.
+    """A Deployment, StatefulSet or DaemonSet from a snapshot.
 
     Attributes:
-        labels: of its pods.
-        chosen: those of them that it knows its pods by. Others, such as a version, change with the next release, and
-            what a fix says of pods is to be of the next ones too.
-        nodes: where they are.
+        spec: the pod spec.
+        labels: the pod labels.
+        selector_labels: the labels in the workload's selector. Fixes use only these, because other labels, such as a
+            version, change between releases.
+        nodes: the node of each pod.
     """
 
     kind: str
@@ -50,74 +51,73 @@ class Running:
 
     @property
     def role(self) -> str:
-        """``dns``, ``operator``, ``ingress``, or empty: what the whole cluster leans on."""
+        """``dns``, ``operator`` or ``ingress`` for workloads that the entire cluster depends on; otherwise empty."""
         if self.namespace == "kube-system" and self.labels.get("k8s-app") == "kube-dns":
             return "dns"
         if self.labels.get("app.kubernetes.io/name") in {"cloudnative-pg", "cnpg-stand-in"}:
             return "operator"
-        if look.labels(self.obj).get("app.kubernetes.io/name") in {"cloudnative-pg", "cnpg-stand-in"}:
+        if fields.labels(self.obj).get("app.kubernetes.io/name") in {"cloudnative-pg", "cnpg-stand-in"}:
             return "operator"
         return "ingress" if is_ingress(self.obj) else ""
 
     @property
     def keeps_data(self) -> bool:
-        """Whether its pods claim volumes: another pod writes to the same files, or begins with none."""
-        claims = [look.mapping(each, "persistentVolumeClaim") for each in look.items(self.spec, "volumes")]
-        return any(claims) or bool(look.items(self.obj, "spec", "volumeClaimTemplates"))
+        claims = [fields.mapping(volume, "persistentVolumeClaim") for volume in fields.items(self.spec, "volumes")]
+        return any(claims) or bool(fields.items(self.obj, "spec", "volumeClaimTemplates"))
 
     def patched(self, how: str, pod: Mapping[str, Any], **spec: Any) -> Fix:
-        """A patch of its pods' spec, and of its own."""
+        """Return a fix that patches the pod spec with ``pod`` and the workload spec with ``spec``."""
         template = {"template": {"spec": pod}} if pod else {}
         patch = applied("apps/v1", self.kind, self.namespace, self.name, spec={**spec, **template})
         return Fix(how, patch, "apply")
 
 
 def running(seen: Seen, *kinds: str) -> Iterator[Running]:
-    """The workloads that want pods; those that an operator makes (poolers) have rules of their own."""
-    for listed, kind in RUNNING.items():
-        for obj in seen.snapshot.of(listed) if kind in kinds or not kinds else ():
+    """Yield the workloads with at least one replica, except poolers, which have their own rules."""
+    for resource, kind in RUNNING.items():
+        for obj in seen.snapshot.of(resource) if kind in kinds or not kinds else ():
             if _pooler(obj) or not (count := replicas(kind, obj)):
                 continue
-            selector = look.mapping(obj, "spec", "selector")
-            labels = look.strings(obj, "spec", "template", "metadata", "labels")
+            selector = fields.mapping(obj, "spec", "selector")
+            labels = fields.strings(obj, "spec", "template", "metadata", "labels")
             yield Running(
                 kind=kind,
-                namespace=look.namespace(obj),
-                name=look.name(obj),
+                namespace=fields.namespace(obj),
+                name=fields.name(obj),
                 replicas=count,
                 obj=obj,
-                spec=look.mapping(obj, "spec", "template", "spec"),
+                spec=fields.mapping(obj, "spec", "template", "spec"),
                 labels=labels,
-                chosen=look.strings(selector, "matchLabels") or labels,
-                nodes=nodes_of(seen.snapshot.pods_of(look.namespace(obj), selector)),
+                chosen=fields.strings(selector, "matchLabels") or labels,
+                nodes=nodes_of(seen.snapshot.pods_of(fields.namespace(obj), selector)),
             )
 
 
 def _pooler(obj: Object) -> bool:
-    return POOLER_LABEL in look.labels(obj)
+    return POOLER_LABEL in fields.labels(obj)
 
 
 def places(snapshot: Snapshot) -> int:
-    """How many nodes take workloads: those without a taint that keeps pods off for good."""
+    """Count the nodes without a permanent NoSchedule or NoExecute taint."""
     return sum(not _kept_off(node) for node in snapshot.of("nodes"))
 
 
 def _kept_off(node: Object) -> bool:
-    own = [
-        each
-        for each in look.items(node, "spec", "taints")
-        if not look.text(each, "key").startswith("node.kubernetes.io/")
+    permanent = [
+        taint
+        for taint in fields.items(node, "spec", "taints")
+        if not fields.text(taint, "key").startswith("node.kubernetes.io/")
     ]
-    return any(look.text(each, "effect") in {"NoSchedule", "NoExecute"} for each in own)
+    return any(fields.text(taint, "effect") in {"NoSchedule", "NoExecute"} for taint in permanent)
 
 
 def takes_workloads(node: Object) -> bool:
-    """Whether a server takes workloads as well."""
+    """Return whether a node is a server that also accepts workloads."""
     return is_server(node) and not _kept_off(node)
 
 
 def spread(labels: Mapping[str, str]) -> dict[str, Any]:
-    """Pods on different nodes where that is possible."""
+    """Return a pod spec patch that prefers different nodes for pods with these labels."""
     return {
         "topologySpreadConstraints": [
             {
@@ -131,24 +131,24 @@ def spread(labels: Mapping[str, str]) -> dict[str, Any]:
 
 
 def replaced_in(seen: Seen, workload: Running) -> float | None:
-    """Seconds until a pod elsewhere does the work of one whose node is lost, at most; None where none does."""
-    found = _settings(seen, workload)
-    if found is None or found.kind != "Deployment" or found.eviction.value == float("inf"):
+    """Return the longest time until a pod on a lost node is replaced, or None if it never is."""
+    timing = _settings(seen, workload)
+    if timing is None or timing.kind != "Deployment" or timing.eviction.value == float("inf"):
         return None
-    return windows.replaced(windows.node_lost(seen.settings.loss), found.eviction.value, windows.started(found)).high
+    return windows.replaced(windows.node_lost(seen.settings.loss), timing.eviction.value, windows.started(timing)).high
 
 
 def started_in(seen: Seen, workload: Running) -> float | None:
-    """Seconds until a new pod of it answers, at most, where a node is there that takes it."""
-    found = _settings(seen, workload)
-    return windows.started(found).high if found else None
+    """Return the longest time until a new pod is ready, assuming that it can be scheduled."""
+    timing = _settings(seen, workload)
+    return windows.started(timing).high if timing else None
 
 
 def _settings(seen: Seen, workload: Running) -> Workload | None:
-    named = (workload.kind, workload.namespace, workload.name)
-    return next((each for each in seen.settings.workloads if (each.kind, each.namespace, each.name) == named), None)
+    key = (workload.kind, workload.namespace, workload.name)
+    return next((candidate for candidate in seen.settings.workloads if (candidate.kind, candidate.namespace, candidate.name) == key), None)
 
 
 def pooler_replaced_in(seen: Seen) -> float:
-    """Likewise a pooler's, whose pods stay for Kubernetes' default on a lost node."""
+    """Return the longest time until a pooler pod on a lost node is replaced, with the default toleration."""
     return windows.replaced(windows.node_lost(seen.settings.loss), EVICTION.value, windows.START).high

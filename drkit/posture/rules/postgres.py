@@ -1,11 +1,11 @@
-"""PostgreSQL: replicas, what commits wait for, and how backups come to it. Pure."""
+"""Rules for CloudNativePG: instances, replication, operator version and backup connections."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.reading.postgres import instances, operator_deployment, operator_version, synchronous
 from drkit.posture.rules.rule import CNPG, HIGH, LOW, MEDIUM, Finding, Fix, Rule, Seen, applied, command, page
 from drkit.posture.snapshot import BACKUPS, REPLICATION
@@ -19,67 +19,67 @@ _RUNBOOK: Final = page("postgres")
 _OLDEST, _NEWEST = (1, 25), (1, 30)
 """The operator's releases that drkit supports."""
 _ISOLATING: Final = (1, 27, 0)
-"""Since then the primary checks whether it is cut off (CloudNativePG: docs/src/instance_manager.md)."""
+"""The first release in which a primary detects its isolation (CloudNativePG: docs/src/instance_manager.md)."""
 _LATE: Final = 10.0
 _FAR: Final = 16 * 1024 * 1024
-"""A segment of WAL."""
+"""One WAL segment."""
 _PGBOUNCER: Final = 6432
 _ROLE: Final = "cnpg.io/instanceRole"
 _REPLICA: Final = "replica"
 
 
 def _clusters(seen: Seen) -> Iterator[tuple[str, int, Object]]:
-    for each in seen.snapshot.of("clusters.postgresql.cnpg.io"):
-        count = int(look.number(each, "spec", "instances") or 1)
-        yield f"Cluster {look.namespace(each)}/{look.name(each)}", count, each
+    for cluster in seen.snapshot.of("clusters.postgresql.cnpg.io"):
+        count = int(fields.number(cluster, "spec", "instances") or 1)
+        yield f"Cluster {fields.namespace(cluster)}/{fields.name(cluster)}", count, cluster
 
 
 def _fix(cluster: Object, how: str, spec: dict[str, Any]) -> Fix:
-    return Fix(how, applied(CNPG, "Cluster", look.namespace(cluster), look.name(cluster), spec=spec), "apply")
+    return Fix(how, applied(CNPG, "Cluster", fields.namespace(cluster), fields.name(cluster), spec=spec), "apply")
 
 
 def _one(seen: Seen) -> Iterator[Finding]:
-    for what, count, cluster in _clusters(seen):
+    for subject, count, cluster in _clusters(seen):
         if count == 1:
             yield Finding(
-                what,
-                "one instance: when its node is lost, the database is away until the node is back",
+                subject,
+                "one instance: when its node is lost, the database is down until the node is back",
                 _fix(cluster, "run 2 instances or more", {"instances": 2}),
-                data="all since the last backup, where the volume is a local one",
+                data="everything since the last backup, if the volume is local",
             )
 
 
 def _missing(seen: Seen) -> Iterator[Finding]:
-    for what, count, cluster in _clusters(seen):
-        ready = look.number(cluster, "status", "readyInstances")
+    for subject, count, cluster in _clusters(seen):
+        ready = fields.number(cluster, "status", "readyInstances")
         if ready is not None and ready < count:
             yield Finding(
-                what,
-                f"of {count} instances {int(ready)} are ready: the next loss may be the database's",
-                Fix("look at it and its pods; a full disk stops an instance too", commands=_looked_at(cluster)),
-                data="what no other instance has",
+                subject,
+                f"only {int(ready)} of {count} instances are ready: one more failure may take the database down",
+                Fix("inspect the Cluster and its pods, and check for a full disk", commands=_looked_at(cluster)),
+                data="changes that are not replicated",
             )
 
 
 def _asynchronous(seen: Seen) -> Iterator[Finding]:
-    for what, count, cluster in _clusters(seen):
+    for subject, count, cluster in _clusters(seen):
         if count > 1 and not synchronous(cluster):
-            wished = {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred"}}}
+            spec = {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred"}}}
             yield Finding(
-                what,
-                "commits wait for no replica: what was acknowledged last is lost with the primary",
-                _fix(cluster, "have commits wait for one replica; a drill that promises no loss needs it", wished),
-                data="commits that were acknowledged in the last moments",
+                subject,
+                "replication is asynchronous: losing the primary loses the latest commits",
+                _fix(cluster, "make commits wait for one replica; drills that allow no data loss need this", spec),
+                data="the most recently acknowledged commits",
             )
 
 
 def _unsupported(seen: Seen) -> Iterator[Finding]:
     version, operator = operator_version(seen.snapshot), operator_deployment(seen.snapshot)
     if operator is not None and version is not None and not _OLDEST <= version[:2] <= _NEWEST:
-        found, oldest, newest = (".".join(map(str, numbers)) for numbers in (version, _OLDEST, _NEWEST))
+        installed, oldest, newest = (".".join(map(str, numbers)) for numbers in (version, _OLDEST, _NEWEST))
         yield Finding(
-            f"Deployment {look.namespace(operator)}/{look.name(operator)}",
-            f"CloudNativePG {found} runs here and drkit supports {oldest} to {newest}: a restore may fail",
+            f"Deployment {fields.namespace(operator)}/{fields.name(operator)}",
+            f"CloudNativePG {installed} runs here and drkit supports {oldest} to {newest}: a restore may fail",
             Fix(
                 "use a supported version, or rehearse a restore with this one",
                 commands=("drkit restore --to <target> --rehearsal 4h",),
@@ -89,11 +89,11 @@ def _unsupported(seen: Seen) -> Iterator[Finding]:
 
 
 def _barman_in_tree(seen: Seen) -> Iterator[Finding]:
-    for what, _, cluster in _clusters(seen):
-        places = [look.at(cluster, "spec", "backup"), *look.items(cluster, "spec", "externalClusters")]
-        if any(look.mapping(place, "barmanObjectStore") for place in places):
+    for subject, _, cluster in _clusters(seen):
+        sections = [fields.at(cluster, "spec", "backup"), *fields.items(cluster, "spec", "externalClusters")]
+        if any(fields.mapping(section, "barmanObjectStore") for section in sections):
             yield Finding(
-                what,
+                subject,
                 "it uses barmanObjectStore, which CloudNativePG has announced to remove in 1.31",
                 Fix("migrate to the Barman Cloud plugin (operator 1.26 or later) before you upgrade to 1.31"),
                 data="CloudNativePG's own backups and WAL archive, from that upgrade on",
@@ -101,70 +101,70 @@ def _barman_in_tree(seen: Seen) -> Iterator[Finding]:
 
 
 def _isolated(seen: Seen) -> Iterator[Finding]:
-    known = operator_version(seen.snapshot)
+    version = operator_version(seen.snapshot)
     operator = operator_deployment(seen.snapshot)
-    for what, count, cluster in _clusters(seen):
-        off = look.at(cluster, "spec", "probes", "liveness", "isolationCheck", "enabled") is False
-        old = known is not None and known < _ISOLATING
-        if count > 1 and operator is not None and (off or old):
-            why = "its check is switched off" if off else "CloudNativePG before 1.27 has no check for it"
+    for subject, count, cluster in _clusters(seen):
+        disabled = fields.at(cluster, "spec", "probes", "liveness", "isolationCheck", "enabled") is False
+        outdated = version is not None and version < _ISOLATING
+        if count > 1 and operator is not None and (disabled or outdated):
+            reason = "the isolation check is disabled" if disabled else "CloudNativePG before 1.27 has no isolation check"
             yield Finding(
-                what,
-                f"a primary that is cut off goes on committing for its open sessions ({why})",
-                _checked(cluster, known, old=old),
-                data="what an isolated primary acknowledged, once another one is promoted",
+                subject,
+                f"an isolated primary keeps committing for its open sessions ({reason})",
+                _checked(cluster, version, old=outdated),
+                data="commits on the isolated primary, once a replica is promoted",
             )
 
 
 def _checked(cluster: Object, known: tuple[int, int, int] | None, *, old: bool) -> Fix:
     if old:
-        how = f"upgrade the operator to 1.27 or later by what installed it ({'.'.join(map(str, known or ()))} is there)"
-        return Fix(f"{how}, and leave the isolation check on")
-    return _fix(cluster, "switch the check on", {"probes": {"liveness": {"isolationCheck": {"enabled": True}}}})
+        advice = f"upgrade the operator from {'.'.join(map(str, known or ()))} to 1.27 or later"
+        return Fix(f"{advice}, and leave the isolation check on")
+    return _fix(cluster, "enable the check", {"probes": {"liveness": {"isolationCheck": {"enabled": True}}}})
 
 
 def _looked_at(cluster: Object) -> tuple[str, ...]:
-    where = ("--namespace", look.namespace(cluster))
+    namespace_args = ("--namespace", fields.namespace(cluster))
     return (
-        command("kubectl", "describe", "clusters.postgresql.cnpg.io", look.name(cluster), *where),
-        command("kubectl", "describe", "pods", *where, "--selector", f"cnpg.io/cluster={look.name(cluster)}"),
+        command("kubectl", "describe", "clusters.postgresql.cnpg.io", fields.name(cluster), *namespace_args),
+        command("kubectl", "describe", "pods", *namespace_args, "--selector", f"cnpg.io/cluster={fields.name(cluster)}"),
     )
 
 
 def _lag(seen: Seen) -> Iterator[Finding]:
-    heard = {(each.database, each.instance) for each in seen.snapshot.replication}
-    for each in seen.snapshot.replication:
-        if each.seconds > _LATE or each.size > _FAR:
-            said = f"it is {each.seconds:.0f} s and {each.size // 1024 // 1024} MiB behind its primary"
-            yield _behind(each.database, each.instance, said)
+    streaming = {(lag.database, lag.instance) for lag in seen.snapshot.replication}
+    for lag in seen.snapshot.replication:
+        if lag.seconds > _LATE or lag.size > _FAR:
+            message = f"{lag.seconds:.0f} s and {lag.size // 1024 // 1024} MiB behind its primary"
+            yield _behind(lag.database, lag.instance, message)
     for cluster in seen.snapshot.of("clusters.postgresql.cnpg.io"):
-        database = f"{look.namespace(cluster)}/{look.name(cluster)}"
+        database = f"{fields.namespace(cluster)}/{fields.name(cluster)}"
         for pod in instances(seen.snapshot, cluster):
-            # Its pod is ready all the same: whether it ever was connected is all that CloudNativePG asks.
-            if look.labels(pod).get(_ROLE) == _REPLICA and (database, look.name(pod)) not in heard:
-                yield _behind(database, look.name(pod), "it receives nothing from its primary any more")
+            # A disconnected replica stays ready: CloudNativePG only checks that it has connected once.
+            if fields.labels(pod).get(_ROLE) == _REPLICA and (database, fields.name(pod)) not in streaming:
+                yield _behind(database, fields.name(pod), "no longer streaming from its primary")
 
 
 def _behind(database: str, instance: str, said: str) -> Finding:
-    asked = ("kubectl", "logs", instance, "--namespace", database.partition("/")[0], "--since", "1h")
+    argv = ("kubectl", "logs", instance, "--namespace", database.partition("/")[0], "--since", "1h")
     return Finding(
         f"{database}, {instance}",
         said,
-        Fix("see what slows it down: its disk, its network, or long queries on it", commands=(command(*asked),)),
-        data="what it has not received, where nothing else has",
+        Fix("check the replica's disk, network and long-running queries", commands=(command(*argv),)),
+        data="changes that no replica has received",
     )
 
 
 def _pooled(seen: Seen) -> Iterator[Finding]:
     backups = seen.snapshot.backups
-    poolers = {each.name for each in seen.settings.poolers}
+    poolers = {pooler.name for pooler in seen.settings.poolers}
     for name, host, port in backups.connections if backups else ():
         if port == _PGBOUNCER or host.partition(".")[0] in poolers:
             yield Finding(
                 f"database {name}",
-                f"its connection string leads through a pooler ({host}:{port}): a dump needs a session of its own",
+                f"the connection string points at a pooler ({host}:{port}): a dump needs a dedicated session",
                 Fix(
-                    "name the service of the primary instead, such as main-db-rw",
+                    "use the primary's service instead, such as main-db-rw",
                     {"databases": [{"name": name, "dsn": {"env": "<variable with the new string>"}}]},
                     "drkit",
                 ),
@@ -173,34 +173,34 @@ def _pooled(seen: Seen) -> Iterator[Finding]:
 
 
 def _pods(seen: Seen) -> Iterator[Finding]:
-    for what, count, cluster in _clusters(seen):
-        found = instances(seen.snapshot, cluster)
-        nodes = [look.text(pod, "spec", "nodeName") for pod in found]
+    for subject, count, cluster in _clusters(seen):
+        pods = instances(seen.snapshot, cluster)
+        nodes = [fields.text(pod, "spec", "nodeName") for pod in pods]
         if count > 1 and len(nodes) > 1 and len(set(nodes)) == 1:
-            wished = {"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}}
+            spec = {"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}}
             fix = _fix(
                 cluster,
-                "keep its instances on different nodes; a replica stays where its local volume is until made anew: "
-                "one after the other, each when all are ready again",
-                wished,
+                "keep its instances on different nodes; a replica with a local volume only moves when it is recreated: "
+                "recreate one at a time, and wait until all are ready again",
+                spec,
             )
-            replicas = (pod for pod in found if look.labels(pod).get(_ROLE) == _REPLICA)
+            replicas = (pod for pod in pods if fields.labels(pod).get(_ROLE) == _REPLICA)
             yield Finding(
-                what,
+                subject,
                 f"all {len(nodes)} instances are on {nodes[0]}",
                 replace(fix, commands=tuple(map(_made_anew, replicas))),
-                data="all since the last backup, where volumes are local",
+                data="everything since the last backup, if volumes are local",
             )
 
 
 def _made_anew(pod: Object) -> str:
-    """What takes a replica away with its volumes, as ``kubectl cnpg destroy`` does: the operator makes another one.
+    """Delete a replica and its volumes like ``kubectl cnpg destroy``, so that the operator replaces it.
 
-    Nothing is taken away where it has become the primary meanwhile: pods and claims both say their instance's role.
+    The selector includes the role, so nothing is deleted if the replica has been promoted in the meantime.
     """
     return command(
-        *("kubectl", "delete", "persistentvolumeclaims,pods", "--namespace", look.namespace(pod)),
-        *("--selector", f"cnpg.io/instanceName={look.name(pod)},{_ROLE}={_REPLICA}", "--wait=false"),
+        *("kubectl", "delete", "persistentvolumeclaims,pods", "--namespace", fields.namespace(pod)),
+        *("--selector", f"cnpg.io/instanceName={fields.name(pod)},{_ROLE}={_REPLICA}", "--wait=false"),
     )
 
 
@@ -208,10 +208,10 @@ RULES: Final = (
     Rule("postgres-one-instance", HIGH, "A PostgreSQL cluster has one instance", _RUNBOOK, _one),
     Rule("postgres-instances-on-one-node", HIGH, "All instances of PostgreSQL are on one node", _RUNBOOK, _pods),
     Rule("postgres-instance-missing", HIGH, "A PostgreSQL instance is not ready", _RUNBOOK, _missing),
-    Rule("postgres-asynchronous", MEDIUM, "Commits wait for no replica", _RUNBOOK, _asynchronous),
+    Rule("postgres-asynchronous", MEDIUM, "Replication is asynchronous", _RUNBOOK, _asynchronous),
     Rule("postgres-operator-version", LOW, "The version of CloudNativePG is not supported", _RUNBOOK, _unsupported),
     Rule("postgres-barman-in-tree", LOW, "A Cluster uses the deprecated barmanObjectStore", _RUNBOOK, _barman_in_tree),
-    Rule("postgres-isolated-primary", MEDIUM, "A primary that is cut off goes on committing", _RUNBOOK, _isolated),
+    Rule("postgres-isolated-primary", MEDIUM, "An isolated primary keeps committing", _RUNBOOK, _isolated),
     Rule("postgres-replication-lag", HIGH, "A replica is far behind", _RUNBOOK, _lag, (REPLICATION,)),
     Rule("backup-through-pooler", HIGH, "A backup goes through a pooler", _RUNBOOK, _pooled, (BACKUPS,)),
 )

@@ -1,10 +1,10 @@
-"""What there is only one of. Pure."""
+"""Rules for workloads and poolers with a single replica."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.rules.pods import pooler_replaced_in, replaced_in, running, spread
 from drkit.posture.rules.rule import CNPG, CRITICAL, HIGH, MEDIUM, Finding, Fix, Rule, Seen, applied, page
 
@@ -13,21 +13,21 @@ if TYPE_CHECKING:
 
 _RUNBOOK: Final = page("replicas")
 _KEEPING: Final = (
-    "see first whether it can run twice: it keeps data in a volume, and a second pod would write to the same files, or "
-    "answer out of an empty volume of its own"
+    "first check whether it can run twice: it stores data in a volume, so a second pod would write to the same files "
+    "or serve from an empty volume"
 )
 
 
 def _one(role: str, wanted: int, what: str) -> Callable[[Seen], Iterator[Finding]]:
     def check(seen: Seen) -> Iterator[Finding]:
-        for each in running(seen, "Deployment", "StatefulSet"):
-            if each.role == role and each.replicas == 1:
-                fix = each.patched(f"run {wanted} replicas on different nodes", spread(each.chosen), replicas=wanted)
+        for workload in running(seen, "Deployment", "StatefulSet"):
+            if workload.role == role and workload.replicas == 1:
+                fix = workload.patched(f"run {wanted} replicas on different nodes", spread(workload.chosen), replicas=wanted)
                 yield Finding(
-                    str(each),
+                    str(workload),
                     f"one replica: when its node is lost, {what}",
-                    Fix(_KEEPING) if each.keeps_data else fix,
-                    seconds=replaced_in(seen, each),
+                    Fix(_KEEPING) if workload.keeps_data else fix,
+                    seconds=replaced_in(seen, workload),
                 )
 
     return check
@@ -35,8 +35,8 @@ def _one(role: str, wanted: int, what: str) -> Callable[[Seen], Iterator[Finding
 
 def _poolers(seen: Seen) -> Iterator[Finding]:
     for pooler in seen.snapshot.of("poolers.postgresql.cnpg.io"):
-        namespace, name = look.namespace(pooler), look.name(pooler)
-        if look.number(pooler, "spec", "instances") in {None, 1.0}:
+        namespace, name = fields.namespace(pooler), fields.name(pooler)
+        if fields.number(pooler, "spec", "instances") in {None, 1.0}:
             patch = applied(CNPG, "Pooler", namespace, name, spec={"instances": 2})
             yield Finding(
                 f"Pooler {namespace}/{name}",
@@ -52,28 +52,28 @@ RULES: Final = (
         HIGH,
         "The cluster's DNS has one replica",
         _RUNBOOK,
-        _one("dns", 3, "no name of the cluster is resolved"),
+        _one("dns", 3, "cluster DNS is unavailable"),
     ),
     Rule(
         "operator-one-replica",
         HIGH,
         "CloudNativePG's operator has one replica",
         _RUNBOOK,
-        _one("operator", 2, "nobody promotes a replica until it runs elsewhere"),
+        _one("operator", 2, "no replica is promoted until the operator is rescheduled"),
     ),
     Rule(
         "ingress-one-replica",
         CRITICAL,
         "The ingress has one replica",
         _RUNBOOK,
-        _one("ingress", 2, "no page answers"),
+        _one("ingress", 2, "all sites are offline"),
     ),
     Rule(
         "workload-one-replica",
         MEDIUM,
         "A workload has one replica",
         _RUNBOOK,
-        _one("", 2, "it is gone until it runs elsewhere"),
+        _one("", 2, "it is unavailable until it is rescheduled"),
     ),
     Rule("pooler-one-replica", HIGH, "A pooler has one instance", _RUNBOOK, _poolers),
 )

@@ -1,4 +1,4 @@
-"""What a rule of the audit is, and what it finds. Plain frozen values."""
+"""Building blocks of audit rules: rules, findings, fixes, and the workload helpers that rules share."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ if TYPE_CHECKING:
 CNPG: Final = "postgresql.cnpg.io/v1"
 CRITICAL, HIGH, MEDIUM, LOW = "critical", "high", "medium", "low"
 SEVERITIES: Final = (CRITICAL, HIGH, MEDIUM, LOW)
-"""The worst first. Critical: one failure loses data or the cluster. High: one failure takes something away until
-somebody acts, or for minutes. Medium: it takes longer than it has to. Low: worth knowing."""
+"""Severities, worst first.
+
+- critical: a single failure loses data or the cluster.
+- high: a single failure causes an outage that lasts minutes or needs manual action.
+- medium: an outage lasts longer than necessary.
+- low: informational.
+"""
 
 
 @dataclass(frozen=True)
 class Fix:
-    """How to mend something.
+    """The remedy for a finding.
 
     Attributes:
-        how: in a sentence.
-        patch: as far as it is one: an object that server-side apply takes, or keys of a configuration file.
-        by: what takes the patch: ``apply``, ``k3s`` (its configuration file), ``drkit`` (its configuration file); empty
-            where there is none.
-        commands: what does it in a shell, line by line: ``hcloud`` for what is the provider's. What stands in angle
-            brackets is known to nobody but the reader.
+        how: a one-sentence description.
+        patch: an object for server-side apply, or keys of a configuration file.
+        by: where the patch goes: ``apply``, or the configuration file of ``k3s`` or ``drkit``; empty without a patch.
+        commands: shell commands. The user fills in placeholders in angle brackets.
     """
 
     how: str
@@ -40,15 +43,14 @@ class Fix:
 
 @dataclass(frozen=True)
 class Finding:
-    """Something that breaks a rule.
+    """A violation of a rule.
 
     Attributes:
-        what: whom it is about: ``Deployment kube-system/coredns``, ``load balancer k3s-lb``.
-        said: what is the matter, in one sentence.
-        seconds: what it costs when something fails; None where it is not a matter of seconds.
-        lasting: whether it costs time for as long as nobody acts, which no setting says.
-        data: what may be lost; empty where nothing is.
-        fix: how to mend it.
+        what: the subject, such as ``Deployment kube-system/coredns``.
+        said: the problem in one sentence.
+        seconds: the longest outage that a failure causes; None if it cannot be quantified.
+        data: the data at risk, if any.
+        lasting: whether the outage lasts until it is fixed manually.
     """
 
     what: str
@@ -59,13 +61,12 @@ class Finding:
     lasting: bool = False
 
     def as_json(self) -> dict[str, Any]:
-        """For scripts."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class Seen:
-    """What rules look at: the cluster as it was listed, and its settings."""
+    """The snapshot and the settings that rules evaluate."""
 
     snapshot: Snapshot
     settings: Settings
@@ -73,13 +74,12 @@ class Seen:
 
 @dataclass(frozen=True)
 class Rule:
-    """One rule.
+    """An audit rule.
 
     Attributes:
-        id: stable, in lower case with hyphens.
-        title: what is wrong where it is broken.
-        runbook: the page about it: a path in this repository.
-        needs: what of a snapshot has to be known, by the names in ``drkit.posture.snapshot``.
+        id: a stable identifier, in lower case with hyphens.
+        runbook: repository path of the rule's runbook.
+        needs: the optional snapshot parts that the rule requires; see ``drkit.posture.snapshot``.
     """
 
     id: str
@@ -90,22 +90,21 @@ class Rule:
     needs: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """As ``audit --rules --json`` lists it."""
         return {"id": self.id, "severity": self.severity, "title": self.title, "runbook": self.runbook}
 
 
 def page(name: str) -> str:
-    """The runbook's path."""
+    """Return the repository path of an audit runbook."""
     return f"runbooks/audit/{name}.md"
 
 
 def command(*words: object) -> str:
-    """A line for a shell; names come from cluster and provider, so each word is quoted where it has to be."""
-    return shlex.join(str(word) for word in words)
+    """Join arguments into a shell command, quoting them because names come from the cluster and the provider."""
+    return shlex.join(str(arg) for arg in words)
 
 
 def applied(api_version: str, kind: str, namespace: str, name: str, **rest: Any) -> dict[str, Any]:
-    """A patch for server-side apply."""
+    """Build a patch for server-side apply."""
     return {
         "apiVersion": api_version,
         "kind": kind,

@@ -1,4 +1,4 @@
-"""Secrets where everybody reads them. Pure; it names keys, never values."""
+"""The rule for secrets in ConfigMaps. Findings contain keys, never values."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.posture.rules.rule import MEDIUM, Finding, Fix, Rule, Seen, command, page
 
 if TYPE_CHECKING:
@@ -22,51 +22,50 @@ _KEY: Final = re.compile(r"-----BEGIN (?:[A-Z]+ )?PRIVATE KEY-----")
 _URL: Final = re.compile(r"[a-z][a-z0-9+.-]*://[^\s/:@]+:[^\s/@$<{]+@")
 _REFERENCE: Final = re.compile(r"^\s*(\$|<|\{|/|file:|env:|$)")
 _UNNAMED: Final = re.compile(r"[^a-z0-9.-]+")
-"""What the name of an object may not have."""
 _LONGEST: Final = 1024 * 1024
 
 
 def _secret(key: str, value: str) -> str:
-    """Why a value looks like a secret; empty where it does not."""
+    """Return the kind of secret that a value appears to hold, or an empty string."""
     if _KEY.search(value):
         return "a private key"
     if _URL.search(value):
-        return "an address with a password in it"
+        return "a URL with a password"
     if _NAMED.search(key) and not _REFERENCE.match(value):
-        return "a secret, by its name"
-    return "a line with a secret, by its name" if _LINE.search(value) else ""
+        return "a value that is named like a secret"
+    return "a setting that is named like a secret" if _LINE.search(value) else ""
 
 
 def _exposed(seen: Seen) -> Iterator[Finding]:
-    for each in seen.snapshot.of("configmaps"):
-        for key, value in sorted(look.mapping(each, "data").items()):
-            why = _secret(key, value[:_LONGEST]) if isinstance(value, str) else ""
-            if why:
+    for config_map in seen.snapshot.of("configmaps"):
+        for key, value in sorted(fields.mapping(config_map, "data").items()):
+            description = _secret(key, value[:_LONGEST]) if isinstance(value, str) else ""
+            if description:
                 yield Finding(
-                    f"ConfigMap {look.namespace(each)}/{look.name(each)}",
-                    f"its key {key!r} holds {why}: whoever may read config maps has it",
+                    f"ConfigMap {fields.namespace(config_map)}/{fields.name(config_map)}",
+                    f"key {key!r} holds {description}: every account that can read ConfigMaps can see it",
                     Fix(
-                        "move it to a Secret (the first line), name that where it is used, and then take it out of "
-                        "the config map (the second); change what was exposed",
-                        commands=_moved(each, key),
+                        "copy it to a Secret (first command), update the workloads that use it, remove it from "
+                        "the ConfigMap (second command), then rotate the exposed value",
+                        commands=_moved(config_map, key),
                     ),
-                    data="what the secret opens",
+                    data="everything that the secret gives access to",
                 )
 
 
 def _moved(found: Object, key: str) -> tuple[str, ...]:
-    """The Secret is made through a pipe: what is in it stands in no process list."""
-    where = ("--namespace", look.namespace(found))
-    name = look.name(found)
-    asked = f"go-template={{{{index .data {json.dumps(key)}}}}}"
-    read = command("kubectl", "get", "configmap", name, *where, "--output", asked)
+    """Pass the value through a pipe to keep it out of the process list."""
+    namespace_args = ("--namespace", fields.namespace(found))
+    name = fields.name(found)
+    template = f"go-template={{{{index .data {json.dumps(key)}}}}}"
+    read = command("kubectl", "get", "configmap", name, *namespace_args, "--output", template)
     secret = f"{name}-{_UNNAMED.sub('-', key.lower()).strip('-.')}"
-    made = command("kubectl", "create", "secret", "generic", secret, *where, f"--from-file={key}=/dev/stdin")
-    gone = json.dumps({"data": {key: None}})
+    create = command("kubectl", "create", "secret", "generic", secret, *namespace_args, f"--from-file={key}=/dev/stdin")
+    removal = json.dumps({"data": {key: None}})
     return (
-        f"{read} | {made}",
-        command("kubectl", "patch", "configmap", name, *where, "--type", "merge", "--patch", gone),
+        f"{read} | {create}",
+        command("kubectl", "patch", "configmap", name, *namespace_args, "--type", "merge", "--patch", removal),
     )
 
 
-RULES: Final = (Rule("secret-in-configmap", MEDIUM, "A config map holds a secret", _RUNBOOK, _exposed),)
+RULES: Final = (Rule("secret-in-configmap", MEDIUM, "A ConfigMap holds a secret", _RUNBOOK, _exposed),)

@@ -1,10 +1,10 @@
-"""Volumes: data that dies with its node, or that no backup has. Pure."""
+"""Rules for volumes that are not replicated or not backed up."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields as look
+from drkit.cluster import fields
 from drkit.cluster.cnpg import CLUSTER_LABEL
 from drkit.posture.rules.rule import HIGH, Finding, Fix, Rule, Seen, page
 from drkit.posture.snapshot import BACKUPS
@@ -18,23 +18,22 @@ _RUNBOOK: Final = page("volumes")
 
 
 def _local(volume: Object | None) -> bool:
-    """Whether a PersistentVolume is a directory or disk of one node."""
     return volume is not None and bool(
-        look.mapping(volume, "spec", "local") or look.mapping(volume, "spec", "hostPath")
+        fields.mapping(volume, "spec", "local") or fields.mapping(volume, "spec", "hostPath")
     )
 
 
 def _alone(seen: Seen) -> Iterator[Finding]:
-    volumes = {look.name(each): each for each in seen.snapshot.of("persistentvolumes")}
-    replicated = {(each.namespace, each.name) for each in seen.settings.databases if each.instances > 1}
+    volumes = {fields.name(volume): volume for volume in seen.snapshot.of("persistentvolumes")}
+    replicated = {(database.namespace, database.name) for database in seen.settings.databases if database.instances > 1}
     for claim in seen.snapshot.of("persistentvolumeclaims"):
-        owner = look.namespace(claim), look.labels(claim).get(CLUSTER_LABEL, "")
-        if _local(volumes.get(look.text(claim, "spec", "volumeName"))) and owner not in replicated:
+        owner = fields.namespace(claim), fields.labels(claim).get(CLUSTER_LABEL, "")
+        if _local(volumes.get(fields.text(claim, "spec", "volumeName"))) and owner not in replicated:
             yield Finding(
-                f"PersistentVolumeClaim {look.namespace(claim)}/{look.name(claim)}",
-                "its data is on the disk of one node, and nowhere else in the cluster",
-                Fix("replicate it in the application, or put it on a volume of the provider (hcloud-volumes)"),
-                data="all of it since its last backup, and what uses it is away as long as the node",
+                f"PersistentVolumeClaim {fields.namespace(claim)}/{fields.name(claim)}",
+                "the data exists only on the disk of one node",
+                Fix("replicate it in the application, or move it to a provider volume (hcloud-volumes)"),
+                data="everything since the last backup; the volume is also unavailable while the node is down",
             )
 
 
@@ -42,17 +41,17 @@ def _uncovered(seen: Seen) -> Iterator[Finding]:
     for claim in seen.snapshot.backups.volumes if seen.snapshot.backups else ():
         yield Finding(
             f"PersistentVolumeClaim {claim}",
-            "no source of the backup has its data: a rebuild makes the volume again, empty",
+            "not backed up: a restore recreates the volume empty",
             Fix(
-                "have drkit back its files up; or let its application dump into a database that is",
+                "add the volume to the backup, or store the data in a database that is backed up",
                 {"volumes": [{"claim": claim}]},
                 "drkit",
             ),
-            data="all of it",
+            data="the entire volume",
         )
 
 
 RULES: Final = (
-    Rule("local-data-alone", HIGH, "Data is on one node's disk alone", _RUNBOOK, _alone),
-    Rule("volume-in-no-backup", HIGH, "A volume is in no backup", _RUNBOOK, _uncovered, (BACKUPS,)),
+    Rule("local-data-alone", HIGH, "Data exists on only one node", _RUNBOOK, _alone),
+    Rule("volume-in-no-backup", HIGH, "A volume is not backed up", _RUNBOOK, _uncovered, (BACKUPS,)),
 )

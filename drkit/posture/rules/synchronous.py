@@ -1,4 +1,4 @@
-"""Rules for commits that wait for a standby on a lost node. Pure."""
+"""Rules for commits that wait for a standby on a lost node."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _with_real_operator(settings: Settings) -> Settings:
 
 def _choices(settings: Settings, database: Database) -> Iterator[str]:
     sooner = _windows(what_if(settings, f"node.grace={_GRACE}s"), database)
-    yield f"(1) a grace period of {_GRACE} s{sooner}, price: a node that hangs for {_GRACE} s counts as lost"
+    yield f"(1) a {_GRACE} s grace period{sooner}, price: a node that hangs that long counts as lost"
     count = _enough_instances(database)
     standbys = replace(database.standbys, listed=None)
     spread = replace(database, instances=count, nodes=tuple(dict.fromkeys(database.nodes)), standbys=standbys)
@@ -100,9 +100,9 @@ def _windows(settings: Settings, database: Database) -> str:
         return ""
     changed, spans = replace(settings, databases=(database,)), []
     for node in (database.primary, replica):
-        found = predict(changed, Target(SQL_WRITE, database=str(database)), Failure(NODE_DOWN, node=node, lasts=LASTS))
-        low, high = found.seconds - found.error, found.seconds + found.error
-        if found.lasting:
+        prediction = predict(changed, Target(SQL_WRITE, database=str(database)), Failure(NODE_DOWN, node=node, lasts=LASTS))
+        low, high = prediction.seconds - prediction.error, prediction.seconds + prediction.error
+        if prediction.lasting:
             spans.append("until it is back")
         else:
             spans.append(f"{low:.0f} to {high:.0f} s" if high else "0 s")

@@ -1,1 +1,1 @@
-"""How the provider ``hetzner`` speaks with Hetzner Cloud's API, one file for each thing that it makes."""
+"""The Hetzner Cloud provider and Storage Box API."""

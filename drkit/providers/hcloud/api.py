@@ -1,6 +1,6 @@
-"""Hetzner Cloud's API through the library ``hcloud``: what passes by itself is waited for, the rest is said.
+"""A Hetzner Cloud API client on top of ``hcloud`` that retries transient errors and waits for actions.
 
-Things are dicts, as the API gives them. Source of all rules: https://docs.hetzner.cloud/ (errors, actions, labels).
+Resources are plain dicts. See https://docs.hetzner.cloud/ for errors, actions and labels.
 """
 
 from __future__ import annotations
@@ -21,18 +21,17 @@ if TYPE_CHECKING:
     from drkit.observe.progress import Reporter
 
 Raw = dict[str, Any]
-"""A thing as the API gives it."""
+"""A resource as returned by the API."""
 
 NOT_FOUND, NOT_UNIQUE, IN_USE = "not_found", "uniqueness_error", "resource_in_use"
 SOLD_OUT = frozenset({"resource_unavailable", "placement_error"})
-"""There is no room for this type in this location now."""
+"""Error codes for a server type that is currently out of stock in a location."""
 LIMIT = "resource_limit_exceeded"
 _PASSES = frozenset(
     {"locked", "conflict", "rate_limit_exceeded", "timeout", "unavailable", "server_error", "bad_gateway"}
 )
-"""What the API says while something else is under way there, or while it is itself in trouble."""
 _TROUBLE = 500
-"""HTTP's statuses from here on are the API's own trouble; they come without a word of the API's."""
+"""Statuses from here on are transient server errors, which carry no API error code."""
 
 _PER_PAGE = 50
 _MOST_PAGES = 1000
@@ -41,24 +40,21 @@ _LONGEST_PAUSE = 15.0
 _SAY_EVERY_SECONDS = 15.0
 
 _HINTS = {
-    "unauthorized": "the token is wrong, or was taken back: make one in the project (Security, API tokens)",
-    "token_readonly": "making servers needs a token that may read and write",
-    "forbidden": "making servers needs a token that may read and write",
-    "maintenance": "Hetzner works on that: see status.hetzner.com, and go on later with --resume",
-    "protected": "it is protected against that: lift the protection in the project, if that is right",
-    LIMIT: "ask Hetzner for a higher limit (in the console: Limits), or delete what nobody needs; then --resume",
+    "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
+    "token_readonly": "creating servers needs a token with read and write permission",
+    "forbidden": "creating servers needs a token with read and write permission",
+    "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
+    "protected": "the resource is protected: if the change is intended, disable the protection in the project",
+    LIMIT: "ask Hetzner for a higher limit (in the console: Limits), or delete unused resources; then --resume",
 }
 
 
 class Api:
-    """One project's API; threads may share it.
+    """The API of one project. Thread-safe.
 
     Args:
-        token: it may read and write.
-        endpoint: the API's address.
-        reporter: told of what takes long.
-        patience: seconds for which something that passes by itself is waited for, and an action that runs.
-        pause: seconds between two questions; longer while the API is busy.
+        timeout: seconds to retry transient errors and to wait for an action.
+        pause: seconds between polls, and the initial delay between retries.
         actions: the path below which actions are polled.
     """
 
@@ -79,26 +75,26 @@ class Api:
         self._clients = threading.local()
 
     def get(self, path: str, key: str) -> Raw | None:
-        """A thing; None where it is not there."""
+        """Return a resource, or None if it does not exist."""
         try:
-            answer = self._request("GET", path)
+            response = self._request("GET", path)
         except ProviderFailed as error:
             if error.code == NOT_FOUND:
                 return None
             raise
-        found: Raw = answer[key]
-        return found
+        resource: Raw = response[key]
+        return resource
 
     def all(self, path: str, key: str, **params: str) -> list[Raw]:
-        """All things of a kind, page by page."""
-        found: list[Raw] = []
+        """Return the resources from all pages of a list."""
+        resources: list[Raw] = []
         page: int | None = 1
         for _ in range(_MOST_PAGES):
-            answer = self._request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
-            found += answer[key]
-            page = answer["meta"]["pagination"]["next_page"]
+            response = self._request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
+            resources += response[key]
+            page = response["meta"]["pagination"]["next_page"]
             if page is None:
-                return found
+                return resources
         raise ProviderFailed(f"Hetzner's API has more than {_MOST_PAGES} pages of {key}")
 
     def unpaged(self, path: str, key: str) -> list[Raw]:
@@ -106,94 +102,92 @@ class Api:
         return list(self._request("GET", path)[key])
 
     def named(self, collection: str, name: str) -> Raw | None:
-        """The thing of that name."""
-        return next((each for each in self.all(f"/{collection}", collection, name=name) if each["name"] == name), None)
+        return next((resource for resource in self.all(f"/{collection}", collection, name=name) if resource["name"] == name), None)
 
     def labelled(self, collection: str, label: str, value: str) -> list[Raw]:
-        """The things with that label."""
         return self.all(f"/{collection}", collection, label_selector=f"{label}=={value}")
 
     def make(self, collection: str, key: str, body: Mapping[str, Any]) -> tuple[Raw, list[Raw]]:
-        """Make a thing, and return it with the actions that are under way.
+        """Create a resource, and return it with its running actions.
 
-        Where the answer was lost and the API was asked again it says that the name is taken: by that same thing.
+        If a response is lost, the retry fails because the name is taken. A resource with the same name and labels
+        therefore counts as created.
 
         Raises:
-            ProviderFailed: with ``uniqueness_error`` where the name is another one's.
+            ProviderFailed: with code ``uniqueness_error`` if another resource has the name.
         """
         try:
-            answer = self.post(f"/{collection}", body)
+            response = self.post(f"/{collection}", body)
         except ProviderFailed as error:
-            found = self.named(collection, body["name"]) if error.code == NOT_UNIQUE else None
-            if found is None or found["labels"] != body["labels"]:
+            existing = self.named(collection, body["name"]) if error.code == NOT_UNIQUE else None
+            if existing is None or existing["labels"] != body["labels"]:
                 raise
-            return found, []
-        started = [answer.get("action"), *answer.get("next_actions", ())]
-        return answer[key], [each for each in started if each]
+            return existing, []
+        started = [response.get("action"), *response.get("next_actions", ())]
+        return response[key], [action for action in started if action]
 
     def post(self, path: str, body: Mapping[str, Any]) -> Raw:
-        """Make something, and return the whole answer."""
         return self._request("POST", path, json=dict(body))
 
     def change(self, path: str, key: str, **body: Any) -> Raw:
-        """Change a thing's name or labels."""
+        """Change a resource's name or labels."""
         changed: Raw = self._request("PUT", path, json=body)[key]
         return changed
 
     def act(self, path: str, body: Mapping[str, Any] | None = None, *, done: Iterable[str] = ()) -> None:
-        """Start an action, and wait until it has ended.
+        """Start an action and wait for it to finish.
 
         Args:
             path: such as ``/servers/42/actions/poweroff``.
-            body: what it needs to know.
-            done: codes of errors that say that it had been done before.
+            ignore: error codes which mean that the action has already been done.
         """
         try:
-            answer = self.post(path, body or {})
+            response = self.post(path, body or {})
         except ProviderFailed as error:
             if error.code not in done:
                 raise
             return
-        self.finish([answer["action"]])
+        self.finish([response["action"]])
 
     def delete(self, path: str) -> bool:
-        """Delete a thing and wait until it is gone; whether it was there."""
-        until = time.monotonic() + self.patience
+        """Delete a resource, wait for the deletion, and return whether the resource existed."""
+        deadline = time.monotonic() + self.patience
         while True:
             try:
-                answer = self._request("DELETE", path)
+                response = self._request("DELETE", path)
             except ProviderFailed as error:
                 if error.code == NOT_FOUND:
                     return False
-                # What used it is being deleted too, and the API takes its time.
-                if error.code != IN_USE or time.monotonic() > until:
+                # Resources that use this one may still be in the process of deletion.
+                if error.code != IN_USE or time.monotonic() > deadline:
                     raise
                 process.pause(self.pause)
             else:
-                self.finish([answer["action"]] if answer.get("action") else [])
+                self.finish([response["action"]] if response.get("action") else [])
                 return True
 
     def finish(self, actions: Iterable[Raw]) -> None:
-        """Wait until actions have ended.
+        """Wait for actions to finish.
 
         Raises:
-            ProviderFailed: one failed, with the action's code; or it still runs.
+            ProviderFailed: an action timed out, or failed with the error's ``code``.
         """
         for action in actions:
             self._finish(action)
 
     def _finish(self, action: Raw) -> None:
-        began = said = time.monotonic()
+        began = reported_at = time.monotonic()
         while action["status"] == "running":
             now = time.monotonic()
             if now - began > self.patience:
                 raise ProviderFailed(
-                    f"Hetzner: {action['command']} still runs after {self.patience:.0f} s ({action['progress']} %)",
-                    "see status.hetzner.com; --resume goes on with what is there",
+                    f"Hetzner: {action['command']} is still running after {self.patience:.0f} s"
+                    f" ({action['progress']} %)",
+                    "see status.hetzner.com; continue with --resume",
                 )
-            if now - said > _SAY_EVERY_SECONDS:
+            if now - reported_at > _SAY_EVERY_SECONDS:
                 self.reporter.note(f"Hetzner: {action['command']}: {action['progress']} %")
-                said = now
+                reported_at = now
             process.pause(self.pause)
             action = self._request("GET", f"{self._actions}/{action['id']}")["action"]
         if action["status"] == "error":
@@ -203,46 +197,42 @@ class Api:
             )
 
     def wait(self, what: str, holds: Callable[[], bool]) -> None:
-        """Wait for a condition.
-
-        Raises:
-            ProviderFailed: it did not come true within the bound.
-        """
-        until = time.monotonic() + self.patience
+        """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
+        deadline = time.monotonic() + self.patience
         while not holds():
-            if time.monotonic() > until:
-                raise ProviderFailed(f"Hetzner: {what}: not within {self.patience:.0f} s", "--resume goes on waiting")
+            if time.monotonic() > deadline:
+                raise ProviderFailed(f"Hetzner: {what} after {self.patience:.0f} s", "use --resume to keep waiting")
             process.pause(self.pause)
 
     def _request(self, method: str, path: str, **more: Any) -> Raw:
-        """One request, made again while the API is busy or does not answer."""
-        import requests  # noqa: PLC0415 - a third of a second that only this provider pays
+        """Send a request, retrying with backoff while the API is busy or unreachable."""
+        import requests  # noqa: PLC0415 - takes 0.3 s to import
         from hcloud import APIException  # noqa: PLC0415 - see above
 
-        until = time.monotonic() + self.patience
+        deadline = time.monotonic() + self.patience
         pause = self.pause
         while True:
             try:
-                answer: Raw = self._client().request(method, path, **more)
+                response: Raw = self._client().request(method, path, **more)
             except APIException as error:
-                if not _passes(error.code) or time.monotonic() > until:
-                    raise refusal(error, f"{method} {path}") from None
-                why = f"{error.message} ({error.code})"
+                if not _passes(error.code) or time.monotonic() > deadline:
+                    raise refusal(error, f"{method} {path}") from error
+                reason = f"{error.message} ({error.code})"
             except (requests.RequestException, OSError) as error:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise ProviderFailed(
                         f"Hetzner's API at {self._endpoint} does not answer: {error}",
-                        "see the network here, and status.hetzner.com; --resume goes on",
-                    ) from None
-                why = f"no answer: {type(error).__name__}"
+                        "check your network and status.hetzner.com, then continue with --resume",
+                    ) from error
+                reason = f"no answer: {type(error).__name__}"
             else:
-                return answer
-            self.reporter.note(f"Hetzner: {method} {path}: {why}; asking again in {pause:.0f} s")
+                return response
+            self.reporter.note(f"Hetzner: {method} {path}: {reason}; retrying in {pause:.0f} s")
             process.pause(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     def _client(self) -> hcloud.Client:
-        """One for each thread: a session is not safe for several."""
+        """Return this thread's client. HTTP sessions are not thread-safe."""
         client: hcloud.Client | None = getattr(self._clients, "client", None)
         if client is None:
             import hcloud  # noqa: PLC0415 - see _request
@@ -263,27 +253,23 @@ def _passes(code: int | str) -> bool:
 
 
 def refusal(error: hcloud.APIException, what: str) -> ProviderFailed:
-    """What the user is told of a refusal, with the limits and fields that the API names."""
+    """Convert an API error into a message for the user, including the limits and fields that it names."""
     details = error.details if isinstance(error.details, dict) else {}
-    named = [*details.get("limits", ()), *details.get("fields", ())]
-    names = ", ".join(str(each.get("name")) for each in named if isinstance(each, dict))
-    more = f" [{names}]" if names else ""
+    items = [*details.get("limits", ()), *details.get("fields", ())]
+    names = ", ".join(str(item.get("name")) for item in items if isinstance(item, dict))
+    suffix = f" [{names}]" if names else ""
     code = str(error.code)
     return ProviderFailed(
-        f"Hetzner's API refused {what}: {error.message} ({code}){more}", _HINTS.get(code, ""), code=code
+        f"Hetzner's API refused {what}: {error.message} ({code}){suffix}", _HINTS.get(code, ""), code=code
     )
 
 
 @contextmanager
 def understood() -> Iterator[None]:
-    """Say it where the API's answers in the body are not as documented.
-
-    Raises:
-        ProviderFailed: they were not.
-    """
+    """Convert errors caused by malformed API responses within the block into ``ProviderFailed``."""
     try:
         yield
     except (KeyError, TypeError, AttributeError, IndexError) as error:
         raise ProviderFailed(
-            f"Hetzner's API answered with what is not understood: {error!r}", "is $HCLOUD_ENDPOINT its address?"
+            f"unexpected response from Hetzner's API: {error!r}", "check $HCLOUD_ENDPOINT"
         ) from error

@@ -1,4 +1,4 @@
-"""The load balancer and floating addresses: what leads to the cluster."""
+"""The load balancer and Floating IPs that route traffic to the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _ALREADY = "target_already_defined"
 
 
 class Target(NamedTuple):
-    """A load balancer's target; ``what`` is a server's id, a label selector or an address, depending on ``kind``."""
+    """A load balancer target. ``value`` is a server id, label selector or address, depending on ``kind``."""
 
     kind: str
     what: int | str
@@ -30,26 +30,26 @@ class Target(NamedTuple):
 
 
 def ensure(api: Api, wanted: Wanted) -> Balancer | None:
-    """The load balancer with the new servers as its targets, and with no others; see ``Provider.balancer``."""
+    """Route the Floating IPs and the load balancer to the new servers, and remove all other targets."""
     _lead_floating(api, wanted)
-    asked = wanted.balancer
-    if asked is None:
+    spec = wanted.balancer
+    if spec is None:
         return None
-    raw = api.named(BALANCERS, asked.name)
-    raw = _make(api, asked, wanted) if raw is None else remember(api, raw, wanted.restore_id)
-    led = set(_targets(api, asked, wanted))
-    if asked.private and wanted.network is not None:
+    raw = api.named(BALANCERS, spec.name)
+    raw = _make(api, spec, wanted) if raw is None else remember(api, raw, wanted.restore_id)
+    required = set(_targets(api, spec, wanted))
+    if spec.private and wanted.network is not None:
         network = foundation.found(api, foundation.NETWORKS, wanted.network.name)
         raw = move_to_network(api, raw, {"network": network["id"]})
-    there = set(targets_of(raw))
-    for target in sorted(led - there, key=str):
+    current = set(targets_of(raw))
+    for target in sorted(required - current, key=str):
         add_target(api, raw, target)
-    for target in sorted(there - led, key=str):
+    for target in sorted(current - required, key=str):
         remove_target(api, raw, target)
-    became = MADE if servers.is_ours(raw, wanted.restore_id) else ADOPTED
-    public = servers.public_addresses(raw) if asked.public else ()
-    private = tuple(each["ip"] for each in raw["private_net"])
-    return Balancer(asked.name, public or private, became, asked.targets)
+    outcome = MADE if servers.is_ours(raw, wanted.restore_id) else ADOPTED
+    public = servers.public_addresses(raw) if spec.public else ()
+    private = tuple(attachment["ip"] for attachment in raw["private_net"])
+    return Balancer(spec.name, public or private, outcome, spec.targets)
 
 
 def move_to_network(api: Api, raw: Raw, attachment: Raw) -> Raw:
@@ -98,25 +98,25 @@ def release_addresses(api: Api, wanted: Wanted) -> None:
 
 
 def keep_out(api: Api, wanted: Wanted) -> None:
-    """See that no label selector of the old load balancer means the new servers before their data is there.
+    """Keep the old load balancer's label selectors from matching new servers that have no data yet.
 
-    The servers that it means now stay its targets, by name, so that nothing changes for who is served still.
+    Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
     """
     raw = None if wanted.balancer is None else api.named(BALANCERS, wanted.balancer.name)
     if raw is None or servers.is_ours(raw, wanted.restore_id):
         return
-    there = api.all("/servers", "servers")
+    existing = api.all("/servers", "servers")
     for target in targets_of(raw):
         if target[0] != "label_selector" or not any(
             select.matches(str(target[1]), server.labels) for server in wanted.servers
         ):
             continue
-        means = [each for each in there if leads_to(target, each)]
-        if any(servers.is_ours(each, wanted.restore_id) for each in means):
-            continue  # ``ensure`` was there already, and put it back
+        matched = [server for server in existing if leads_to(target, server)]
+        if any(servers.is_ours(server, wanted.restore_id) for server in matched):
+            continue  # the cutover has already restored the selector
         remember(api, raw, wanted.restore_id)
-        for each in means:
-            add_target(api, raw, Target("server", each["id"], target.private))
+        for server in matched:
+            add_target(api, raw, Target("server", server["id"], target.private))
         remove_target(api, raw, target)
 
 
@@ -135,19 +135,19 @@ def _make(api: Api, asked: WantedBalancer, wanted: Wanted) -> Raw:
         "load_balancer_type": asked.kind,
         "location": asked.location,
         "algorithm": {"type": asked.algorithm},
-        "services": [_service(each) for each in asked.services],
+        "services": [_service(service) for service in asked.services],
         "public_interface": asked.public,
     }
     if asked.private and wanted.network is not None:
         body["network"] = foundation.found(api, foundation.NETWORKS, wanted.network.name)["id"]
-    addresses, stranded = servers.free_addresses(api, asked.primary_addresses, asked.location)
+    addresses, warnings = servers.free_addresses(api, asked.primary_addresses, asked.location)
     if addresses:
         body["public_net"] = addresses
-    for warning in stranded:
+    for warning in warnings:
         api.reporter.warn(f"{asked.name} is in {asked.location}: {warning}")
-    made = foundation.ensure(api, BALANCERS, asked.name, body, wanted)
-    # The addresses come while it is made.
-    return foundation.found(api, BALANCERS, made["name"])
+    created = foundation.ensure(api, BALANCERS, asked.name, body, wanted)
+    # Fetch it again, because addresses are assigned during creation.
+    return foundation.found(api, BALANCERS, created["name"])
 
 
 def _service(service: Service) -> dict[str, Any]:
@@ -173,16 +173,16 @@ def _service(service: Service) -> dict[str, Any]:
 
 
 def _targets(api: Api, asked: WantedBalancer, wanted: Wanted) -> Iterator[Target]:
-    """By the selector that there was, where it means this restore's servers alone; else one by one.
+    """Yield the original selector if it matches exactly the new servers, or else each server.
 
-    An old server that is still there may carry the same labels, and must not get traffic again when it comes back.
+    An old server may have the same labels, and must not receive traffic if it comes back.
     """
-    there = api.all("/servers", "servers")
-    chosen = [each for each in there if each["name"] in asked.targets and servers.is_ours(each, wanted.restore_id)]
-    if missing := set(asked.targets) - {each["name"] for each in chosen}:
-        raise ProviderFailed(f"{asked.name}: its targets are not there: {', '.join(sorted(missing))}")
-    means = [each for each in there if asked.selector and select.matches(asked.selector, each["labels"])]
-    if {each["id"] for each in means} == {each["id"] for each in chosen}:
+    existing = api.all("/servers", "servers")
+    chosen = [server for server in existing if server["name"] in asked.targets and servers.is_ours(server, wanted.restore_id)]
+    if missing := set(asked.targets) - {server["name"] for server in chosen}:
+        raise ProviderFailed(f"{asked.name}: target servers not found: {', '.join(sorted(missing))}")
+    matched = [server for server in existing if asked.selector and select.matches(asked.selector, server["labels"])]
+    if {server["id"] for server in matched} == {server["id"] for server in chosen}:
         yield Target("label_selector", asked.selector, asked.private)
         return
     for server in chosen:
@@ -192,26 +192,26 @@ def _targets(api: Api, asked: WantedBalancer, wanted: Wanted) -> Iterator[Target
 
 
 def targets_of(raw: Raw) -> Iterator[Target]:
-    """The targets of a load balancer, as values."""
-    for each in raw["targets"]:
-        kind = each["type"]
-        private = bool(each.get("use_private_ip"))
+    """Yield the targets of a load balancer."""
+    for target in raw["targets"]:
+        kind = target["type"]
+        private = bool(target.get("use_private_ip"))
         match kind:
             case "server":
-                yield Target(kind, each["server"]["id"], private, described.ipv6_of(each))
+                yield Target(kind, target["server"]["id"], private, described.ipv6_of(target))
             case "label_selector":
-                yield Target(kind, each["label_selector"]["selector"], private)
+                yield Target(kind, target["label_selector"]["selector"], private)
             case _:
-                yield Target(kind, each["ip"]["ip"], private)
+                yield Target(kind, target["ip"]["ip"], private)
 
 
 def body_of(target: Target) -> dict[str, Any]:
-    """A target as the API wants it."""
-    kind, what, private, ipv6 = target
+    """Return the API request body for a target."""
+    kind, value, private, ipv6 = target
     address = {"ip": ipv6} if ipv6 else {}
-    inner = {"server": "id", "label_selector": "selector", "ip": "ip"}[kind]
-    # An IP target has no choice of the kind.
-    return {"type": kind, kind: {inner: what, **address}, **({} if kind == "ip" else {"use_private_ip": private})}
+    value_key = {"server": "id", "label_selector": "selector", "ip": "ip"}[kind]
+    # IP targets do not accept use_private_ip.
+    return {"type": kind, kind: {value_key: value, **address}, **({} if kind == "ip" else {"use_private_ip": private})}
 
 
 def add_target(api: Api, raw: Raw, target: Target) -> None:
@@ -220,65 +220,65 @@ def add_target(api: Api, raw: Raw, target: Target) -> None:
 
 
 def remove_target(api: Api, raw: Raw, target: Target) -> None:
-    """Take a target away; one that is not there is fine."""
+    """Remove a target, if the load balancer has it."""
     body = {key: value for key, value in body_of(target).items() if key != "use_private_ip"}
     api.act(f"/load_balancers/{raw['id']}/actions/remove_target", body, done=["load_balancer_target_not_found"])
 
 
 def fence(api: Api, wanted: Wanted) -> None:
-    """See ``Provider.fence``."""
-    asked = wanted.balancer
-    raw = None if asked is None else api.named(BALANCERS, asked.name)
-    there = [now for _, now in servers.old_servers(api, wanted) if now is not None]
+    """Remove the old servers from the load balancer and power them off."""
+    spec = wanted.balancer
+    raw = None if spec is None else api.named(BALANCERS, spec.name)
+    existing = [server for _, server in servers.old_servers(api, wanted) if server is not None]
     if raw is not None and not servers.is_ours(raw, wanted.restore_id):
         raw = remember(api, raw, wanted.restore_id)
         for target in targets_of(raw):
-            if any(leads_to(target, now) for now in there):
+            if any(leads_to(target, server) for server in existing):
                 remove_target(api, raw, target)
-    for now in there:
-        servers.power_off(api, now)
+    for server in existing:
+        servers.power_off(api, server)
 
 
 def leads_to(target: Target, server: Mapping[str, Any]) -> bool:
-    """Whether it sends traffic to that server."""
-    kind, what, *_ = target
+    """Return whether a target sends traffic to the server."""
+    kind, value, *_ = target
     match kind:
         case "server":
-            return bool(server["id"] == what)
+            return bool(server["id"] == value)
         case "label_selector":
-            return select.matches(str(what), server["labels"])
+            return select.matches(str(value), server["labels"])
         case _:
-            return what in select.addresses_of(server)
+            return value in select.addresses_of(server)
 
 
 def health(api: Api, wanted: Wanted) -> Iterator[TargetHealth]:
-    """See ``Provider.health``."""
+    """Yield the load balancer's health status for each new server and port."""
     if wanted.balancer is None:
         return
     raw = foundation.found(api, BALANCERS, wanted.balancer.name)
-    mine = {each["id"]: str(each["name"]) for each in api.labelled("servers", naming.MADE_BY, wanted.restore_id)}
-    for each in single(raw["targets"]):
-        if each["server"]["id"] in mine:
-            for found in each.get("health_status") or ():
-                yield TargetHealth(mine[each["server"]["id"]], found["listen_port"], found["status"])
+    names = {server["id"]: str(server["name"]) for server in api.labelled("servers", naming.MADE_BY, wanted.restore_id)}
+    for target in single(raw["targets"]):
+        if target["server"]["id"] in names:
+            for status in target.get("health_status") or ():
+                yield TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
 
 
 def single(targets: Iterable[Raw]) -> Iterator[Raw]:
-    """Targets that are servers, those that a label selector means among them."""
-    for each in targets:
-        if each["type"] == "label_selector":
-            yield from single(each.get("targets") or ())
-        elif each["type"] == "server":
-            yield each
+    """Yield the server targets, including those matched by label selectors."""
+    for target in targets:
+        if target["type"] == "label_selector":
+            yield from single(target.get("targets") or ())
+        elif target["type"] == "server":
+            yield target
 
 
 def _lead_floating(api: Api, wanted: Wanted) -> None:
-    for each in wanted.floating:
-        address = api.named(FLOATING, each.name)
+    for floating_ip in wanted.floating:
+        address = api.named(FLOATING, floating_ip.name)
         if address is None:
-            api.reporter.warn(f"the floating address {each.name} is gone")
+            api.reporter.warn(f"Floating IP {floating_ip.name} no longer exists")
             continue
-        server = foundation.found(api, "servers", each.server)
+        server = foundation.found(api, "servers", floating_ip.server)
         if address["server"] == server["id"]:
             continue
         if address["labels"].get(naming.CHANGED_BY) != wanted.restore_id:

@@ -1,4 +1,4 @@
-"""Removing what one restore made, and nothing else; what it changed of other things is put back."""
+"""Cleanup of a restore: deletes the resources that it created and reverts those that it changed."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _ORDER = (
     "networks",
     "ssh_keys",
 )
-"""What uses others goes before them."""
+"""Resources are deleted before the resources that they depend on."""
 
 
 def destroy(api: Api, restore_id: str) -> Iterator[Thing]:
-    """See ``Provider.destroy``. Servers that were powered off stay off: which cluster lives is the user's to say."""
+    """Delete or revert a restore's resources. Fenced servers stay off: the user decides which cluster runs."""
     try:
         yield from _records(api, restore_id)
     except ProviderFailed as error:
@@ -46,8 +46,8 @@ def destroy(api: Api, restore_id: str) -> Iterator[Thing]:
 
 
 def _resources(api: Api, restore_id: str) -> Iterator[Thing]:
-    mine = {each["id"] for each in api.labelled(servers.SERVERS, naming.MADE_BY, restore_id)}
-    yield from _kept_volumes(api, mine)
+    server_ids = {server["id"] for server in api.labelled(servers.SERVERS, naming.MADE_BY, restore_id)}
+    yield from _kept_volumes(api, server_ids)
     for raw in api.labelled(balancer.BALANCERS, naming.CHANGED_BY, restore_id):
         _revert_balancer(api, raw)
     for raw in api.labelled(balancer.FLOATING, naming.CHANGED_BY, restore_id):
@@ -55,7 +55,7 @@ def _resources(api: Api, restore_id: str) -> Iterator[Thing]:
     for collection in _ORDER:
         for raw in api.labelled(collection, naming.MADE_BY, restore_id):
             path, kind = f"/{collection}/{raw['id']}", foundation.KINDS[collection]
-            if collection != servers.SERVERS and _serves_others(raw, restore_id, mine):
+            if collection != servers.SERVERS and _serves_others(raw, restore_id, server_ids):
                 api.change(path, kind, labels=naming.unmade(raw["labels"]))
                 yield Thing(kind.replace("_", " "), raw["name"], LEFT)
             elif api.delete(path):
@@ -67,7 +67,7 @@ def _revert_old_servers(api: Api, restore_id: str) -> Iterator[Thing]:
     for raw in api.labelled(servers.PRIMARY, naming.CHANGED_BY, restore_id):
         yield _primary(api, raw)
     for raw in api.labelled(balancer.BALANCERS, naming.CHANGED_BY, restore_id):
-        # Again, for the old servers that have their public addresses back only now.
+        # Repeat for the old servers that have only just regained their public addresses.
         _revert_balancer(api, raw)
         api.change(f"/load_balancers/{raw['id']}", "load_balancer", labels=naming.unchanged(raw["labels"]))
         yield Thing("load balancer", raw["name"], PUT_BACK)
@@ -80,38 +80,38 @@ def _revert_old_servers(api: Api, restore_id: str) -> Iterator[Thing]:
 
 
 def _kept_volumes(api: Api, mine: Collection[int]) -> Iterator[Thing]:
-    """Volumes of the servers that go which no restore marked: what is on them may be all that there is of it."""
+    """Yield the unlabeled volumes of the servers to delete. They may hold the only copy of their data."""
     for raw in api.all(f"/{volumes.VOLUMES}", volumes.VOLUMES) if mine else ():
         if select.assignee(raw) in mine and not {naming.MADE_BY, naming.CHANGED_BY} & raw["labels"].keys():
             yield Thing("volume", raw["name"], LEFT)
 
 
 def outlived(api: Api, now: datetime) -> tuple[str, ...]:
-    """See ``Provider.outlived``."""
-    made = (api.all(f"/{each}", each, label_selector=naming.MADE_BY) for each in _ORDER)
-    return naming.outlived((raw["labels"] for listed in made for raw in listed), now)
+    """Return the ids of the expired rehearsals in the project."""
+    listings = (api.all(f"/{collection}", collection, label_selector=naming.MADE_BY) for collection in _ORDER)
+    return naming.outlived((raw["labels"] for listing in listings for raw in listing), now)
 
 
 def _records(api: Api, restore_id: str) -> Iterator[Thing]:
     for zone in api.all("/zones", "zones", mode="primary"):
         path = f"/zones/{zone['id']}/rrsets"
-        for each in api.all(path, "rrsets", label_selector=f"{naming.MADE_BY}=={restore_id}"):
-            one = f"{path}/{each['name']}/{each['type']}"
-            if _serves_others(each, restore_id, ()):
-                api.change(one, "rrset", labels=naming.unmade(each["labels"]))
-                yield Thing("record", _full(each, zone), LEFT)
-            elif api.delete(one):
-                yield Thing("record", _full(each, zone), REMOVED)
-        for each in api.all(path, "rrsets", label_selector=f"{naming.CHANGED_BY}=={restore_id}"):
-            dns.put_back(api, zone, each)
-            yield Thing("record", _full(each, zone), PUT_BACK)
+        for rrset in api.all(path, "rrsets", label_selector=f"{naming.MADE_BY}=={restore_id}"):
+            rrset_path = f"{path}/{rrset['name']}/{rrset['type']}"
+            if _serves_others(rrset, restore_id, ()):
+                api.change(rrset_path, "rrset", labels=naming.unmade(rrset["labels"]))
+                yield Thing("record", _full(rrset, zone), LEFT)
+            elif api.delete(rrset_path):
+                yield Thing("record", _full(rrset, zone), REMOVED)
+        for rrset in api.all(path, "rrsets", label_selector=f"{naming.CHANGED_BY}=={restore_id}"):
+            dns.put_back(api, zone, rrset)
+            yield Thing("record", _full(rrset, zone), PUT_BACK)
 
 
 def _serves_others(raw: Raw, restore_id: str, mine: Collection[int]) -> bool:
-    """Whether a later restore has changed it for itself, or servers stand on it that this restore did not make."""
-    held = {each for each in (select.assignee(raw), *(raw.get("servers") or ())) if isinstance(each, int)}
-    held |= {each["server"]["id"] for each in raw.get("applied_to") or () if each["type"] == "server"}
-    return bool(raw["labels"].get(naming.CHANGED_BY, restore_id) != restore_id or held - {*mine})
+    """Return whether a later restore changed the resource, or servers of another origin use it."""
+    users = {server_id for server_id in (select.assignee(raw), *(raw.get("servers") or ())) if isinstance(server_id, int)}
+    users |= {target["server"]["id"] for target in raw.get("applied_to") or () if target["type"] == "server"}
+    return bool(raw["labels"].get(naming.CHANGED_BY, restore_id) != restore_id or users - {*mine})
 
 
 def _full(record: Raw, zone: Raw) -> str:
@@ -125,17 +125,17 @@ def _revert_balancer(api: Api, raw: Raw) -> None:
     for attachment in before["networks"]:
         if api.get(f"/networks/{attachment['network']}", "network") is not None:
             raw = balancer.move_to_network(api, raw, attachment)
-    had = [balancer.Target(*target) for target in before["targets"]]
-    there = api.all("/servers", "servers")
+    original = [balancer.Target(*target) for target in before["targets"]]
+    existing = api.all("/servers", "servers")
     restore_id = raw["labels"][naming.CHANGED_BY]
-    mine = [each for each in there if servers.is_ours(each, restore_id)]
-    # Those that a selector means which comes back stood in for it; see ``balancer.keep_out``.
-    meant = [each for each in there for target in had if target[0] != "server" and balancer.leads_to(target, each)]
+    created = [server for server in existing if servers.is_ours(server, restore_id)]
+    # These servers were added individually in place of a selector; see ``exclude_new_servers``.
+    substitutes = [server for server in existing for target in original if target[0] != "server" and balancer.leads_to(target, server)]
     for target in balancer.targets_of(raw):
-        if target not in had and any(balancer.leads_to(target, each) for each in (*mine, *meant)):
+        if target not in original and any(balancer.leads_to(target, server) for server in (*created, *substitutes)):
             balancer.remove_target(api, raw, target)
-    for target in had:
-        usable = target.kind != "server" or any(_reaches(raw, target, server) for server in there)
+    for target in original:
+        usable = target.kind != "server" or any(_reaches(raw, target, server) for server in existing)
         if usable and target not in balancer.targets_of(raw):
             balancer.add_target(api, raw, target)
 
@@ -144,7 +144,7 @@ def _reaches(raw: Raw, target: balancer.Target, server: Raw) -> bool:
     if server["id"] != target.what:
         return False
     if target.private:
-        return any(one["network"] == other["network"] for one in raw["private_net"] for other in server["private_net"])
+        return any(balancer_net["network"] == server_net["network"] for balancer_net in raw["private_net"] for server_net in server["private_net"])
     return bool(server["public_net"]["ipv6" if target.ipv6 else "ipv4"])
 
 
@@ -160,10 +160,10 @@ def _floating(api: Api, raw: Raw) -> Thing:
 
 
 def _primary(api: Api, raw: Raw) -> Thing:
-    """Give an address back to the server that had it, which is off: nothing else may be given one."""
+    """Reassign a Primary IP to its original server. Hetzner requires that server to be off."""
     path = f"/primary_ips/{raw['id']}"
-    had = naming.remembered(raw["labels"])["assignee_id"]
-    if raw["assignee_id"] is None and api.get(f"/servers/{had}", "server") is not None:
-        api.act(f"{path}/actions/assign", {"assignee_id": had, "assignee_type": "server"})
+    original_id = naming.remembered(raw["labels"])["assignee_id"]
+    if raw["assignee_id"] is None and api.get(f"/servers/{original_id}", "server") is not None:
+        api.act(f"{path}/actions/assign", {"assignee_id": original_id, "assignee_type": "server"})
     api.change(path, "primary_ip", labels=naming.unchanged(raw["labels"]))
     return Thing("primary address", raw["name"], PUT_BACK)

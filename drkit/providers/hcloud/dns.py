@@ -1,4 +1,4 @@
-"""DNS records in Hetzner's zones. What a record was like before stands in its own labels, so that no crash loses it."""
+"""DNS records in Hetzner zones. A changed record keeps its original values in labels, to survive a crash."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ if TYPE_CHECKING:
 
 
 def read(api: Api, name: str, kind: str) -> Record | None:
-    """See ``Provider.record``."""
-    found = api.get(_path(api, name, kind)[0], "rrset")
-    return None if found is None else _record(name, found)
+    """Return a record set, or None if it does not exist."""
+    rrset = api.get(_path(api, name, kind)[0], "rrset")
+    return None if rrset is None else _record(name, rrset)
 
 
 def point(api: Api, restore_id: str, record: Record) -> Change:
-    """See ``Provider.point``."""
+    """Create or update a record set; see ``Provider.set_dns_record``."""
     path, zone, label = _path(api, record.name, record.kind)
-    found = api.get(path, "rrset")
+    rrset = api.get(path, "rrset")
     values = [{"value": value} for value in record.values]
-    if found is None:
+    if rrset is None:
         body: dict[str, Any] = {
             "name": label,
             "type": record.kind,
@@ -38,66 +38,66 @@ def point(api: Api, restore_id: str, record: Record) -> Change:
         except ProviderFailed as error:
             if error.code != NOT_UNIQUE:
                 raise
-            # The answer was lost, and the record has come about; or somebody was quicker.
+            # Either the first response was lost or another client has just created the record.
             return point(api, restore_id, record)
         return Change(None, record)
-    if found["labels"].get(naming.MADE_BY) == restore_id:
+    if rrset["labels"].get(naming.MADE_BY) == restore_id:
         before = None
-    elif found["labels"].get(naming.CHANGED_BY) == restore_id:
-        before = _remembered(record, found)
+    elif rrset["labels"].get(naming.CHANGED_BY) == restore_id:
+        before = _remembered(record, rrset)
     else:
-        before = _record(record.name, found)
-        then = {"records": found["records"], "ttl": found["ttl"]}
-        api.change(path, "rrset", labels=naming.changed(restore_id, found["labels"], then))
-    _set(api, path, found, values, record.ttl if record.ttl is not None else found["ttl"])
+        before = _record(record.name, rrset)
+        original = {"records": rrset["records"], "ttl": rrset["ttl"]}
+        api.change(path, "rrset", labels=naming.changed(restore_id, rrset["labels"], original))
+    _set(api, path, rrset, values, record.ttl if record.ttl is not None else rrset["ttl"])
     return Change(before, record)
 
 
 def _set(api: Api, path: str, found: Raw, records: list[Any], ttl: int | None) -> None:
-    if [each["value"] for each in found["records"]] != [each["value"] for each in records]:
+    if [item["value"] for item in found["records"]] != [item["value"] for item in records]:
         api.act(f"{path}/actions/set_records", {"records": records})
     if found["ttl"] != ttl:
         api.act(f"{path}/actions/change_ttl", {"ttl": ttl})
 
 
 def put_back(api: Api, zone: Raw, found: Raw) -> None:
-    """Give a record set that was changed what it had."""
+    """Restore the original values of a changed record set."""
     path = f"/zones/{zone['id']}/rrsets/{found['name']}/{found['type']}"
-    then = naming.remembered(found["labels"])
-    _set(api, path, found, then["records"], then["ttl"])
+    original = naming.remembered(found["labels"])
+    _set(api, path, found, original["records"], original["ttl"])
     api.change(path, "rrset", labels=naming.unchanged(found["labels"]))
 
 
 def _path(api: Api, name: str, kind: str) -> tuple[str, Raw, str]:
-    """The record set's path, its zone, and its name in that zone.
+    """Return a record set's API path, its zone and its name within the zone.
 
     Raises:
-        PreflightFailed: the project has no zone for it.
+        PreflightFailed: the project has no primary zone for the name.
     """
     name = name.rstrip(".").lower()
-    zones = {each["name"]: each for each in api.all("/zones", "zones")}
+    zones = {zone["name"]: zone for zone in api.all("/zones", "zones")}
     parts = name.split(".")
-    for begin in range(len(parts)):
-        zone = zones.get(".".join(parts[begin:]))
+    for start in range(len(parts)):
+        zone = zones.get(".".join(parts[start:]))
         if zone is not None and zone["mode"] != "primary":
             raise PreflightFailed(
                 f"cannot change {name}: {zone['name']} is a secondary zone",
                 "change the record on its primary name server",
             )
         if zone is not None:
-            label = ".".join(parts[:begin]) or "@"
+            label = ".".join(parts[:start]) or "@"
             return f"/zones/{zone['id']}/rrsets/{label}/{kind}", zone, label
-    known = ", ".join(sorted(zones)) or "none"
+    zone_names = ", ".join(sorted(zones)) or "none"
     raise PreflightFailed(
-        f"the Hetzner project has no DNS zone for {name} (it has: {known})",
-        "change the record by hand, or where the name's DNS is",
+        f"the Hetzner project has no DNS zone for {name} (it has: {zone_names})",
+        "change the record by hand at your DNS provider",
     )
 
 
 def _record(name: str, found: Raw) -> Record:
-    return Record(name, found["type"], tuple(str(each["value"]) for each in found["records"]), found["ttl"])
+    return Record(name, found["type"], tuple(str(item["value"]) for item in found["records"]), found["ttl"])
 
 
 def _remembered(record: Record, found: Raw) -> Record:
-    then = naming.remembered(found["labels"])
-    return Record(record.name, record.kind, tuple(str(each["value"]) for each in then["records"]), then["ttl"])
+    original = naming.remembered(found["labels"])
+    return Record(record.name, record.kind, tuple(str(item["value"]) for item in original["records"]), original["ttl"])

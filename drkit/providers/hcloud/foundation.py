@@ -1,4 +1,4 @@
-"""What servers stand on: network, firewalls, SSH keys, placement groups; made, or adopted by their names."""
+"""Resources that servers share: network, firewalls, SSH keys and placement groups."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ KINDS = {
     "primary_ips": "primary_ip",
     "volumes": "volume",
 }
-"""Each collection, and how the API calls one thing of it."""
+"""The API's singular name for each collection."""
 _LARGEST_GROUP = 10
 
 
 def lay(api: Api, wanted: Wanted) -> Iterator[Thing]:
-    """Make or adopt all of it; ``found`` then finds it."""
+    """Create the shared resources, or adopt existing ones by name."""
     for collection, name, body in _parts(api, wanted):
         if collection == NETWORKS and not body["ip_range"]:
             network = api.named(NETWORKS, name)
             if network is None:
-                raise ProviderFailed(f"there is no network {name}, and the backup does not know what it was like")
+                raise ProviderFailed(f"network {name} not found, and the backup does not contain its settings")
             yield thing(NETWORKS, network, wanted.restore_id)
         else:
             yield thing(collection, ensure(api, collection, name, body, wanted), wanted.restore_id)
-    for each in wanted.keys:
-        yield thing(KEYS, key(api, each, wanted), wanted.restore_id)
+    for ssh_key in wanted.keys:
+        yield thing(KEYS, key(api, ssh_key, wanted), wanted.restore_id)
 
 
 def _parts(api: Api, wanted: Wanted) -> Iterator[tuple[str, str, dict[str, Any]]]:
@@ -74,46 +74,42 @@ def current_network(api: Api, wanted: Wanted) -> WantedNetwork | None:
 
 
 def ensure(api: Api, collection: str, name: str, body: Mapping[str, Any], wanted: Wanted) -> Raw:
-    """The thing of that name; made with ``body`` where it is not there."""
-    found = api.named(collection, name)
-    if found is None:
+    """Return the named resource, creating it from ``body`` if it is missing."""
+    resource = api.named(collection, name)
+    if resource is None:
         labels = naming.made(wanted.restore_id, expires=wanted.expires)
-        found, started = api.make(collection, KINDS[collection], {**body, "name": name, "labels": labels})
-        api.finish(started)
-    return found
+        resource, actions = api.make(collection, KINDS[collection], {**body, "name": name, "labels": labels})
+        api.finish(actions)
+    return resource
 
 
 def key(api: Api, asked: SshKey, wanted: Wanted) -> Raw:
-    """The SSH key with that public half, under whatever name: the API takes none twice."""
-    same = (each for each in api.all(f"/{KEYS}", KEYS) if each["public_key"].split()[:2] == asked.public_key.split())
-    return next(same, None) or ensure(api, KEYS, asked.name, {"public_key": asked.public_key}, wanted)
+    """Return the SSH key with this public key under any name, or create it. The API rejects duplicates."""
+    matches = (raw for raw in api.all(f"/{KEYS}", KEYS) if raw["public_key"].split()[:2] == asked.public_key.split())
+    return next(matches, None) or ensure(api, KEYS, asked.name, {"public_key": asked.public_key}, wanted)
 
 
 def found(api: Api, collection: str, name: str) -> Raw:
-    """The thing of that name.
-
-    Raises:
-        ProviderFailed: it is not there, though ``lay`` has seen to it.
-    """
-    thing = api.named(collection, name)
-    if thing is None:
-        raise ProviderFailed(f"the {KINDS[collection].replace('_', ' ')} {name} is gone", "--resume makes it again")
-    return thing
+    """Return the named resource. Raises ``ProviderFailed`` if it no longer exists."""
+    resource = api.named(collection, name)
+    if resource is None:
+        raise ProviderFailed(f"the {KINDS[collection].replace('_', ' ')} {name} no longer exists", "use --resume to recreate it")
+    return resource
 
 
 def thing(collection: str, raw: Raw, restore_id: str) -> Thing:
-    """What became of something, by its label."""
-    became = MADE if raw["labels"].get(naming.MADE_BY) == restore_id else ADOPTED
-    return Thing(KINDS[collection].replace("_", " "), raw["name"], became)
+    """Return whether a resource was created or adopted, according to its labels."""
+    outcome = MADE if raw["labels"].get(naming.MADE_BY) == restore_id else ADOPTED
+    return Thing(KINDS[collection].replace("_", " "), raw["name"], outcome)
 
 
 def _network(network: WantedNetwork) -> dict[str, Any]:
     return {
         "ip_range": network.ip_range,
         "subnets": [
-            {"type": "cloud", "ip_range": each.ip_range, "network_zone": each.zone} for each in network.subnets
+            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.zone} for subnet in network.subnets
         ],
-        "routes": [asdict(each) for each in network.routes],
+        "routes": [asdict(route) for route in network.routes],
     }
 
 

@@ -23,7 +23,7 @@ def catalogue(api: Api) -> Catalogue:
     return Catalogue(
         architectures=architectures,
         zones=zones,
-        available={location: frozenset(name for name, place in in_stock if place == location) for location in zones},
+        available={location: frozenset(name for name, site in in_stock if site == location) for location in zones},
         never=frozenset((name, location) for name in architectures for location in zones).difference(offers),
         removals={key: date for key, offer in offers.items() if (date := removal(offer))},
     )

@@ -1,4 +1,4 @@
-"""The power of servers in a Hetzner Cloud project, and its load balancers' targets."""
+"""Control of server power and load balancer targets in a Hetzner Cloud project, for drills."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 _ALREADY, _ABSENT = "target_already_defined", "load_balancer_target_not_found"
 _SINGLE = frozenset({"server", "ip"})
-# The token comes from a file, and is no argument of any program.
+# The token is read from a file, so it never appears in the process list.
 _ASK = """
 ask() {{
     curl --silent --show-error --max-time 30 --header @header --header 'Content-Type: application/json' "$@" >answer
 }}
 """
-# An action that still runs on a server may be the one that takes its power: until it has ended, "running" says nothing.
+# A pending action may be the power-off itself, so the status "running" counts only after all actions have finished.
 _ON = """
 for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
     ask {url}'/actions?status=running'
@@ -48,14 +48,12 @@ grep -q -e '"command": *"add_target"' -e {already} answer || return 1
 
 
 class HetznerPower:
-    """See ``Power``.
+    """``PowerControl`` through the Hetzner Cloud API.
 
     Args:
-        token: an API token that may read and write.
-        endpoint: the API's address.
-        reporter: told of what takes long.
-        patience: seconds for which a busy API or an action is waited for.
-        pause: seconds between two questions.
+        token: an API token with read and write permission.
+        timeout: seconds to wait for a busy API or an action.
+        pause: seconds between polls.
     """
 
     name = "Hetzner"
@@ -73,32 +71,27 @@ class HetznerPower:
         self._token, self._endpoint = token, endpoint
 
     def has(self, server: str) -> bool:
-        """See ``Power``."""
         with understood():
             return self._api.named(servers.SERVERS, server) is not None
 
     def addresses(self, server: str) -> frozenset[str]:
-        """See ``Power``."""
         with understood():
             return frozenset(addresses_of(self._server(server)))
 
     def is_off(self, server: str) -> bool:
-        """See ``Power``."""
         with understood():
             return bool(self._server(server)["status"] == "off")
 
     def power_off(self, server: str) -> None:
-        """See ``Power``."""
         with understood():
             servers.power_off(self._api, self._server(server))
 
     def power_on(self, server: str) -> bool:
-        """See ``Power``."""
         with understood():
             path = f"/servers/{self._server(server)['id']}"
             actions = f"{path}/actions"
             self._api.wait(
-                f"something is still being done to {server}",
+                f"an action on {server} is still running",
                 lambda: not self._api.all(actions, "actions", status="running"),
             )
             was_off = bool(self._server(server)["status"] != "running")
@@ -107,61 +100,54 @@ class HetznerPower:
             return was_off
 
     def reset(self, server: str) -> None:
-        """See ``Power``."""
         with understood():
             self._api.act(f"/servers/{self._server(server)['id']}/actions/reset")
 
     def leads(self, server: str) -> tuple[Lead, ...]:
-        """See ``Power``."""
         with understood():
             raw = self._server(server)
             return tuple(
-                Lead(each["name"], balancer.body_of(target))
-                for each in self._api.all(f"/{balancer.BALANCERS}", balancer.BALANCERS)
-                for target in balancer.targets_of(each)
+                Lead(lb["name"], balancer.body_of(target))
+                for lb in self._api.all(f"/{balancer.BALANCERS}", balancer.BALANCERS)
+                for target in balancer.targets_of(lb)
                 if target[0] in _SINGLE and balancer.leads_to(target, raw)
             )
 
     def detach(self, lead: Lead) -> None:
-        """See ``Power``."""
         with understood():
             body = {key: value for key, value in lead.target.items() if key != "use_private_ip"}
             self._api.act(f"{self._balancer(lead)}/actions/remove_target", body, done=[_ABSENT])
 
     def attach(self, lead: Lead) -> None:
-        """See ``Power``."""
         with understood():
             self._api.act(f"{self._balancer(lead)}/actions/add_target", lead.target, done=[_ALREADY])
 
     def health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
-        """See ``Power``."""
         with understood():
-            there = self._api.all(f"/{servers.SERVERS}", servers.SERVERS)
-            names = {each["id"]: each["name"] for each in there if each["name"] in wanted}
-            found = self._api.all(f"/{balancer.BALANCERS}", balancer.BALANCERS)
+            existing = self._api.all(f"/{servers.SERVERS}", servers.SERVERS)
+            names = {server["id"]: server["name"] for server in existing if server["name"] in wanted}
+            load_balancers = self._api.all(f"/{balancer.BALANCERS}", balancer.BALANCERS)
             return tuple(
                 TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
-                for each in found
-                for target in balancer.single(each["targets"])
+                for lb in load_balancers
+                for target in balancer.single(lb["targets"])
                 if target["server"]["id"] in names
                 for status in target.get("health_status") or ()
             )
 
     def remotely(self, recall: Recall) -> Remotely | None:
-        """See ``Power``: with curl."""
         with understood():
             body = "".join(self._steps(recall))
         return Remotely(_ASK.format() + body, f"Authorization: Bearer {self._token}\n", self._endpoint)
 
     def way(self) -> Way:
-        """See ``Power``."""
         return Way("hetzner", {"token": self._token, "endpoint": self._endpoint})
 
     def _steps(self, recall: Recall) -> Iterator[str]:
         if not recall.leads:
             yield _ON.format(url=shlex.quote(f"{self._endpoint}/servers/{self._server(recall.server)['id']}"))
-        for lead in recall.leads:
-            url, body = f"{self._endpoint}{self._balancer(lead)}", json.dumps(dict(lead.target))
+        for attachment in recall.leads:
+            url, body = f"{self._endpoint}{self._balancer(attachment)}", json.dumps(dict(attachment.target))
             yield _ATTACH.format(url=shlex.quote(url), body=shlex.quote(body), already=_ALREADY)
 
     def _server(self, name: str) -> Raw:
@@ -171,10 +157,10 @@ class HetznerPower:
         return f"/{balancer.BALANCERS}/{self._found(balancer.BALANCERS, lead.balancer)['id']}"
 
     def _found(self, collection: str, name: str) -> dict[str, Any]:
-        found = self._api.named(collection, name)
-        if found is None:
+        resource = self._api.named(collection, name)
+        if resource is None:
             raise ProviderFailed(
                 f"Hetzner has no {collection.removesuffix('s').replace('_', ' ')} {name}",
-                "the token is of another project, or it has another name there",
+                "check the name, and that the token belongs to the right project",
             )
-        return found
+        return resource

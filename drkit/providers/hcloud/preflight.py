@@ -32,12 +32,12 @@ def warnings(api: Api, wanted: Wanted) -> tuple[str, ...]:
 
 
 def _servers(api: Api, wanted: Wanted) -> Iterator[str]:
-    catalogue, zones = offers.catalogue(api), servers.network_zones(api, wanted)
+    catalog, zones = offers.catalogue(api), servers.network_zones(api, wanted)
     images = set()
     for server in wanted.servers:
-        candidates = choices(server, wanted.alternatives, catalogue, zones)
-        yield from _server_type(Choice(server.server_type, server.location), candidates, catalogue)
-        images.add((server.image, catalogue.architectures[candidates[0].server_type]))
+        candidates = choices(server, wanted.alternatives, catalog, zones)
+        yield from _server_type(Choice(server.server_type, server.location), candidates, catalog)
+        images.add((server.image, catalog.architectures[candidates[0].server_type]))
     for name, architecture in sorted(images):
         image = offers.image(api, name, architecture)
         if image is None:
@@ -65,15 +65,15 @@ def _announced(what: str, removal: datetime | None) -> Iterator[str]:
 def _balancer_type(api: Api, wanted: Wanted) -> Iterator[str]:
     if wanted.balancer is None or not wanted.balancer.kind:
         return
-    what = f"load balancer type {wanted.balancer.kind}"
+    subject = f"load balancer type {wanted.balancer.kind}"
     offer = api.named("load_balancer_types", wanted.balancer.kind)
     if offer is not None and not offers.is_retired(offer):
-        yield from _announced(what, offers.removal(offer))
+        yield from _announced(subject, offers.removal(offer))
     elif api.named(balancer.BALANCERS, wanted.balancer.name) is not None:
-        yield f"{what} can no longer be ordered: {wanted.balancer.name} cannot be recreated if it is lost"
+        yield f"{subject} can no longer be ordered: {wanted.balancer.name} cannot be recreated if it is lost"
     else:
         raise PreflightFailed(
-            f"{what} can no longer be ordered",
+            f"{subject} can no longer be ordered",
             f"create the load balancer {wanted.balancer.name} with its services in the Hetzner Console, then try again",
         )
 

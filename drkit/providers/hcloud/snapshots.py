@@ -31,6 +31,8 @@ _PATIENCE_SECONDS = 300.0
 def before_pruning(config: Config, vaults: Iterable[str], now: datetime, reporter: Reporter) -> None:
     """Take one snapshot of each Storage Box that holds one of ``vaults`` and has a ``prune_token``.
 
+    drkit deletes only snapshots that carry its label for this cluster. The snapshot plan has a separate limit.
+
     Raises:
         ConfigurationError: a token is missing, or belongs to another project.
         PreflightFailed: a snapshot could not be taken.

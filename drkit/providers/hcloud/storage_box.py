@@ -1,4 +1,4 @@
-"""The Storage Box that holds a vault, through Hetzner's API (https://docs.hetzner.cloud/reference/hetzner).
+"""A vault's Storage Box and its snapshots, through Hetzner's API (https://docs.hetzner.cloud/reference/hetzner).
 
 Every token of a project is valid for its Storage Boxes. A token that may write can lift the delete protection, and
 delete snapshots and the Storage Box itself.
@@ -66,7 +66,7 @@ def endpoint() -> str:
 
 
 def connect(token: str, reporter: Reporter | None = None, *, patience: float = 0.0) -> Api:
-    """Return a client that waits ``patience`` seconds for actions and for transient errors to end."""
+    """Return a client that waits ``timeout`` seconds for actions and for transient errors to end."""
     return Api(token, endpoint(), reporter or PlainReporter(), patience=patience, actions="/storage_boxes/actions")
 
 
@@ -96,7 +96,7 @@ def find(api: Api, url: str) -> StorageBox | None:
 
 
 def require(api: Api, url: str, setting: str) -> StorageBox:
-    """Like ``find``, but raise ``ConfigurationError`` for the token at ``setting`` if the Storage Box is missing."""
+    """Return a vault's Storage Box, or raise ``ConfigurationError`` for the token at ``setting``."""
     box = find(api, url)
     if box is None:
         raise ConfigurationError(
@@ -120,7 +120,7 @@ def of_vault(config: Config, name: str) -> tuple[Api, StorageBox] | None:
 
     Raises:
         ConfigurationError: the vault's token is missing, or belongs to another project.
-        ProviderFailed: as for ``find``.
+        ProviderFailed: as for ``find_storage_box``.
     """
     vault, setting = config.vaults[name], f"vaults.{name}.storage_box.token"
     if vault.storage_box.token is not None:

@@ -17,31 +17,31 @@ VOLUMES = "volumes"
 
 
 def free(api: Api, wanted: Wanted) -> None:
-    """Take the cluster's volumes from its old servers that are off; of one that runs it is said that it has some.
+    """Detach the cluster's volumes from old servers that are off, and warn about the others.
 
-    Hetzner's driver attaches no volume that another server has (github.com/hetznercloud/csi-driver,
-    internal/api/volume.go): pods that use it would wait for ever.
+    Hetzner's CSI driver does not attach a volume that is attached elsewhere, so its pods would wait forever
+    (github.com/hetznercloud/csi-driver, internal/api/volume.go).
     """
-    held = [each for each in api.all(f"/{VOLUMES}", VOLUMES) if each["id"] in wanted.volumes] if wanted.volumes else []
-    for _, server in servers.old_servers(api, wanted) if held else ():
-        for each in held:
-            if server is None or select.assignee(each) != server["id"]:
+    cluster_volumes = [volume for volume in api.all(f"/{VOLUMES}", VOLUMES) if volume["id"] in wanted.volumes] if wanted.volumes else []
+    for _, server in servers.old_servers(api, wanted) if cluster_volumes else ():
+        for volume in cluster_volumes:
+            if server is None or select.assignee(volume) != server["id"]:
                 continue
             if server["status"] != "off":
-                where = f"the volume {each['name']} is attached to {server['name']}, which is not off"
-                api.reporter.warn(f"{where}: pods that use it wait until it is detached there")
+                problem = f"the volume {volume['name']} is attached to {server['name']}, which is not off"
+                api.reporter.warn(f"{problem}: pods that use it wait until it is detached there")
                 continue
-            labels = naming.changed(wanted.restore_id, each["labels"], {"server": server["id"]})
-            api.change(f"/{VOLUMES}/{each['id']}", "volume", labels=labels)
-            api.act(f"/{VOLUMES}/{each['id']}/actions/detach")
+            labels = naming.changed(wanted.restore_id, volume["labels"], {"server": server["id"]})
+            api.change(f"/{VOLUMES}/{volume['id']}", "volume", labels=labels)
+            api.act(f"/{VOLUMES}/{volume['id']}/actions/detach")
 
 
 def put_back(api: Api, raw: Raw) -> Thing:
-    """Give a volume back to the server that had it, where nobody has it now."""
-    path, had = f"/{VOLUMES}/{raw['id']}", naming.remembered(raw["labels"])["server"]
-    if select.assignee(raw) is None and api.get(f"/{servers.SERVERS}/{had}", "server") is not None:
+    """Reattach a volume to its original server, unless it is attached to another one."""
+    path, original_id = f"/{VOLUMES}/{raw['id']}", naming.remembered(raw["labels"])["server"]
+    if select.assignee(raw) is None and api.get(f"/{servers.SERVERS}/{original_id}", "server") is not None:
         # Hetzner replaces `server` with `assignee` on 2027-10-27.
-        owner = {"server": had} if "server" in raw else {"assignee": {"id": had, "type": "server"}}
+        owner = {"server": original_id} if "server" in raw else {"assignee": {"id": original_id, "type": "server"}}
         api.act(f"{path}/actions/attach", {**owner, "automount": False})
     api.change(path, "volume", labels=naming.unchanged(raw["labels"]))
     return Thing("volume", raw["name"], PUT_BACK)

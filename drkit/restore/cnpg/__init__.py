@@ -1,1 +1,1 @@
-"""Clusters of CloudNativePG whose volumes are lost: made anew, and filled from the dumps."""
+"""Restoring PostgreSQL databases, and recreating the CloudNativePG clusters that host them."""

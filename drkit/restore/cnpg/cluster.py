@@ -1,8 +1,12 @@
-"""A cluster of CloudNativePG whose volumes are lost: the old one is removed, the new one made.
+"""Recreating a CloudNativePG cluster whose volumes are lost.
 
-What exactly is decided in ``removal`` and ``remade``. Both steps can be taken again, wherever they were cut short.
-``prepare`` needs nothing but an API server: in a restored datastore it runs before scheduler, controllers and the
-operator wake and find what is not there any more.
+``remove_old_cluster`` needs only an API server. After a datastore restore it runs before the scheduler, the controllers
+and the operator start. ``create_cluster`` runs once the operator is up. Both are idempotent: the new manifest is
+recorded in a ConfigMap in between.
+
+A Cluster owns its Secrets, including the application's password, so deleting it would garbage-collect them
+(https://kubernetes.io/docs/concepts/architecture/garbage-collection/). They are orphaned first and annotated with their
+former owner, so that ``drkit.restore.objects.owners`` can attach them to the new Cluster.
 """
 
 from __future__ import annotations
@@ -27,51 +31,48 @@ if TYPE_CHECKING:
     from drkit.restore.cnpg.remade import Remade
 
 MAKE_SECONDS = 900.0
-"""How long a new cluster may take until it has a primary: the image of PostgreSQL may have to be pulled."""
+"""Includes the time to pull the PostgreSQL image."""
 _LOOK_SECONDS = 1.0
 
 
 def prepare(
     api: Api, cluster: PostgresCluster, databases: Mapping[str, Mapping[str, Any]], restore: str
 ) -> tuple[str, ...]:
-    """Remove a Cluster and its volumes, keep its secrets, and note which Cluster is to be made in its place.
+    """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 
     Args:
-        api: the cluster's API.
-        cluster: its name.
-        databases: the details of its sealed databases, by the databases' names.
-        restore: the restore's id.
+        databases: the descriptor details of the cluster's backed-up databases, by name.
 
     Returns:
-        What will not be as it was, for the report.
+        Warnings about how the replacement differs from the original.
 
     Raises:
-        RestoreFailed: there is no such Cluster, and none is noted.
-        KubeUnreachable: the API does not answer; likewise below.
-        KubeRefused: it refuses; likewise below.
+        RestoreFailed: neither the Cluster nor a record of it exists.
+        KubeUnreachable: the API server does not respond.
+        KubeRefused: the API server rejects a request.
     """
     path = removal.CLUSTERS.object_path(cluster.namespace, cluster.name)
-    found, known = _get(api, path), _get(api, removal.note_path(cluster))
-    remade = removal.noted(known, restore) if known is not None else None
-    if found is not None and removal.is_of(found, restore):
-        return remade.warnings if remade is not None else ()
+    existing, record = _get(api, path), _get(api, removal.note_path(cluster))
+    replacement = removal.noted(record, restore) if record is not None else None
+    if existing is not None and removal.is_of(existing, restore):
+        return replacement.warnings if replacement is not None else ()
     secrets = _all(api, removal.SECRETS, cluster)
-    if remade is None:
-        if found is None:
-            raise RestoreFailed(f"there is no CloudNativePG cluster {cluster}, and nothing says what it was")
-        remade = remake(found, secrets, databases, restore)
-    there = removal.belongings(
+    if replacement is None:
+        if existing is None:
+            raise RestoreFailed(f"CloudNativePG cluster {cluster} not found, and its manifest was not recorded")
+        replacement = remake(existing, secrets, databases, restore)
+    dependents = removal.belongings(
         cluster,
-        found,
+        existing,
         secrets,
         _all(api, removal.PODS, cluster),
         _all(api, removal.CLAIMS, cluster),
-        [each for page in api.pages(removal.VOLUMES.path) for each in page["items"]],
-        removal.noted_volumes(known, restore),
+        [item for page in api.pages(removal.VOLUMES.path) for item in page["items"]],
+        removal.noted_volumes(record, restore),
     )
-    for operation in removal.operations(cluster, found, there, remade, restore):
+    for operation in removal.operations(cluster, existing, dependents, replacement, restore):
         perform(api, operation)
-    return remade.warnings
+    return replacement.warnings
 
 
 def make(
@@ -83,58 +84,53 @@ def make(
     seconds: float = MAKE_SECONDS,
     pause: Callable[[float], None] = process.pause,
 ) -> Instance:
-    """Make the Cluster that ``prepare`` has noted, and wait for a primary that is ready.
+    """Create the replacement Cluster and wait up to ``seconds`` for a ready primary.
 
     Args:
-        api: the cluster's API.
-        cluster: its name.
-        restore: the restore's id.
-        remade: the Cluster to be made, where nothing was there to be prepared.
-        seconds: how long it may take.
-        pause: waits.
+        replacement: the manifest to apply. Defaults to the one that ``remove_old_cluster`` recorded.
 
     Raises:
-        RestoreFailed: it is not noted, another Cluster has its name, or it has no primary in time.
+        RestoreFailed: there is no manifest, another Cluster has the name, or no primary is ready in time.
     """
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         try:
-            said = _applied(api, cluster, restore, remade)
-            if not said:
+            reason = _applied(api, cluster, restore, remade)
+            if not reason:
                 primary = cnpg.primary_now(api, cluster)
                 if not isinstance(primary, str):
                     api.delete(removal.note_path(cluster))
                     return primary
-                said = primary
-        except KubeUnreachable as error:  # it may be starting
-            said = error.message
-        if time.monotonic() > until:
+                reason = primary
+        except KubeUnreachable as error:  # the API server may still be starting
+            reason = error.message
+        if time.monotonic() > deadline:
             raise RestoreFailed(
-                f"{cluster}: {said}, after {seconds:.0f} s of waiting",
-                f"look at it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+                f"{cluster}: {reason}, after {seconds:.0f} s of waiting",
+                f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
             )
         pause(_LOOK_SECONDS)
 
 
 def _applied(api: Api, cluster: PostgresCluster, restore: str, remade: Remade | None) -> str:
-    """See that the Cluster is there; why it is not yet, where that may pass."""
+    """Create the Cluster unless it exists. Return the reason of a transient failure, or an empty string."""
     path = removal.CLUSTERS.object_path(cluster.namespace, cluster.name)
-    found = _get(api, path)
-    if found is not None and removal.is_of(found, restore):
+    existing = _get(api, path)
+    if existing is not None and removal.is_of(existing, restore):
         return ""
-    if found is not None:
-        if found["metadata"].get("deletionTimestamp"):
+    if existing is not None:
+        if existing["metadata"].get("deletionTimestamp"):
             return "the old Cluster is still being deleted"
-        raise RestoreFailed(f"there is a Cluster {cluster} that this restore has not made", "delete or rename it")
+        raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
     if remade is None:
-        known = _get(api, removal.note_path(cluster))
-        remade = removal.noted(known, restore) if known is not None else None
+        record = _get(api, removal.note_path(cluster))
+        remade = removal.noted(record, restore) if record is not None else None
     if remade is None:
-        raise RestoreFailed(f"nothing says which Cluster {cluster} was", "start anew, without --resume")
+        raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume")
     try:
         api.apply(path, remade.cluster, dry_run=False)
     except KubeRefused as error:
-        # The operator's webhooks are asked before its pods can answer; before it is installed there is no such kind.
+        # Expected while the operator starts: 404 until its CRD is installed, 5xx until its webhooks respond.
         if error.status < HTTPStatus.INTERNAL_SERVER_ERROR and error.status != HTTPStatus.NOT_FOUND:
             raise
         return error.message
@@ -153,4 +149,4 @@ def _get(api: Api, path: str) -> Object | None:
 def _all(api: Api, kind: Resource, cluster: PostgresCluster) -> list[Object]:
     root, _, plural = kind.path.rpartition("/")
     path = f"{root}/namespaces/{quote(cluster.namespace, safe='')}/{plural}"
-    return [each for page in api.pages(path) for each in page["items"]]
+    return [item for page in api.pages(path) for item in page["items"]]

@@ -21,51 +21,49 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS = 1.0
 _LOOKS = 15
-"""So many seconds apart the API is asked whether a program's pod is still what it was."""
 _LOOKS_AFTER = 5
-"""A container's end is known to the API seconds after those who were connected to it know."""
+"""The API server learns that a container has exited a few seconds after its clients do."""
 
 
 @dataclass(frozen=True)
 class InPrimary:
-    """A ``Destination``."""
+    """A database on the current primary of a CloudNativePG cluster."""
 
     kube: Kube
     cluster: PostgresCluster
     database: str
     application: str
-    """See ``Server.application``."""
+    """The ``application_name`` of the sessions."""
 
     @property
     def shown(self) -> str:
-        """For messages."""
         return f"{self.cluster}/{self.database}"
 
     def server(self) -> OnInstance:
-        """The primary of now; waits while there is none."""
-        found = cnpg.instance(self.kube, self.cluster, "primary")
-        running = Watched(self.kube, found)
+        """Return the current primary, waiting for one if necessary."""
+        primary = cnpg.instance(self.kube, self.cluster, "primary")
+        runner = Watched(self.kube, primary)
         return OnInstance(
-            running, self.cluster.namespace, found.pod, self.database, application=self.application, instance=found
+            runner, self.cluster.namespace, primary.pod, self.database, application=self.application, instance=primary
         )
 
 
 @dataclass(frozen=True)
 class OnInstance(InPod):
-    """A ``Server`` that can be told from the one that takes its place."""
+    """A PostgreSQL server in a pod that can detect that it was restarted or replaced."""
 
     kube: Watched
     instance: Instance = field(kw_only=True)
 
     def left(self, error: DrkitError) -> bool:
-        """Whether the error says so, or the API within a few seconds.
+        """Return whether the error, or the API server within a few seconds, indicates a failover.
 
-        Where the way to it was cut the API may take a minute to learn why: what was begun is begun again in any case.
+        A lost connection always counts, because the API server may take a minute to learn the cause.
         """
         if error.passes or cnpg.says_that_it_left(error.message):
             return True
         for _ in range(_LOOKS_AFTER):
-            with suppress(SourceFailed):  # an API that does not answer just now says nothing of the server
+            with suppress(SourceFailed):  # an API outage says nothing about the instance
                 if not cnpg.is_still(self.kube.kube, self.instance):
                     return True
             process.pause(_LOOK_SECONDS)
@@ -74,9 +72,9 @@ class OnInstance(InPod):
 
 @dataclass(frozen=True)
 class Watched:
-    """Runs programs in an instance's pod, and cuts them off once it is not what it was.
+    """Runs commands in an instance's pod and aborts them if the instance is replaced or drkit is stopped.
 
-    A node that has lost its power ends no connection. Nor does a signal to drkit end who waits for an answer.
+    A node that loses power does not close its connections, and a signal does not interrupt a blocked worker thread.
     """
 
     kube: Kube
@@ -86,24 +84,23 @@ class Watched:
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
     ) -> Iterator[Execution]:
-        """Start a program in a container; see ``Kube.execute``."""
-        over = threading.Event()
-        with self.kube.execute(namespace, pod, container, argv, stdin=stdin) as running:
-            threading.Thread(target=self._watch, args=(running, over), name=f"watch {pod}", daemon=True).start()
+        finished = threading.Event()
+        with self.kube.execute(namespace, pod, container, argv, stdin=stdin) as command:
+            threading.Thread(target=self._watch, args=(command, finished), name=f"watch {pod}", daemon=True).start()
             try:
-                yield running
+                yield command
             finally:
-                over.set()
+                finished.set()
 
     def _watch(self, running: Execution, over: threading.Event) -> None:
-        look = 0
+        polls = 0
         while not over.wait(_LOOK_SECONDS):
-            look += 1
-            if process.ending() or (look % _LOOKS == 0 and self._has_left()):
+            polls += 1
+            if process.ending() or (polls % _LOOKS == 0 and self._has_left()):
                 running.cut()
                 return
 
     def _has_left(self) -> bool:
-        with suppress(SourceFailed):  # see OnInstance.left
+        with suppress(SourceFailed):  # an API outage says nothing about the instance
             return not cnpg.is_still(self.kube, self.instance)
         return False

@@ -1,8 +1,8 @@
-"""The Cluster that takes the place of one whose volumes are lost. Pure.
+"""The manifest of the CloudNativePG Cluster that replaces one whose volumes are lost.
 
-The operator refuses a Cluster whose status knows instances that have no volumes, and one that begins with a recovery
-looks for what may be gone. So it is made anew, without its status, to begin empty (``bootstrap.initdb``) and with the
-secrets that are there: https://cloudnative-pg.io/documentation/1.25/bootstrap/. What was in it comes out of the dumps.
+The operator rejects a Cluster whose status lists instances without volumes, and a recovery bootstrap may refer to
+backups that no longer exist. The replacement therefore has no status, starts empty (``bootstrap.initdb``), reuses the
+existing Secrets, and is loaded from the dumps. See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
 """
 
 from __future__ import annotations
@@ -22,21 +22,20 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
 RESTORE: Final = "drkit.dev/restore"
-"""The annotation of what a restore has made: its id."""
 _PLUGIN: Final = "barman-cloud.cloudnative-pg.io"
 _HELD: Final = {
-    "cnpg.io/hibernation": "it does not hibernate any more",
-    "cnpg.io/fencedInstances": "none of its instances is fenced any more",
-    "cnpg.io/reconciliationLoop": "the operator looks after it again",
+    "cnpg.io/hibernation": "hibernation is turned off",
+    "cnpg.io/fencedInstances": "instances are no longer fenced",
+    "cnpg.io/reconciliationLoop": "reconciliation is enabled again",
 }
-"""Annotations that keep an instance from running, and what is said of their absence."""
+"""Annotations that keep instances from running, and the warning given when each is removed."""
 _INITDB: Final = frozenset(
     {
         *("encoding", "locale", "localeCollate", "localeCType", "localeProvider", "icuLocale", "icuRules"),
         *("builtinLocale", "walSegmentSize", "dataChecksums", "options"),
     }
 )
-"""What of ``initdb`` concerns the server's files; everything else about them is in the dumps."""
+"""The ``initdb`` options that shape the data directory. The effects of all others are in the dumps."""
 _METHODS: Final = ("initdb", "recovery", "pg_basebackup")
 _OURS: Final = re.compile(r"-drkit-[0-9a-z-]+$")
 _MAJOR: Final = re.compile(r":(\d{1,3})(?:[.-][^/]*)?$")
@@ -46,13 +45,12 @@ _UNITS: Final = "KMGTPE"
 
 @dataclass(frozen=True)
 class Remade:
-    """A Cluster to be made.
+    """The manifest of a replacement Cluster.
 
     Attributes:
-        cluster: the object.
-        database: the empty database that it begins with.
-        owner: whose that is; the secret of the applications has their password.
-        warnings: what is not as it was, as sentences.
+        database: the empty database that the operator creates.
+        owner: the owner of that database, whose password is in the application Secret.
+        warnings: how the replacement differs from the original.
     """
 
     cluster: Object
@@ -64,31 +62,31 @@ class Remade:
 def remake(
     found: Object, secrets: Iterable[Object], databases: Mapping[str, Mapping[str, Any]], restore: str
 ) -> Remade:
-    """The Cluster to be made in place of one.
+    """Derive the replacement from the original Cluster.
 
     Args:
-        found: the Cluster as it was sealed, or as it stands in a restored datastore.
-        secrets: those of its namespace.
-        databases: the details of its sealed databases, by the databases' names.
-        restore: the restore's id; it becomes part of the name under which backups of its own are kept.
+        original: the Cluster from the backed-up manifests or from a restored datastore.
+        secrets: the Secrets of the Cluster's namespace.
+        databases: the descriptor details of the Cluster's backed-up databases, by name.
+        restore_id: becomes part of the ``serverName`` under which the Cluster archives its own backups.
     """
-    made = {key: value for key, value in strip(found).items() if key in {"apiVersion", "kind", "metadata", "spec"}}
+    manifest = {key: value for key, value in strip(found).items() if key in {"apiVersion", "kind", "metadata", "spec"}}
     name = str(found["metadata"]["name"])
-    spec = dict(_mapping(made.get("spec")))
-    said: list[str] = []
-    metadata, lifted = _metadata(_mapping(made.get("metadata")), restore)
-    said += lifted
-    method, asked = _asked(spec)
-    secret = str(_mapping(asked.get("secret")).get("name") or f"{name}-app")
+    spec = dict(_mapping(manifest.get("spec")))
+    warnings: list[str] = []
+    metadata, metadata_warnings = _metadata(_mapping(manifest.get("metadata")), restore)
+    warnings += metadata_warnings
+    method, options = _asked(spec)
+    secret = str(_mapping(options.get("secret")).get("name") or f"{name}-app")
     login = _login(secret, secrets)
-    database = str(asked.get("database") or login.get("dbname") or "app")
-    owner = str(asked.get("owner") or login.get("username") or database)
-    kept = {key: value for key, value in asked.items() if method == "initdb" and key in _INITDB}
-    kept |= _locale(databases.get(database, {}))
-    spec["bootstrap"] = {"initdb": {**kept, "database": database, "owner": owner, "secret": {"name": secret}}}
-    said += _dropped(method, asked, spec)
-    said += _renamed(name, spec, restore.lower())
-    return Remade({**made, "metadata": metadata, "spec": spec}, database, owner, tuple(said))
+    database = str(options.get("database") or login.get("dbname") or "app")
+    owner = str(options.get("owner") or login.get("username") or database)
+    initdb = {key: value for key, value in options.items() if method == "initdb" and key in _INITDB}
+    initdb |= _locale(databases.get(database, {}))
+    spec["bootstrap"] = {"initdb": {**initdb, "database": database, "owner": owner, "secret": {"name": secret}}}
+    warnings += _dropped(method, options, spec)
+    warnings += _renamed(name, spec, restore.lower())
+    return Remade({**manifest, "metadata": metadata, "spec": spec}, database, owner, tuple(warnings))
 
 
 def _mapping(value: Any) -> dict[str, Any]:
@@ -97,98 +95,97 @@ def _mapping(value: Any) -> dict[str, Any]:
 
 def _metadata(metadata: Mapping[str, Any], restore: str) -> tuple[Object, list[str]]:
     annotations = _mapping(metadata.get("annotations"))
-    kept = {key: value for key, value in annotations.items() if key not in _HELD}
-    said = [text for key, text in _HELD.items() if key in annotations]
-    # What waited for an older one's end has nothing to wait for.
+    remaining = {key: value for key, value in annotations.items() if key not in _HELD}
+    warnings = [text for key, text in _HELD.items() if key in annotations]
+    # The finalizers applied to the old Cluster only.
     result = {key: value for key, value in metadata.items() if key != "finalizers"}
-    return {**result, "annotations": {**kept, RESTORE: restore}}, said
+    return {**result, "annotations": {**remaining, RESTORE: restore}}, warnings
 
 
 def _asked(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """How it began, and what was asked for then."""
     bootstrap = _mapping(spec.get("bootstrap"))
-    return next(((each, _mapping(bootstrap[each])) for each in _METHODS if each in bootstrap), ("initdb", {}))
+    return next(((method, _mapping(bootstrap[method])) for method in _METHODS if method in bootstrap), ("initdb", {}))
 
 
 def _login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
-    """What a secret for the applications says, the password apart."""
-    data = next((_mapping(each.get("data")) for each in secrets if each["metadata"].get("name") == secret), {})
-    found = {}
+    """Return the user name and database name stored in an application Secret."""
+    data = next((_mapping(obj.get("data")) for obj in secrets if obj["metadata"].get("name") == secret), {})
+    login = {}
     for key in ("username", "dbname"):
         try:
             text = base64.b64decode(data.get(key, ""), validate=True).decode()
         except (binascii.Error, TypeError, ValueError):
             continue
         if text and text != "*":
-            found[key] = text
-    return found
+            login[key] = text
+    return login
 
 
 def _locale(details: Mapping[str, Any]) -> Object:
-    """Encoding and locale of the database as it was; nothing where its descriptor does not say."""
-    was = _mapping(details.get("properties"))
-    if not details.get("encoding") or not was.get("collate") or not was.get("ctype"):
+    """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
+    original = _mapping(details.get("properties"))
+    if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
         return {}
-    found = {"encoding": details["encoding"], "localeCollate": was["collate"], "localeCType": was["ctype"]}
-    if was.get("locale"):
-        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(was.get("provider")))
-        found |= {"localeProvider": was["provider"], key: was["locale"]} if key else {}
-    return found
+    options = {"encoding": details["encoding"], "localeCollate": original["collate"], "localeCType": original["ctype"]}
+    if original.get("locale"):
+        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.get("provider")))
+        options |= {"localeProvider": original["provider"], key: original["locale"]} if key else {}
+    return options
 
 
 def _dropped(method: str, asked: Mapping[str, Any], spec: Object) -> Iterator[str]:
     if method != "initdb":
-        yield f"it begins empty and not by {method}: what is in it comes out of the dumps"
+        yield f"bootstrapped with initdb instead of {method}: the data is loaded from the dumps"
     if spec.pop("replica", None) is not None:
-        yield "it is a cluster of its own and no replica of another one"
+        yield "no longer a replica of another cluster"
     if spec.pop("externalClusters", None):
-        yield "it names no other clusters any more (externalClusters)"
-    rest = sorted(asked.keys() - _INITDB - {"database", "owner", "secret"}) if method == "initdb" else []
-    if rest:
-        yield f"what was run once when it began is not run again ({', '.join(rest)})"
+        yield "references to other clusters are removed (externalClusters)"
+    skipped = sorted(asked.keys() - _INITDB - {"database", "owner", "secret"}) if method == "initdb" else []
+    if skipped:
+        yield f"one-time bootstrap steps are not run again ({', '.join(skipped)})"
 
 
 def _renamed(name: str, spec: Object, restore: str) -> Iterator[str]:
-    """Let it keep its backups under a new name, so that those of the dead cluster are never written to."""
+    """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
 
-    def fresh(holder: Mapping[str, Any]) -> str:
+    def new_name(holder: Mapping[str, Any]) -> str:
         return f"{_OURS.sub('', str(holder.get('serverName') or name))}-drkit-{restore}"
 
     backup = _mapping(spec.get("backup"))
     store = _mapping(backup.get("barmanObjectStore"))
     if store:
-        spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": fresh(store)}}
-        yield _where(store, fresh(store), name)
+        spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": new_name(store)}}
+        yield _where(store, new_name(store), name)
     plugins = spec.get("plugins")
     if isinstance(plugins, list):
         spec["plugins"] = list(plugins)
-        for number, plugin in enumerate(plugins):
+        for index, plugin in enumerate(plugins):
             if _mapping(plugin).get("isWALArchiver") or _mapping(plugin).get("name") == _PLUGIN:
-                told = _mapping(plugin.get("parameters"))
-                spec["plugins"][number] = {**plugin, "parameters": {**told, "serverName": fresh(told)}}
-                yield _where(told, fresh(told), name)
+                parameters = _mapping(plugin.get("parameters"))
+                spec["plugins"][index] = {**plugin, "parameters": {**parameters, "serverName": new_name(parameters)}}
+                yield _where(parameters, new_name(parameters), name)
 
 
 def _where(holder: Mapping[str, Any], fresh: str, name: str) -> str:
-    return f"its own backups and WAL go to {fresh}; those until now stay under {holder.get('serverName') or name}"
+    return f"new backups and WAL go to {fresh}; earlier ones stay under {holder.get('serverName') or name}"
 
 
 def major(cluster: Object) -> int | None:
-    """The major version of PostgreSQL that a Cluster asks for; nothing where it does not say. Pure."""
+    """Return the PostgreSQL major version of a Cluster, or None if its spec does not show it."""
     spec = _mapping(cluster.get("spec"))
-    catalogue: object = _mapping(spec.get("imageCatalogRef")).get("major")
-    if isinstance(catalogue, int):
-        return catalogue
+    from_catalog: object = _mapping(spec.get("imageCatalogRef")).get("major")
+    if isinstance(from_catalog, int):
+        return from_catalog
     tag = _MAJOR.search(str(spec.get("imageName") or "").partition("@")[0])
     return int(tag[1]) if tag else None
 
 
 def volume_bytes(cluster: Object) -> int | None:
-    """The size that a Cluster asks for its data; nothing where it does not say. Pure."""
+    """Return the requested size of a Cluster's data volume, or None if it is unknown."""
     storage = _mapping(_mapping(cluster.get("spec")).get("storage"))
     template = _mapping(_mapping(storage.get("pvcTemplate")).get("resources"))
-    asked = storage.get("size") or _mapping(template.get("requests")).get("storage")
-    quantity = _QUANTITY.fullmatch(str(asked or ""))
+    requested = storage.get("size") or _mapping(template.get("requests")).get("storage")
+    quantity = _QUANTITY.fullmatch(str(requested or ""))
     if quantity is None:
         return None
     power = _UNITS.find(quantity[2][:1].upper()) + 1 if quantity[2] else 0
@@ -196,20 +193,19 @@ def volume_bytes(cluster: Object) -> int | None:
 
 
 def problems(cluster: Object, databases: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Why the dumps cannot go into a Cluster, as far as it says so itself; none where nothing speaks against it. Pure.
+    """Return the reasons why the dumps cannot be loaded into a Cluster: its version or its volume size.
 
     Args:
-        cluster: the Cluster to be made.
-        databases: the details of the databases that are to go into it, by their names.
+        databases: the descriptor details of the databases to load, by name.
     """
-    found = []
-    here = major(cluster)
+    reasons = []
+    cluster_major = major(cluster)
     for name, details in sorted(databases.items()):
-        there = int(str(_mapping(details.get("versions")).get("postgresql", 0)).partition(".")[0])
-        if here is not None and here < there:
-            found.append(f"it is PostgreSQL {here}, the dump of {name} is from {there}")
+        dump_major = int(str(_mapping(details.get("versions")).get("postgresql", 0)).partition(".")[0])
+        if cluster_major is not None and cluster_major < dump_major:
+            reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
     needed = sum(int(details.get("disk_bytes") or 0) for details in databases.values())
-    room = volume_bytes(cluster)
-    if room is not None and room < needed:
-        found.append(f"its volumes have {room} bytes, its databases took {needed}")
-    return found
+    capacity = volume_bytes(cluster)
+    if capacity is not None and capacity < needed:
+        reasons.append(f"its volumes have {capacity} bytes, its databases need {needed}")
+    return reasons

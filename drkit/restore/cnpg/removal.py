@@ -40,7 +40,7 @@ _GENERATED = ("-app", "-superuser", "-ca", "-server", "-replication", "-pooler")
 
 @dataclass(frozen=True)
 class Belongings:
-    """What there is of a cluster beside its Cluster."""
+    """The objects that belong to a CloudNativePG Cluster."""
 
     secrets: Sequence[Object]
     pods: Sequence[Object]
@@ -49,17 +49,20 @@ class Belongings:
 
 
 def note_path(cluster: PostgresCluster) -> str:
-    """Where the Cluster to be made is noted once the old one is gone."""
-    return CONFIG_MAPS.object_path(cluster.namespace, f"drkit-remade-{cluster.name}")
+    """Return the API path of the ConfigMap that records a Cluster's replacement."""
+    return CONFIG_MAPS.object_path(cluster.namespace, f"drkit-recreated-{cluster.name}")
 
 
 def note(cluster: PostgresCluster, remade: Remade, restore: str, volumes: Iterable[str] = ()) -> Object:
-    """The ConfigMap that says which Cluster is to be made, and which volumes must go, which nothing else leads to."""
+    """Return the ConfigMap that records a Cluster's replacement and the volumes to delete.
+
+    The volumes could not be identified once their claims are deleted.
+    """
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {
-            "name": f"drkit-remade-{cluster.name}",
+            "name": f"drkit-recreated-{cluster.name}",
             "namespace": cluster.namespace,
             "annotations": {RESTORE: restore},
         },
@@ -74,7 +77,7 @@ def note(cluster: PostgresCluster, remade: Remade, restore: str, volumes: Iterab
 
 
 def noted(found: Object, restore: str) -> Remade | None:
-    """What a ConfigMap of ``note`` says; nothing where another restore made it."""
+    """Return the recorded replacement, or None if another restore wrote the record."""
     if not is_of(found, restore):
         return None
     data = found["data"]
@@ -82,14 +85,14 @@ def noted(found: Object, restore: str) -> Remade | None:
 
 
 def noted_volumes(found: Object | None, restore: str) -> frozenset[str]:
-    """The names of the volumes that a ConfigMap of ``note`` says must go."""
+    """Return the names of the volumes that this restore recorded for deletion."""
     if found is None or not is_of(found, restore):
         return frozenset()
     return frozenset(json.loads(found["data"]["volumes"]))
 
 
 def is_of(obj: Object, restore: str) -> bool:
-    """Whether this restore has made an object."""
+    """Return whether the given restore created the object."""
     return bool((obj["metadata"].get("annotations") or {}).get(RESTORE) == restore)
 
 
@@ -102,35 +105,32 @@ def belongings(
     volumes: Iterable[Object],
     known: frozenset[str] = frozenset(),
 ) -> Belongings:
-    """What belongs to a cluster.
+    """Select the objects that belong to a cluster.
 
     Args:
-        cluster: its name.
-        found: the Cluster; nothing where it is gone already.
-        secrets: those of its namespace; likewise ``pods`` and ``claims``.
-        pods: see ``secrets``.
-        claims: see ``secrets``.
+        existing: the Cluster object, or None if it is already deleted.
+        secrets: all Secrets of the cluster's namespace; likewise ``pods`` and ``claims``.
         volumes: all PersistentVolumes.
-        known: the names of volumes that are known to be its: their claims may be gone.
+        volume_names: volumes that belong to the cluster even if their claims are already deleted.
     """
     names = {f"{cluster.name}{suffix}" for suffix in _GENERATED} | set(_named((found or {}).get("spec")))
-    ours = [each for each in claims if _is_labelled(each, cluster) or _owned(each, cluster)]
-    keys = {(cluster.namespace, each["metadata"]["name"]) for each in ours}
+    own_claims = [claim for claim in claims if _is_labelled(claim, cluster) or _owned(claim, cluster)]
+    keys = {(cluster.namespace, claim["metadata"]["name"]) for claim in own_claims}
     return Belongings(
-        [each for each in secrets if each["metadata"]["name"] in names or _owned(each, cluster)],
-        [each for each in pods if (_is_labelled(each, cluster) and not _is_pooler(each)) or _owned(each, cluster)],
-        ours,
-        [each for each in volumes if _claim(each) in keys or each["metadata"]["name"] in known],
+        [secret for secret in secrets if secret["metadata"]["name"] in names or _owned(secret, cluster)],
+        [pod for pod in pods if (_is_labelled(pod, cluster) and not _is_pooler(pod)) or _owned(pod, cluster)],
+        own_claims,
+        [volume for volume in volumes if _claim(volume) in keys or volume["metadata"]["name"] in known],
     )
 
 
 def claims(cluster: PostgresCluster, found: Iterable[Object]) -> set[Claim]:
-    """The namespace and name of each claim of all namespaces that belongs to the cluster."""
+    """Return the namespace and name of each claim that belongs to the cluster."""
     return {
-        (cluster.namespace, each["metadata"]["name"])
-        for each in found
-        if each["metadata"].get("namespace") == cluster.namespace
-        and (_is_labelled(each, cluster) or _owned(each, cluster))
+        (cluster.namespace, claim["metadata"]["name"])
+        for claim in found
+        if claim["metadata"].get("namespace") == cluster.namespace
+        and (_is_labelled(claim, cluster) or _owned(claim, cluster))
     }
 
 
@@ -143,52 +143,48 @@ def _is_pooler(pod: Object) -> bool:
 
 
 def _is_owner(reference: Mapping[str, Any], cluster: PostgresCluster) -> bool:
-    # An owner is in the namespace of what it owns. By its name: the Cluster with this uid may be gone.
+    # Compare names, because the Cluster with this uid may be deleted. An owner is always in the same namespace.
     group = str(reference.get("apiVersion", "")).partition("/")[0]
     return (group, reference.get("kind"), reference.get("name")) == (CLUSTERS.group, CLUSTERS.kind, cluster.name)
 
 
 def _owned(obj: Object, cluster: PostgresCluster) -> bool:
-    return any(_is_owner(each, cluster) for each in obj["metadata"].get("ownerReferences") or [])
+    return any(_is_owner(reference, cluster) for reference in obj["metadata"].get("ownerReferences") or [])
 
 
 def _named(value: Any) -> Iterator[str]:
-    """Names in a spec that may be of secrets: ``…Secret: x``, ``…secret: {name: x}``, ``…: {name: x, key: y}``."""
+    """Yield possible Secret names: ``…Secret: x``, ``…secret: {name: x}``, ``…: {name: x, key: y}``."""
     if isinstance(value, list):
-        for each in value:
-            yield from _named(each)
+        for item in value:
+            yield from _named(item)
     if not isinstance(value, dict):
         return
-    for key, each in value.items():
+    for key, item in value.items():
         if str(key).lower().endswith("secret"):
-            yield from (str(name) for name in (each, each.get("name") if isinstance(each, dict) else None) if name)
-        if isinstance(each, dict) and {"name", "key"} <= each.keys():
-            yield str(each["name"])
-        yield from _named(each)
+            yield from (str(name) for name in (item, item.get("name") if isinstance(item, dict) else None) if name)
+        if isinstance(item, dict) and {"name", "key"} <= item.keys():
+            yield str(item["name"])
+        yield from _named(item)
 
 
 def _claim(volume: Object) -> Claim:
-    claimed = (volume.get("spec") or {}).get("claimRef") or {}
-    return str(claimed.get("namespace", "")), str(claimed.get("name", ""))
+    reference = (volume.get("spec") or {}).get("claimRef") or {}
+    return str(reference.get("namespace", "")), str(reference.get("name", ""))
 
 
 def operations(
     cluster: PostgresCluster, found: Object | None, there: Belongings, remade: Remade, restore: str
 ) -> list[Operation]:
-    """What is to be done, in this order, so that nothing that is needed is lost wherever it is cut short.
+    """Return the requests that remove a cluster, ordered so that an interruption loses nothing needed later.
 
     Args:
-        cluster: its name.
-        found: the Cluster; nothing where it is gone already.
-        there: what belongs to it.
-        remade: the Cluster to be made.
-        restore: the restore's id.
+        existing: the Cluster object, or None if it is already deleted.
     """
-    volumes = [each["metadata"]["name"] for each in there.volumes]
-    noting = note(cluster, remade, restore, volumes)
+    volumes = [volume["metadata"]["name"] for volume in there.volumes]
+    record = note(cluster, remade, restore, volumes)
     return [
         *_disowned(cluster, there.secrets),
-        Operation("apply", note_path(cluster), f"ConfigMap for {cluster}", noting),
+        Operation("apply", note_path(cluster), f"ConfigMap for {cluster}", record),
         *([] if found is None else _gone(CLUSTERS, found)),
         *(operation for pod in there.pods for operation in _gone(PODS, pod)),
         *(operation for volume in there.volumes for operation in _gone(VOLUMES, volume)),
@@ -197,23 +193,23 @@ def operations(
 
 
 def _disowned(cluster: PostgresCluster, secrets: Iterable[Object]) -> Iterator[Operation]:
-    for each in secrets:
-        owners = each["metadata"].get("ownerReferences") or []
+    for secret in secrets:
+        owners = secret["metadata"].get("ownerReferences") or []
         others = [owner for owner in owners if not _is_owner(owner, cluster)]
         if others != owners:
             former = json.dumps([owner for owner in owners if owner not in others])
             patch = {"metadata": {"ownerReferences": others or None, "annotations": {FORMER_OWNERS: former}}}
-            yield Operation("patch", SECRETS.object_path(*_key(each)), f"Secret {'/'.join(_key(each))}", patch)
+            yield Operation("patch", SECRETS.object_path(*_key(secret)), f"Secret {'/'.join(_key(secret))}", patch)
 
 
 def _gone(kind: Resource, obj: Object) -> Iterator[Operation]:
     namespace, name = _key(obj)
-    path, about = kind.object_path(namespace, name), f"{kind.kind} {namespace}/{name}".replace(" /", " ")
+    path, description = kind.object_path(namespace, name), f"{kind.kind} {namespace}/{name}".replace(" /", " ")
     uid = str(obj["metadata"].get("uid", ""))
-    yield Operation("delete", path, about, uid=uid)
+    yield Operation("delete", path, description, uid=uid)
     if obj["metadata"].get("finalizers"):
-        # Whatever waits for its end waits for controllers that may not run, or for a node that is gone.
-        yield Operation("patch", path, about, {"metadata": {"finalizers": None}}, uid)
+        # Finalizers would wait for controllers that are not running, or for a node that no longer exists.
+        yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid)
 
 
 def _key(obj: Object) -> tuple[str, str]:

@@ -1,1 +1,1 @@
-"""What carries out a plan: steps side by side, a journal from which a restore goes on that was cut short, a report."""
+"""The engine that executes a plan: parallel steps, a journal for resuming, and a report."""

@@ -1,4 +1,4 @@
-"""What a step's function is given, and how such functions are bounded."""
+"""Executing the steps of a plan: dependency order, concurrency limits, and retries of transient errors."""
 
 from __future__ import annotations
 
@@ -21,17 +21,15 @@ OLD_RECORD = "old-record"
 
 
 class Call:
-    """One call of a step's function.
+    """The argument of an action's function.
 
-    What it tells (``warn``, ``note``, ``reissue``, ``old_record``) is in the journal at once, so that the report has it
-    even where the step is killed afterwards and called again. Nothing of that may be a secret.
+    Messages are written to the journal immediately, so they reach the report even if the step is killed later. They
+    must not contain secrets.
 
     Args:
-        step: the step.
-        attempt: the journal.
-        begun_before: an earlier attempt began this step, and may have done any part of it.
-        results: what the steps that are done left, by their ids.
-        task: told how far the work is, in bytes.
+        is_retry: the step was started before, and any part of it may already be done.
+        results: the results of the completed steps, by step id.
+        task: receives the progress in bytes.
     """
 
     def __init__(
@@ -55,19 +53,19 @@ class Call:
         return self._attempt.journal.restore
 
     def warn(self, text: str) -> None:
-        """What could not be made as it was, though the step is done."""
+        """Report something that could not be restored exactly, without failing the step."""
         self._tell(WARNING, text)
 
     def note(self, text: str) -> None:
-        """What is worth knowing."""
+        """Add a note to the report."""
         self._tell(NOTE, text)
 
     def reissue(self, text: str) -> None:
-        """What outside depends on the cluster, and has to be issued or entered anew."""
+        """Report an external credential or setting that the user has to reissue or update."""
         self._tell(REISSUE, text)
 
     def old_record(self, name: str, kind: str, values: list[str]) -> None:
-        """A DNS record about to be changed, for going back; of a name and kind, the first that is told counts."""
+        """Record a DNS record before changing it, for rollback. The first call per name and type wins."""
         self._tell(OLD_RECORD, {"name": name, "type": kind, "values": values})
 
     def record_copies(self, vaults: Mapping[str, str]) -> None:
@@ -80,7 +78,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Group:
-    """Actions of which so many steps run at a time."""
+    """A limit on the number of running steps, shared by several actions."""
 
     name: str
     at_once: int
@@ -88,13 +86,11 @@ class Group:
 
 @dataclass(frozen=True)
 class Action:
-    """What carries out the steps of one action.
-
-    ``run`` must be idempotent: after a kill in its middle it is called again and must end the same. It returns what
-    later steps need as plain JSON without secrets, or nothing.
+    """The implementation of one action of a plan.
 
     Attributes:
-        again: whether each attempt carries it out, though an earlier one did: what it saw to may be undone since.
+        run: an idempotent function. It may return JSON data without secrets for later steps.
+        always_run: repeat the step in every attempt, because its effect may have been reverted since.
     """
 
     run: Callable[[Call], Mapping[str, Any] | None]
@@ -105,17 +101,16 @@ class Action:
 if TYPE_CHECKING:
 
     class Work(Protocol):
-        """What a kind of restore brings to the engine."""
+        """The preflight checks and actions of one kind of restore."""
 
         def prepared(self, restore: str, history: History) -> AbstractContextManager[Mapping[str, Action]]:
-            """Preflight, and the functions by the names of actions, for the time of the body.
+            """Run the preflight checks, which change nothing, and yield the actions by name.
 
             Args:
-                restore: the restore's id, the same in each attempt.
-                history: what earlier attempts did; without records in the first.
+                history: the records of earlier attempts; empty in the first attempt.
 
             Raises:
-                TargetNotEmpty: nothing was touched.
-                PreflightFailed: nothing was touched.
+                TargetNotEmpty: the target is in use.
+                PreflightFailed: another check failed.
             """
             ...

@@ -15,31 +15,29 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Path:
-    """The steps of the path in their order, and how long they take together in seconds."""
+    """The ids of the slowest chain of dependent steps, and its duration."""
 
     steps: tuple[str, ...] = ()
     seconds: float = 0.0
 
 
 def path(steps: Sequence[Step], seconds: Mapping[str, float]) -> Path:
-    """The critical path: no restore of this plan is over sooner, however many steps run side by side.
+    """Return the critical path, which bounds the duration of a restore however many steps run in parallel.
 
-    Args:
-        steps: a plan's.
-        seconds: how long each takes; one that is not named takes no time.
+    Steps that are missing from ``seconds`` take no time.
     """
     ends: dict[str, float] = {}
-    before: dict[str, str] = {}
+    predecessors: dict[str, str] = {}
     for step in ordered(steps):
         last = max(step.needs, key=lambda need: ends[need], default="")
-        before[step.id] = last
+        predecessors[step.id] = last
         ends[step.id] = ends.get(last, 0.0) + seconds.get(step.id, 0.0)
     if not ends:
         return Path()
-    here = max(ends, key=lambda step: ends[step])
-    total = ends[here]
+    current = max(ends, key=lambda step: ends[step])
+    total = ends[current]
     chain = []
-    while here:
-        chain.append(here)
-        here = before[here]
+    while current:
+        chain.append(current)
+        current = predecessors[current]
     return Path(tuple(reversed(chain)), round(total, 3))

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     from drkit.restore.engine.plan import Step
 
 _NEAREST = 5
-"""Of so many earlier runs the median is taken: those of the most similar size, the newest of them first."""
+"""An estimate is the median of this many earlier runs: the closest in size, then the newest."""
 _SMALL = 16_000_000
-"""Bytes below which the size hardly matters: what takes the time is there for any size."""
+"""Below this size, fixed costs dominate the duration of a step."""
 _JOURNALS = 20
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One earlier run of a step: its size in bytes (0 where it has none), and how long it took."""
+    """The duration of an earlier run of a step, and its size in bytes (0 if it has none)."""
 
     action: str
     size: int
@@ -38,17 +38,15 @@ class Sample:
 
 @dataclass(frozen=True)
 class Estimate:
-    """Seconds for each step that was ever run before, and for all of them; the others count as nothing."""
+    """The expected seconds for each step and for the plan. Steps without samples count as zero."""
 
     steps: Mapping[str, float]
     seconds: float
     path: Path
-    """The chain that takes longest."""
     unknown: tuple[str, ...]
     """Actions that were never run on this machine."""
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
         return {
             "seconds": self.seconds,
             "critical_path": list(self.path.steps),
@@ -58,27 +56,26 @@ class Estimate:
 
 
 def of(steps: Sequence[Step], samples: Sequence[Sample], groups: Mapping[str, Group]) -> Estimate:
-    """The estimate of a plan.
+    """Estimate the duration of a plan.
 
     Args:
-        steps: the plan's.
-        samples: of earlier restores, the newest first.
-        groups: of the actions that share a bound, by name.
+        samples: durations from earlier restores, newest first.
+        groups: the concurrency limits, by action.
     """
-    found = {step.id: seconds for step in steps if (seconds := _step(step, samples)) is not None}
-    unknown = dict.fromkeys(step.action for step in steps if step.id not in found)
-    return Estimate(found, lasting(steps, found, groups), path(steps, found), tuple(unknown))
+    durations = {step.id: seconds for step in steps if (seconds := _step(step, samples)) is not None}
+    unknown = dict.fromkeys(step.action for step in steps if step.id not in durations)
+    return Estimate(durations, lasting(steps, durations, groups), path(steps, durations), tuple(unknown))
 
 
 def _step(step: Step, samples: Iterable[Sample]) -> float | None:
     size = _effective(step.details.get("size", 0))
-    alike = sorted(
+    nearest = sorted(
         (sample for sample in samples if sample.action == step.action),
         key=lambda sample: abs(math.log(_effective(sample.size) / size)),
     )[:_NEAREST]
-    if not alike:
+    if not nearest:
         return None
-    return round(median(sample.seconds * size / _effective(sample.size) for sample in alike), 3)
+    return round(median(sample.seconds * size / _effective(sample.size) for sample in nearest), 3)
 
 
 def _effective(size: int) -> int:
@@ -86,23 +83,23 @@ def _effective(size: int) -> int:
 
 
 def samples(histories: Iterable[History]) -> list[Sample]:
-    """What earlier restores tell; steps that were cut short, and done in more than one piece, tell nothing."""
-    found = []
+    """Return the step durations of earlier restores, except steps that needed more than one attempt."""
+    collected = []
     for history in histories:
         try:
-            made = plans.from_json(history.plan)
+            restore_plan = plans.from_json(history.plan)
         except PreflightFailed:
             continue
         if not history.attempts:
             continue
-        told = report.of(made, history, "")
-        pieces = {run.id for run in told.cut_short}
-        sizes = {step.id: int(step.details.get("size", 0)) for step in made.steps}
-        found += [Sample(run.action, sizes[run.id], run.seconds) for run in told.steps if run.id not in pieces]
-    return found
+        result = report.of(restore_plan, history, "")
+        retried = {run.id for run in result.cut_short}
+        sizes = {step.id: int(step.details.get("size", 0)) for step in restore_plan.steps}
+        collected += [Sample(run.action, sizes[run.id], run.seconds) for run in result.steps if run.id not in retried]
+    return collected
 
 
 def remembered() -> list[Sample]:
-    """Samples of the newest restores that this machine did, to whatever target."""
-    histories = (journal.read(each) for each in journal.recent(_JOURNALS))
+    """Return samples from the latest restores on this machine, across all targets."""
+    histories = (journal.read(entry) for entry in journal.recent(_JOURNALS))
     return samples(history for history in histories if history is not None)

@@ -1,8 +1,8 @@
-"""What a restore did, so that it can be resumed: JSON lines, each on the disk before the next thing happens.
+"""The journal from which a restore is resumed: JSON lines, each fsynced before the restore continues.
 
-The first line has the plan. Each attempt begins with a line of its own; then each step has one when it is started and
-one when it ended, with the result that later steps need. ``at`` is the time in UTC, ``since`` the seconds since the
-attempt began, by a clock that never goes back. What registers as a secret is masked, should it ever get here.
+The first line holds the plan. Each attempt starts with a line of its own. Each step adds one line when it starts and
+one, with its result, when it ends. ``at`` is the time in UTC, and ``since`` the monotonic seconds since the attempt
+started. Registered secrets are masked.
 """
 
 from __future__ import annotations
@@ -30,32 +30,32 @@ FAILED = "failed"
 INTERRUPTED = "interrupted"
 FINISHED = "finished"
 DESTROYED = "destroyed"
-"""What it made at its provider is being removed."""
+"""Deletion of the restore's provider resources has started."""
 REMOVED = "removed"
-"""It is."""
+"""Deletion of the restore's provider resources is complete."""
 
 _LOOKED_AT = 50
 _PLAIN = frozenset({"plan", "step", "status", "copies"})
-"""What holds no secret, and what a resumed restore goes by: a database may be called as its user's password is."""
+"""Resuming depends on these values. Masking could corrupt them: a database name may equal a password."""
 _NAMES = frozenset({"provider_name", "stands_for"})
-"""Of a result, likewise: by these a machine is found again."""
+"""Resuming needs these values to find a server again."""
 
 
 @dataclass(frozen=True)
 class History:
-    """What a journal says: the plan that was begun, and all that came after it, in order."""
+    """The contents of a journal: the plan and all later records, in order."""
 
     plan: dict[str, Any]
     records: tuple[dict[str, Any], ...] = ()
 
     @property
     def steps(self) -> dict[str, str]:
-        """The last word about each step that was ever begun."""
+        """The latest status of each step that was started."""
         return {record["step"]: record["status"] for record in self.records if "step" in record and "status" in record}
 
     @property
     def results(self) -> dict[str, dict[str, Any]]:
-        """What the steps that are done left for others."""
+        """The results of the completed steps, by step id."""
         return {record["step"]: record.get("result") or {} for record in self.records if record.get("status") == DONE}
 
     @property
@@ -65,7 +65,7 @@ class History:
 
     @property
     def finished(self) -> bool:
-        """Whether the restore came to its end, or was destroyed: it is not gone on with."""
+        """Whether the restore succeeded or was destroyed, and so cannot be resumed."""
         return self.destroyed or self.succeeded
 
     @property
@@ -75,33 +75,33 @@ class History:
 
     @property
     def destroyed(self) -> bool:
-        """Whether what it made is removed, or is being removed."""
+        """Whether deletion of the restore's resources has started."""
         return any(record.get("status") in {DESTROYED, REMOVED} for record in self.records)
 
     @property
     def removed(self) -> bool:
-        """Whether all that it made is removed."""
+        """Whether deletion of the restore's resources is complete."""
         return any(record.get("status") == REMOVED for record in self.records)
 
     @property
     def draws_on(self) -> frozenset[str]:
-        """The ids of the points that it takes data from."""
-        return frozenset(str(each["point"]) for each in self.plan.get("draws_on") or ())
+        """The ids of the recovery points that the restore reads."""
+        return frozenset(str(source["point"]) for source in self.plan.get("draws_on") or ())
 
     @property
     def expires(self) -> str:
-        """When it is over, where it is a rehearsal (RFC 3339, UTC); else empty."""
-        details = (each.get("details") or {} for each in self.plan.get("steps") or ())
-        return next((str(each["expires"]) for each in details if "expires" in each), "")
+        """The expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore."""
+        all_details = (step.get("details") or {} for step in self.plan.get("steps") or ())
+        return next((str(details["expires"]) for details in all_details if "expires" in details), "")
 
     @property
     def attempts(self) -> int:
-        """How often it was begun or resumed."""
+        """The number of times the restore was started or resumed."""
         return sum("attempt" in record for record in self.records)
 
 
 class Journal:
-    """Appends to one journal. Safe to use from several threads."""
+    """An append-only journal file. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -109,42 +109,39 @@ class Journal:
 
     @property
     def restore(self) -> str:
-        """The restore's id: what it makes elsewhere carries it, and a resumed restore keeps it."""
+        """The restore's id. It labels the created resources and stays the same on resume."""
         return self.path.stem
 
     def write(self, **record: Any) -> None:
-        """Append one record and wait for the disk."""
+        """Append one record and fsync the file."""
         line = json.dumps({key: value if key in _PLAIN else _masked(value) for key, value in record.items()})
         with self._lock:
             handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
             try:
-                # A line that a crash cut short gets its end first, so that it does not swallow this one.
+                # Terminate a line that a crash truncated, so that it does not corrupt this record.
                 size = os.fstat(handle).st_size
-                begin = b"" if size == 0 or os.pread(handle, 1, size - 1) == b"\n" else b"\n"
-                os.write(handle, begin + line.encode() + b"\n")
+                prefix = b"" if size == 0 or os.pread(handle, 1, size - 1) == b"\n" else b"\n"
+                os.write(handle, prefix + line.encode() + b"\n")
                 os.fsync(handle)
             finally:
                 os.close(handle)
 
 
 def _masked(value: Any) -> Any:
-    """A value of JSON without secrets in its texts."""
     if isinstance(value, dict):
-        return {mask(str(key)): each if key in _NAMES else _masked(each) for key, each in value.items()}
+        return {mask(str(key)): item if key in _NAMES else _masked(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_masked(each) for each in value]
+        return [_masked(item) for item in value]
     return mask(value) if isinstance(value, str) else value
 
 
 class Attempt:
-    """One run of ``drkit restore`` in a journal: gives each record its time.
+    """Writes the timestamped journal records of one run of ``drkit restore``.
 
     Args:
-        journal: where it is written.
-        clock: the time.
-        number: 1, and one more each time it is resumed.
-        started: when the command began, UTC.
-        start: the same by ``clock.monotonic()``.
+        number: 1 for the first run, incremented on each resume.
+        started: the start time of the command, in UTC.
+        start: the same instant according to ``clock.monotonic()``.
     """
 
     def __init__(self, journal: Journal, clock: Clock, number: int, started: datetime, start: float) -> None:
@@ -159,14 +156,14 @@ class Attempt:
 
 
 def directory(target: str) -> Path:
-    """Where the journals of restores to ``target`` are."""
+    """Return the directory of a target's journals, creating it if necessary."""
     path = state.state_dir() / "restores" / target
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
 
 
 def begin(target: str, name: str, plan: dict[str, Any]) -> Journal:
-    """A new journal that starts with the plan."""
+    """Create a journal whose first record is the plan."""
     journal = Journal(directory(target) / f"{name}.jsonl")
     journal.write(plan=plan)
     state.sync_directory(journal.path.parent)
@@ -174,39 +171,38 @@ def begin(target: str, name: str, plan: dict[str, Any]) -> Journal:
 
 
 def newest(target: str) -> Journal | None:
-    """The journal that was begun last."""
+    """Return the journal of the latest restore to the target, if any."""
     journals = every(target)
     return journals[-1] if journals else None
 
 
 def every(target: str) -> list[Journal]:
-    """All journals of restores to ``target``, the oldest first."""
+    """Return all journals of a target, oldest first."""
     return [Journal(path) for path in sorted(directory(target).glob("*.jsonl"))]
 
 
 def of(restore: str) -> Journal | None:
-    """The journal of a restore, to whichever target, where this machine began it."""
-    found = next((state.state_dir() / "restores").glob(f"*/{restore}.jsonl"), None)
-    return Journal(found) if found else None
+    """Return the journal of a restore to any target, or None if it was not started on this machine."""
+    path = next((state.state_dir() / "restores").glob(f"*/{restore}.jsonl"), None)
+    return Journal(path) if path else None
 
 
 def recent(count: int) -> list[Journal]:
-    """The journals that were begun last, of all targets, the newest first."""
-    found = sorted((state.state_dir() / "restores").glob("*/*.jsonl"), key=lambda path: path.stem, reverse=True)
-    return [Journal(path) for path in found[:count]]
+    """Return the latest journals across all targets, newest first."""
+    paths = sorted((state.state_dir() / "restores").glob("*/*.jsonl"), key=lambda path: path.stem, reverse=True)
+    return [Journal(path) for path in paths[:count]]
 
 
 def drawn_on(since: datetime) -> frozenset[str]:
-    """The ids of the points that restores of this machine need to go on, which were begun after ``since``."""
-    found = (read(each) for each in recent(_LOOKED_AT) if (begun := time_of(each.restore.upper())) and begun > since)
-    return frozenset(point for history in found if history and not history.finished for point in history.draws_on)
+    """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
+    histories = (read(journal) for journal in recent(_LOOKED_AT) if (started := time_of(journal.restore.upper())) and started > since)
+    return frozenset(point for history in histories if history and not history.finished for point in history.draws_on)
 
 
 def read(journal: Journal) -> History | None:
-    """What the journal says; nothing where not even the plan reached the disk.
+    """Read a journal, or return None if not even the plan was written.
 
-    A line that was cut short by a crash is as if it had not been written: what it told of had not happened, or is
-    looked at again.
+    A line that a crash truncated is ignored. That is safe because steps are idempotent.
     """
     plan: dict[str, Any] | None = None
     records = []

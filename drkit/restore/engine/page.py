@@ -1,4 +1,4 @@
-"""A report as one HTML page that needs nothing else: no script, no font, nothing from elsewhere. Pure."""
+"""Rendering plans and restore reports as text, JSON and a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -15,18 +15,13 @@ if TYPE_CHECKING:
 
     from drkit.restore.engine.report import Report
 
-_STYLE = Path(__file__).with_name("page.css")
+_STYLE = Path(__file__).with_name("restore_report.css")
 
 
 def html(report: Report, kinds: Mapping[str, str]) -> str:
-    """The page.
-
-    Args:
-        report: of the restore.
-        kinds: of its actions, by name: they give the bars their colours.
-    """
-    title, foot = f"Restore to {report.plan.target}", f"drkit, restore {report.restore}"
-    return document(title, _STYLE, _Page(report, kinds).body(), foot)
+    """Render a report as an HTML page. ``kinds`` maps each action to the category that colors its bars."""
+    title, footer = f"Restore to {report.plan.target}", f"drkit, restore {report.restore}"
+    return document(title, _STYLE, _Page(report, kinds).body(), footer)
 
 
 class _Page:
@@ -42,50 +37,50 @@ class _Page:
     def _head(self) -> Iterator[str]:
         report = self._report
         if report.finished:
-            yield '<p class="state good">Restored; every proof is equal.</p>'
+            yield '<p class="state good">Restored; all fingerprints match.</p>'
         else:
             yield f'<p class="state bad">Not restored: {report.attempts[-1].status}.</p>'
         yield facts(
             (
-                ("RTO, measured" if report.finished else "so far", duration(report.seconds), ""),
-                ("longest chain of steps", duration(report.critical.seconds), ""),
+                ("measured RTO" if report.finished else "elapsed", duration(report.seconds), ""),
+                ("critical path", duration(report.critical.seconds), ""),
                 ("attempts", str(len(report.attempts)), ""),
                 ("mode", report.plan.mode, ""),
-                ("began", report.started, "small"),
+                ("started", report.started, "small"),
                 ("newest recovery point", report.point, "small"),
             )
         )
 
     def _picture(self) -> Iterator[str]:
         report = self._report
-        yield '<h2>Where the time went</h2>\n<figure>\n<div class="scroll" tabindex="0">'
+        yield '<h2>Timeline</h2>\n<figure>\n<div class="scroll" tabindex="0">'
         yield svg(report, self._kinds)
         yield '</div>\n<figcaption><ul class="legend">'
         runs = (*report.steps, *report.cut_short)
-        there = {self._kinds.get(run.action, OTHER) for run in runs}
-        for kind in (each for each in (*dict.fromkeys(self._kinds.values()), OTHER) if each in there):
+        present = {self._kinds.get(run.action, OTHER) for run in runs}
+        for kind in (name for name in (*dict.fromkeys(self._kinds.values()), OTHER) if name in present):
             yield f'<li><i class="{kind}"></i>{kind}</li>'
-        yield '<li><i class="critical"></i>◆ on the longest chain of steps</li>'
+        yield '<li><i class="critical"></i>◆ on the critical path</li>'
         if report.cut_short:
-            yield '<li><i class="hatched"></i>cut short</li>'
+            yield '<li><i class="hatched"></i>interrupted</li>'
         yield "</ul></figcaption>\n</figure>"
 
     def _remarks(self) -> Iterator[str]:
         report = self._report
-        records = [str(each) for each in report.old_records]
-        for heading, look, said in (
+        records = [str(record) for record in report.old_records]
+        for heading, css_class, lines in (
             ("Warnings", "warning", report.warnings),
-            ("To be reissued: what outside depends on the cluster", "", report.reissue),
-            ("Old DNS records, for going back", "", records),
+            ("To reissue or update outside the cluster", "", report.reissue),
+            ("Previous DNS records, for rollback", "", records),
             ("Notes", "", report.notes),
-            ("Roles made", "", report.roles_made),
+            ("Roles created", "", report.roles_made),
         ):
-            yield from remarks(heading, said, look)
+            yield from remarks(heading, lines, css_class)
 
     def _tables(self) -> Iterator[str]:
         report = self._report
-        drawn = [(each.source, each.point, age(each.age), size(each.size)) for each in report.plan.draws_on]
-        yield from table("Drawn on", (("source", 0), ("recovery point", 0), ("age", 1), ("size", 1)), drawn)
+        sources = [(source.source, source.point, age(source.age), size(source.size)) for source in report.plan.draws_on]
+        yield from table("Sources", (("source", 0), ("recovery point", 0), ("age", 1), ("size", 1)), sources)
         runs = sorted((*report.steps, *report.cut_short), key=lambda run: run.began)
         steps = [
             (
@@ -97,11 +92,11 @@ class _Page:
             )
             for run in runs
         ]
-        yield from table("Steps", (("step", 0), ("what it does", 0), ("status", 0), ("began", 1), ("took", 1)), steps)
+        yield from table("Steps", (("step", 0), ("description", 0), ("status", 0), ("start", 1), ("duration", 1)), steps)
         if len(report.attempts) > 1:
-            tried = [
-                (str(each.number), each.started, each.status, f"{each.began:.1f} s", duration(each.seconds))
-                for each in report.attempts
+            attempts = [
+                (str(attempt.number), attempt.started, attempt.status, f"{attempt.began:.1f} s", duration(attempt.seconds))
+                for attempt in report.attempts
             ]
-            headings = (("attempt", 0), ("began at", 0), ("ended", 0), ("after", 1), ("took", 1))
-            yield from table("Attempts", headings, tried)
+            headings = (("attempt", 0), ("started", 0), ("status", 0), ("offset", 1), ("duration", 1))
+            yield from table("Attempts", headings, attempts)

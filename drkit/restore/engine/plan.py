@@ -1,4 +1,4 @@
-"""A plan: what a restore will do, as a value that is made without any I/O, printed, and kept in the journal. Pure."""
+"""The plan of a restore: a dependency graph of steps that can be printed and stored in the journal."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Step:
-    """One step: what it does, after which others, and what whoever does it has to know.
+    """One step of a plan.
 
-    ``details`` is plain JSON and holds no secret: it stands in plans, journals and reports. ``size``, in bytes, is what
-    an estimate goes by.
+    Attributes:
+        needs: the ids of the steps that must finish first.
+        details: the action's arguments as JSON data. They appear in journals and reports, so they must not contain
+            secrets. Estimates use the key ``size``, in bytes.
     """
 
     id: str
@@ -28,7 +30,7 @@ class Step:
 
 @dataclass(frozen=True)
 class Drawn:
-    """A source that the restore draws on, the point it is from, how old that is in seconds, and its size in bytes."""
+    """A source that the restore reads, with its recovery point, age in seconds and size in bytes."""
 
     source: str
     point: str
@@ -38,69 +40,61 @@ class Drawn:
 
 @dataclass(frozen=True)
 class Plan:
-    """What a restore will do. The same sources, target and options always give the same plan."""
+    """The steps of a restore. The same sources, target and options always produce the same plan."""
 
     target: str
     steps: tuple[Step, ...]
     draws_on: tuple[Drawn, ...]
     warnings: tuple[str, ...] = ()
     mode: str = "databases"
-    """``etcd`` or ``manifests`` where a cluster is built; else ``databases``."""
+    """One of ``etcd``, ``manifests``, ``parts`` and ``databases``."""
 
     def __post_init__(self) -> None:
         check(self.steps)
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json`` and the journal."""
         return asdict(self)
 
 
 def from_json(document: Mapping[str, Any]) -> Plan:
-    """The plan that a journal holds.
+    """Parse the plan stored in a journal.
 
     Raises:
-        PreflightFailed: it is none: another version of drkit wrote it.
+        PreflightFailed: an incompatible version of drkit wrote the plan.
     """
     try:
-        steps = [Step(**{**each, "needs": tuple(each["needs"])}) for each in document["steps"]]
-        drawn = [Drawn(**each) for each in document["draws_on"]]
-        return Plan(document["target"], tuple(steps), tuple(drawn), tuple(document["warnings"]), mode=document["mode"])
-    except (KeyError, TypeError, ValueError):
+        steps = [Step(**{**step, "needs": tuple(step["needs"])}) for step in document["steps"]]
+        sources = [Drawn(**source) for source in document["draws_on"]]
+        return Plan(document["target"], tuple(steps), tuple(sources), tuple(document["warnings"]), mode=document["mode"])
+    except (KeyError, TypeError, ValueError) as error:
         raise PreflightFailed(
-            "the journal of the restore that was interrupted is not understood: another version of drkit wrote it",
-            "start a restore anew, without --resume",
-        ) from None
+            "cannot read the journal of the interrupted restore: another version of drkit wrote it",
+            "start a new restore without --resume",
+        ) from error
 
 
 def check(steps: Sequence[Step]) -> None:
-    """See that the steps can be carried out.
-
-    Raises:
-        ValueError: an id stands twice, a step needs one that is not there, or steps need each other.
-    """
+    """Raise ``ValueError`` on a duplicate id, an unknown dependency or a dependency cycle."""
     ids = [step.id for step in steps]
-    twice = sorted({step for step in ids if ids.count(step) > 1}) if len(set(ids)) < len(ids) else []
-    if twice:
-        raise ValueError(f"steps with the same id: {', '.join(twice)}")
+    duplicates = sorted({step for step in ids if ids.count(step) > 1}) if len(set(ids)) < len(ids) else []
+    if duplicates:
+        raise ValueError(f"steps with the same id: {', '.join(duplicates)}")
     unknown = sorted({need for step in steps for need in step.needs} - set(ids))
     if unknown:
-        raise ValueError(f"steps that are needed and not there: {', '.join(unknown)}")
-    circle = {step.id for step in steps} - {step.id for step in ordered(steps)}
-    if circle:
-        raise ValueError(f"steps that need each other: {', '.join(sorted(circle))}")
+        raise ValueError(f"unknown dependencies: {', '.join(unknown)}")
+    cycle = {step.id for step in steps} - {step.id for step in ordered(steps)}
+    if cycle:
+        raise ValueError(f"dependency cycle: {', '.join(sorted(cycle))}")
 
 
 def ordered(steps: Sequence[Step]) -> list[Step]:
-    """The steps, each after all that it needs; those that need each other, and what follows, are left out.
-
-    Otherwise they keep their order.
-    """
+    """Sort steps topologically and stably, omitting those in a cycle and those that depend on one."""
     placed: dict[str, Step] = {}
-    rest = list(steps)
-    while rest:
-        ready = [step for step in rest if placed.keys() >= set(step.needs)]
+    remaining = list(steps)
+    while remaining:
+        ready = [step for step in remaining if placed.keys() >= set(step.needs)]
         if not ready:
             break
         placed.update({step.id: step for step in ready})
-        rest = [step for step in rest if step.id not in placed]
+        remaining = [step for step in remaining if step.id not in placed]
     return list(placed.values())

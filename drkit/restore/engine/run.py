@@ -1,4 +1,8 @@
-"""One attempt at a restore: the target is held, what was done before is read, the rest is carried out, and reported."""
+"""One attempt at a restore: lock the target, read the journal, run the remaining steps, write the report.
+
+This module also decides which earlier restore ``--resume`` and ``--destroy`` refer to. Those functions take the
+target's readable journals, newest first. A later partial restore never hides one that creates servers.
+"""
 
 from __future__ import annotations
 
@@ -38,31 +42,28 @@ def execute(
     reporter: Reporter,
     keep: Callable[[Report], Path],
 ) -> Report:
-    """Carry a plan out, or on from where its journal ends.
+    """Execute a plan, or resume it where its journal ends.
 
     Args:
-        plan: what to do; where a restore is resumed, the one in its journal.
-        work: the functions for its actions.
-        resumed: the journal of the restore to go on with.
-        clock: the time.
-        reporter: told of each step.
-        keep: writes a report down, also of an attempt that did not come to its end, and says where.
+        plan: when resuming, the plan stored in the journal.
+        resumed: the journal of the restore to resume.
+        save: stores a report and returns its path. It is called for failed attempts too.
 
     Raises:
-        TargetNotEmpty: nothing was touched; or another restore is at work on the target.
-        PreflightFailed: nothing was touched.
-        DrkitError: a step failed; the journal says how far the restore came.
-        Interrupted: a signal came; the journal says the same.
+        TargetNotEmpty: the target is in use or locked by another restore. Nothing was changed.
+        PreflightFailed: a check failed. Nothing was changed.
+        DrkitError: a step failed. The journal records the progress.
+        Interrupted: a signal was received. The journal records the progress.
     """
     started, start = clock.now(), clock.monotonic()
     with hold(plan.target):
         history = _history(plan, resumed)
-        restore = _new_id(plan.target, started) if resumed is None else resumed.restore
-        with work.prepared(restore, history) as actions:
+        restore_id = _new_id(plan.target, started) if resumed is None else resumed.restore
+        with work.prepared(restore_id, history) as actions:
             _see_actions(plan, actions)
             with _going_on(plan):
-                begun = resumed or journal.begin(names.slug(plan.target), restore, plan.as_json())
-                attempt = journal.Attempt(begun, clock, history.attempts + 1, started, start)
+                restore_journal = resumed or journal.begin(names.slug(plan.target), restore_id, plan.as_json())
+                attempt = journal.Attempt(restore_journal, clock, history.attempts + 1, started, start)
                 try:
                     Execution(plan.steps, actions, attempt, history, reporter).run()
                     attempt.write(status=journal.FINISHED)
@@ -70,18 +71,17 @@ def execute(
                     process.stop_all()
                     raise
                 finally:
-                    written = _report(plan, begun)
-                    _keep(written, keep, reporter)
-    return written
+                    result = _report(plan, restore_journal)
+                    _keep(result, keep, reporter)
+    return result
 
 
 @contextmanager
 def _going_on(plan: Plan) -> Iterator[None]:
-    """Whatever ends an attempt says how to go on."""
     try:
         yield
     except KeyboardInterrupt:
-        raise Interrupted("interrupted; the steps that ran have ended", resume_hint(plan)) from None
+        raise Interrupted("interrupted; all running steps have stopped", resume_hint(plan)) from None
     except DrkitError as error:
         if "--resume" not in error.hint:
             error.hint = "\n".join(filter(None, (error.hint, resume_hint(plan))))
@@ -91,14 +91,14 @@ def _going_on(plan: Plan) -> Iterator[None]:
             raise
         raise RestoreFailed(
             f"{error.filename or journal.directory(names.slug(plan.target))}: {error.strerror}",
-            f"make room there; then {resume_hint(plan)}",
-        ) from None
+            f"free up disk space, then {resume_hint(plan)}",
+        ) from error
 
 
 def _new_id(target: str, started: datetime) -> str:
-    """An id behind those of all earlier restores to a target: the last one is resumed, and destroyed, by its name.
+    """Return an id that sorts after all earlier restores to the target, even if the clock went backwards.
 
-    The clock may have gone back since. In lower case, as labels elsewhere want it.
+    ``--resume`` and ``--destroy`` rely on that order. The id is in lower case, as labels require.
     """
     newest = journal.newest(names.slug(target))
     last = None if newest is None else names.time_of(newest.restore.upper())
@@ -108,7 +108,7 @@ def _new_id(target: str, started: datetime) -> str:
 
 
 def _keep(written: Report, keep: Callable[[Report], Path], reporter: Reporter) -> None:
-    """A restore is no worse for a report that the disk has no room for."""
+    """Save the report, and only warn if that fails: a full disk must not fail a finished restore."""
     try:
         reporter.note(f"report: {keep(written)}")
     except OSError as error:
@@ -117,34 +117,34 @@ def _keep(written: Report, keep: Callable[[Report], Path], reporter: Reporter) -
 
 def _report(plan: Plan, begun: Journal) -> Report:
     history = journal.read(begun)
-    assert history is not None  # noqa: S101 - it begins with the plan
+    assert history is not None  # noqa: S101 - the plan was written first
     return report.of(plan, history, begun.restore)
 
 
 def resume_hint(plan: Plan) -> str:
-    """How to go on."""
-    return f"go on with: drkit restore --to {plan.target} --resume"
+    """Return the hint that shows how to resume the restore."""
+    return f"continue with: drkit restore --to {plan.target} --resume"
 
 
 def hold(target: str) -> AbstractContextManager[None]:
-    """The target for oneself.
+    """Lock the target against other restores on this machine.
 
     Raises:
-        TargetNotEmpty: another restore is at work on it.
+        TargetNotEmpty: another restore holds the lock.
     """
     return state.exclusive(
         _lock(target),
         "drkit restore",
         0,
-        lambda holder: TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to end"),
+        lambda holder: TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish"),
         lambda _: None,
     )
 
 
 def at_work(targets: Iterable[str]) -> list[str]:
-    """The restores that are at work on this machine, described: of which of these targets, and by whom."""
-    found = ((target, state.holder(_lock(target))) for target in targets)
-    return [f"target {target}, by {holder}" for target, holder in found if holder is not None]
+    """Describe the restores to these targets that are running on this machine."""
+    holders = ((target, state.holder(_lock(target))) for target in targets)
+    return [f"target {target}, by {holder}" for target, holder in holders if holder is not None]
 
 
 def _lock(target: str) -> str:
@@ -152,10 +152,10 @@ def _lock(target: str) -> str:
 
 
 def _history(plan: Plan, resumed: Journal | None) -> History:
-    """What was done before, read while nobody else can add to it."""
+    """Read the records of earlier attempts. The caller holds the target's lock."""
     history = journal.History(plan.as_json()) if resumed is None else journal.read(resumed)
     if history is None or history.finished:
-        raise PreflightFailed(f"the restore to {plan.target} has been finished meanwhile", "look at its report")
+        raise PreflightFailed(f"the restore to {plan.target} has already finished", "see its report")
     return history
 
 
@@ -163,7 +163,7 @@ def _see_actions(plan: Plan, actions: Mapping[str, Action]) -> None:
     unknown = sorted({step.action for step in plan.steps} - actions.keys())
     if unknown:
         raise PreflightFailed(
-            f"this version of drkit plans these steps and cannot carry them out yet: {', '.join(unknown)}; "
-            "nothing was touched",
-            "see what it would do: --plan",
+            f"this version of drkit cannot execute these planned steps: {', '.join(unknown)}; "
+            "nothing was changed",
+            "show the steps with --plan",
         )

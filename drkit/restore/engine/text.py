@@ -17,10 +17,10 @@ _CRITICAL = "*"
 
 
 def of_plan(made: Plan, estimate: Estimate) -> list[str]:
-    """The lines of ``--plan``."""
+    """Return the lines that ``--plan`` prints."""
     mode = "" if made.mode == "databases" else f", mode {made.mode},"
-    lines = [f"restore to {made.target}{mode} draws on:"]
-    rows = [[printable(each.source), each.point, age(each.age)] for each in made.draws_on]
+    lines = [f"restore to {made.target}{mode} uses:"]
+    rows = [[printable(source.source), source.point, age(source.age)] for source in made.draws_on]
     lines += columns(["SOURCE", "POINT", "AGE"], rows)
     lines += [f"warning: {printable(warning)}" for warning in made.warnings]
     rows = [
@@ -33,20 +33,20 @@ def of_plan(made: Plan, estimate: Estimate) -> list[str]:
         ]
         for number, step in enumerate(made.steps, 1)
     ]
-    lines += ["", "steps:", *columns(["", "STEP", "WHAT IT DOES", "ESTIMATE", "AFTER"], rows), ""]
+    lines += ["", "steps:", *columns(["", "STEP", "DESCRIPTION", "ESTIMATE", "AFTER"], rows), ""]
     return [*lines, _whole(estimate)]
 
 
 def _whole(estimate: Estimate) -> str:
     if not estimate.steps:
-        return "estimate: none; this machine has not done such a restore yet"
-    least = "at least " if estimate.unknown else ""
-    never = f"; never done here: {', '.join(estimate.unknown)}" if estimate.unknown else ""
-    return f"estimate: {least}{duration(estimate.seconds)}, by earlier restores on this machine{never}"
+        return "estimate: none; no similar restore has run on this machine"
+    prefix = "at least " if estimate.unknown else ""
+    suffix = f"; no timings for: {', '.join(estimate.unknown)}" if estimate.unknown else ""
+    return f"estimate: {prefix}{duration(estimate.seconds)}, based on earlier restores on this machine{suffix}"
 
 
 def of_report(report: Report) -> list[str]:
-    """The lines that a restore ends with."""
+    """Return the lines that are printed at the end of a restore."""
     rows = [
         [
             printable(step.id),
@@ -57,29 +57,29 @@ def of_report(report: Report) -> list[str]:
         ]
         for step in report.steps
     ]
-    return [*columns(["STEP", "", "BEGAN", "TOOK", "WHAT IT DID"], rows), *_remarks(report), _end(report)]
+    return [*columns(["STEP", "", "START", "DURATION", "DESCRIPTION"], rows), *_remarks(report), _end(report)]
 
 
 def _remarks(report: Report) -> Iterator[str]:
     if report.critical.steps:
-        yield f"{_CRITICAL} the longest chain of steps took {duration(report.critical.seconds)}"
+        yield f"{_CRITICAL} the critical path took {duration(report.critical.seconds)}"
     if len(report.attempts) > 1:
-        spans = (f"{duration(each.seconds)} ({each.status})" for each in report.attempts)
+        spans = (f"{duration(attempt.seconds)} ({attempt.status})" for attempt in report.attempts)
         yield f"in {len(report.attempts)} attempts: {', '.join(spans)}"
     if report.roles_made:
-        yield f"roles made: {', '.join(map(printable, report.roles_made))}"
-    # The plan's own warnings were told at the beginning.
+        yield f"roles created: {', '.join(map(printable, report.roles_made))}"
+    # The plan's warnings were already printed at the start.
     for warning in report.warnings[len(report.plan.warnings) :]:
         yield f"warning: {printable(warning)}"
     for note in report.notes:
         yield f"note: {printable(note)}"
     for text in report.reissue:
-        yield f"to be reissued: {printable(text)}"
+        yield f"reissue or update: {printable(text)}"
     for record in report.old_records:
-        yield f"old record, for going back: {printable(str(record))}"
+        yield f"previous DNS record, for rollback: {printable(str(record))}"
 
 
 def _end(report: Report) -> str:
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {duration(report.seconds)}"
-    return f"restored to {report.plan.target} in {report.seconds:.1f} s; every proof is equal"
+    return f"restored to {report.plan.target} in {report.seconds:.1f} s; all fingerprints match"

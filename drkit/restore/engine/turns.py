@@ -12,45 +12,41 @@ if TYPE_CHECKING:
     from drkit.restore.engine.plan import Step
 
 SIDE_BY_SIDE = 16
-"""Steps at a time over all: most of them wait for another machine."""
+"""More than the number of cores, because most steps wait for another machine."""
 
 
 def startable(
     steps: Sequence[Step], done: Collection[str], begun: Collection[str], groups: Mapping[str, Group]
 ) -> list[Step]:
-    """The steps that can be started now, the first of the plan first.
+    """Return the steps that can start now, in plan order.
 
     Args:
-        steps: the plan's.
-        done: ids of those that are done.
-        begun: ids of those that are running.
-        groups: of the actions that share a bound, by name.
+        done: the ids of the completed steps.
+        running: the ids of the running steps.
+        groups: the concurrency limits, by action.
     """
-    bounds = {step.id: groups[step.action] for step in steps if step.action in groups}
-    busy = Counter(bounds[step].name for step in begun if step in bounds)
-    room = SIDE_BY_SIDE - len(begun)
-    found: list[Step] = []
+    step_groups = {step.id: groups[step.action] for step in steps if step.action in groups}
+    busy = Counter(step_groups[step].name for step in begun if step in step_groups)
+    free_slots = SIDE_BY_SIDE - len(begun)
+    ready: list[Step] = []
     for step in steps:
         if step.id in done or step.id in begun or not set(step.needs) <= set(done):
             continue
-        group = bounds.get(step.id)
-        if len(found) >= room:
+        group = step_groups.get(step.id)
+        if len(ready) >= free_slots:
             break
         if group is not None:
             if busy[group.name] >= group.at_once:
                 continue
             busy[group.name] += 1
-        found.append(step)
-    return found
+        ready.append(step)
+    return ready
 
 
 def lasting(steps: Sequence[Step], seconds: Mapping[str, float], groups: Mapping[str, Group]) -> float:
-    """How long all of them take, in seconds.
+    """Return the total duration of the steps, in seconds, under the given concurrency limits.
 
-    Args:
-        steps: a plan's.
-        seconds: how long each takes; one that is not named takes no time.
-        groups: see ``startable``.
+    Steps that are missing from ``seconds`` take no time.
     """
     done: set[str] = set()
     ends: dict[str, float] = {}

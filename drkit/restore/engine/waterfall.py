@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 OTHER = "other"
 _WIDTH = 1080.0
 _CHARACTER = 7.3
-"""Pixels for a character of the labels, which are set in a fixed pitch of 12 pixels."""
+"""In pixels, for the 12 px monospace font of the labels."""
 _LONGEST = 38
 _BARS_LEFT = 16 + _CHARACTER * (_LONGEST + 2)
 _BARS_RIGHT = _WIDTH - 104.0
@@ -33,11 +33,9 @@ _FINE = 10.0
 
 
 def svg(report: Report, kinds: Mapping[str, str]) -> str:
-    """The picture.
+    """Render an SVG waterfall chart with one bar for each run of a step and the critical path marked.
 
-    Args:
-        report: of the restore.
-        kinds: of its actions, by name.
+    The page's stylesheet supplies the colors, for both light and dark mode.
     """
     return "\n".join(_Picture(report, kinds).lines())
 
@@ -89,7 +87,7 @@ class _Picture:
             yield f'<text class="tick" x="{middle:.1f}" y="14" text-anchor="middle">{duration(gap.seconds)}</text>'
 
     def _labels(self) -> Iterator[str]:
-        took = {run.id: run.seconds for run in self._report.steps}
+        durations = {run.id: run.seconds for run in self._report.steps}
         for step, row in self._rows.items():
             y = _TOP + row * _ROW + _ROW / 2
             critical = step in self._report.critical.steps
@@ -99,7 +97,7 @@ class _Picture:
                 f'<text class="label{" critical" if critical else ""}" x="8" y="{y + 4:g}" xml:space="preserve">'
                 f"{mark}{markup(name)}<title>{markup(step)}</title></text>"
             )
-            text = duration(took[step]) if step in took else "not done"
+            text = duration(durations[step]) if step in durations else "not done"
             yield f'<text class="took" x="{_WIDTH - 8:g}" y="{y + 4:g}" text-anchor="end">{text}</text>'
 
     def _bar(self, run: StepReport) -> Iterator[str]:
@@ -112,20 +110,19 @@ class _Picture:
         yield f'<g class="run"><rect class="{" ".join(classes)}" {shape}/>'
         if not done:
             yield f'<rect class="unfinished" {shape}/>'
-        after = "" if done else f"; {run.status}{': ' if run.error else ''}{run.error}"
+        outcome = "" if done else f"; {run.status}{': ' if run.error else ''}{run.error}"
         yield (
             f"<title>{markup(run.id)}: {markup(run.title)}\n"
-            f"from {_clock(run.began)}, {duration(run.seconds)}{markup(after)}</title></g>"
+            f"from {_clock(run.began)}, {duration(run.seconds)}{markup(outcome)}</title></g>"
         )
 
     def _span(self, run: StepReport) -> tuple[float, float]:
-        """Left edge and width; what took no time is seen all the same, and nothing leaves the picture."""
+        """Return a bar's left edge and width, keeping it visible and inside the chart."""
         left = self._axis.x(run.began)
         width = max(self._axis.x(run.began + run.seconds) - left, _THINNEST)
         return min(left, _BARS_RIGHT - width), width
 
     def _chain(self) -> Iterator[str]:
-        """Lines from each step of the critical path to the next."""
         done = {run.id: run for run in self._report.steps}
         for before, after in pairwise(step for step in self._report.critical.steps if step in done):
             left, width = self._span(done[before])
@@ -142,7 +139,7 @@ def _hatching(name: str, look: str) -> str:
 
 
 def _clock(seconds: float) -> str:
-    """``m:ss`` since the beginning, with hours where there are any, and with tenths in the first ten seconds."""
+    """Format seconds as ``[h:]m:ss``, with tenths during the first ten seconds."""
     if seconds < _FINE:
         return f"0:{seconds:04.1f}"
     hours, rest = divmod(round(seconds), 3600)

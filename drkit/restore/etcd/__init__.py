@@ -1,1 +1,1 @@
-"""A k3s cluster with its old identity on new machines: files rewritten, datastore reset, nodes woken and joined."""
+"""Turning new machines into k3s nodes: rewrite the configuration, restore the datastore, start and join."""

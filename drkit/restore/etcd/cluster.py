@@ -26,58 +26,48 @@ _KUBE_SYSTEM: Final = "/api/v1/namespaces/kube-system"
 
 
 def restore_of(api: Api) -> str:
-    """The id of the restore that the cluster is of; empty where it is of none.
-
-    Raises:
-        KubeUnreachable: the API does not answer; likewise below.
-    """
+    """Return the id of the restore that created the cluster, or an empty string."""
     record = get_if_there(api, selection.RECORD)
     return "" if record is None else str((record.get("data") or {}).get("restore", ""))
 
 
 def see_restored(api: Api, sealed: datetime) -> None:
-    """See that it is the cluster that was copied: k3s begins one of its own where it finds no datastore.
-
-    Args:
-        api: the cluster's.
-        sealed: when its datastore was copied.
+    """Check that the cluster predates the backup: k3s starts a new cluster if it finds no datastore.
 
     Raises:
-        RestoreFailed: it is another one.
+        RestoreFailed: the cluster is a new one.
     """
-    found = get_if_there(api, _KUBE_SYSTEM)
-    if found is None or datetime.fromisoformat(found["metadata"]["creationTimestamp"]) > sealed:
+    namespace = get_if_there(api, _KUBE_SYSTEM)
+    if namespace is None or datetime.fromisoformat(namespace["metadata"]["creationTimestamp"]) > sealed:
         raise RestoreFailed(
-            "k3s began a new cluster, and did not take over the datastore that was put there",
-            "its log says why: journalctl -u k3s; then remove it (--destroy, or on the server: k3s-uninstall.sh;"
+            "k3s started a new cluster instead of using the restored datastore",
+            "check journalctl -u k3s, then remove the cluster (--destroy, or on the server: k3s-uninstall.sh;"
             " rm /etc/rancher/node/password /etc/drkit/restore*) and restore again",
         )
 
 
 def scrub(api: Api, asked: Asked) -> Selected:
-    """Free a woken cluster of its old machines, and put to sleep what must not wake yet.
-
-    Called again it goes on, and at the end does nothing.
+    """Delete the old nodes' objects and suspend the workloads that must wait for their data. Idempotent.
 
     Returns:
-        What was to be done at first, with what is lost.
+        The cleanup plan of the first round, including the lost volumes.
 
     Raises:
-        RestoreFailed: something comes back each time.
-        KubeRefused: the API refuses; likewise below.
+        RestoreFailed: stale objects keep reappearing.
+        KubeRefused: the API server rejects a request.
     """
-    first = selected = selection.select(_listed(api), asked)
+    first = cleanup = selection.select(_listed(api), asked)
     for _ in range(_ROUNDS):
-        if not selected.operations:
+        if not cleanup.operations:
             return first
-        for operation in selected.operations:
+        for operation in cleanup.operations:
             perform(api, operation)
-        selected = selection.select(_listed(api), asked)
-    if not selected.operations:
+        cleanup = selection.select(_listed(api), asked)
+    if not cleanup.operations:
         return first
     raise RestoreFailed(
-        f"the cluster goes on having {selected.operations[0].about}, and {len(selected.operations)} such things in all",
-        "see who makes them again: k3s must run without controllers at this time",
+        f"{cleanup.operations[0].about} keeps reappearing ({len(cleanup.operations)} changes pending)",
+        "find out what recreates these objects: k3s must run without controllers during this step",
     )
 
 
@@ -86,33 +76,32 @@ def _listed(api: Api) -> Listed:
 
 
 def _all(api: Api, kind: Resource) -> list[Object]:
-    """All objects of a kind; none where the API does not serve it."""
-    # Lists leave out what each of their objects is.
-    return [{"apiVersion": kind.api_version, "kind": kind.kind, **each} for each in list_if_served(api, kind.path)]
+    # List responses omit apiVersion and kind from their items.
+    return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
 
 
 def release(api: Api) -> list[str]:
-    """Give all that is held its state back, CronJobs last, and say what that was. Called again it goes on."""
+    """Resume all suspended workloads, Jobs and CronJobs last, and return their names. Idempotent."""
     order = sorted(selection.HELD, key=lambda kind: kind.kind in {"CronJob", "Job"})
-    released = []
+    resumed = []
     for kind in order:
-        for each in _all(api, kind):
-            wake = holds.forget_patch(each) if holds.is_follower(each) else holds.release_patch(each)
-            namespace, name = each["metadata"]["namespace"], each["metadata"]["name"]
-            if wake is not None and patch(api, kind.object_path(namespace, name), wake) and not holds.is_follower(each):
-                released.append(f"{kind.kind} {namespace}/{name}")
-    return released
+        for workload in _all(api, kind):
+            change = holds.forget_patch(workload) if holds.is_follower(workload) else holds.release_patch(workload)
+            namespace, name = workload["metadata"]["namespace"], workload["metadata"]["name"]
+            if change is not None and patch(api, kind.object_path(namespace, name), change) and not holds.is_follower(workload):
+                resumed.append(f"{kind.kind} {namespace}/{name}")
+    return resumed
 
 
 def set_labels(api: Api, node: str, labels: Mapping[str, str]) -> None:
-    """Set what a kubelet may not set on its own node.
+    """Set labels that a kubelet may not set on its own node.
 
     Raises:
-        RestoreFailed: there is no such node.
+        RestoreFailed: the node does not exist.
     """
     path = selection.NODES.object_path("", node)
     if labels and not patch(api, path, {"metadata": {"labels": dict(labels)}}):
-        raise RestoreFailed(f"there is no node {node}", "see whether k3s runs there: journalctl -u k3s-agent")
+        raise RestoreFailed(f"node {node} not found", "check that k3s is running on it: journalctl -u k3s-agent")
 
 
 def wait_ready(
@@ -123,53 +112,48 @@ def wait_ready(
     network: bool = True,
     pause: Callable[[float], None] = process.pause,
 ) -> None:
-    """Wait until nodes of these names are there and ready.
+    """Wait up to ``seconds`` until the named nodes exist and are ready.
 
-    The old ones of the same names must be gone: see ``scrub``.
+    Old nodes with the same names must already be deleted; see ``remove_stale_objects``.
 
     Args:
-        api: the cluster's.
-        names: of the nodes.
-        seconds: how long that may take.
-        network: whether the pods' network must be there; else a node that lacks nothing but that will do.
-        pause: waits.
+        network: if false, also accept a node that is only waiting for the pod network.
 
     Raises:
-        RestoreFailed: that took longer.
+        RestoreFailed: the wait timed out.
     """
-    wanted = list(names)
-    until = time.monotonic() + seconds
+    expected = list(names)
+    deadline = time.monotonic() + seconds
     while True:
-        missing = _missing(api, wanted, network=network)
-        if not missing:
+        unready = _missing(api, expected, network=network)
+        if not unready:
             return
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise RestoreFailed(
-                f"after {seconds:.0f} s these nodes are not ready: {', '.join(missing)}",
-                "the nodes' own logs say why: journalctl -u k3s, or -u k3s-agent",
+                f"after {seconds:.0f} s these nodes are not ready: {', '.join(unready)}",
+                "check the logs on these nodes: journalctl -u k3s, or -u k3s-agent",
             )
         pause(_LOOK_SECONDS)
 
 
 def _missing(api: Api, names: Iterable[str], *, network: bool) -> list[str]:
     try:
-        nodes = {each["metadata"]["name"]: each for each in _all(api, selection.NODES)}
+        nodes = {node["metadata"]["name"]: node for node in _all(api, selection.NODES)}
     except KubeUnreachable as error:
         return [error.message]
     return [name for name in names if not is_ready(nodes.get(name), network=network)]
 
 
 def is_ready(node: Object | None, *, network: bool = True) -> bool:
-    """Whether a Node object says that it is. Pure.
+    """Return whether a Node exists and is ready.
 
     Args:
-        node: it, where it is there.
-        network: whether the pods' network must be there too. A kubelet that lacks it alone says so in the condition's
-            message (k8s.io/kubernetes, pkg/kubelet/kubelet.go: "container runtime network not ready").
+        network: if false, also accept a node that is only waiting for the pod network. The kubelet reports that in the
+            condition's message (k8s.io/kubernetes, pkg/kubelet/kubelet.go).
     """
     conditions = ((node or {}).get("status") or {}).get("conditions") or []
-    ready = [each for each in conditions if each.get("type") == "Ready"]
+    ready = [condition for condition in conditions if condition.get("type") == "Ready"]
     return any(
-        each.get("status") == "True" or (not network and str(each.get("message", "")).startswith(_NO_NETWORK))
-        for each in ready
+        condition.get("status") == "True" or (not network and str(condition.get("message", "")).startswith(_NO_NETWORK))
+        for condition in ready
     )

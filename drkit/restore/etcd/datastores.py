@@ -1,9 +1,9 @@
-"""The cluster's datastore onto its first server, whichever kind it is, and the first start over it.
+"""Restoring the k3s datastore (etcd, SQLite or PostgreSQL) and starting the first server on it.
 
-k3s writes ``reset-flag`` before a reset ends, and may exit with status 0 after an error (pkg/signals/signals.go). So
-systemd runs the reset as a oneshot unit, and writes a note only if that invocation has also logged its success:
-which restore, which archive. A resumed run that finds the note does nothing; one that does not, stops what may still
-run, removes what a reset makes (all of it comes out of the snapshot again) and resets anew.
+k3s writes ``reset-flag`` before an etcd reset completes, and may exit with status 0 after an error
+(pkg/signals/signals.go). So systemd runs the reset as a oneshot unit and writes a stamp file only if that invocation
+also logged its success. A resumed restore that finds the stamp does nothing. Otherwise it stops k3s, removes everything
+that a reset creates, and resets again.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from drkit.vault.port import Vault
 
 NOTE = "/etc/drkit/restore-datastore"
-"""What was put there, once it is whole: ``<restore id> <SHA-256>``."""
+"""Written once the datastore is restored: ``<restore id> <SHA-256>``."""
 BEGUN = "/etc/drkit/restore-datastore-begun"
-"""The same, before an external datastore is loaded."""
+"""Written with the same content before an external datastore is loaded."""
 _NOTED = "/run/drkit-datastore"
 _CHECK = "/run/drkit-reset-check"
 _RUN_DROP_IN = "/run/systemd/system/k3s.service.d/zz-drkit-reset.conf"
@@ -70,7 +70,7 @@ done
 echo 'k3s exited without reporting a successful reset' >&2
 exit 1
 """
-# The note goes too: a reset whose drkit died may have ended, and written it, since it was looked for.
+# Remove the stamp too: a reset that outlived its drkit process may have written it since it was checked.
 _CLEAN = f"""
 systemctl stop k3s
 rm -f -- {NOTE}
@@ -93,65 +93,62 @@ rm -f {_DUE}
 
 @dataclass(frozen=True)
 class Archive:
-    """What the vault holds of the datastore."""
+    """The backup of the datastore and the vault that holds it."""
 
     vault: Vault
     source: SourceEntry
 
     def note(self, restore: str) -> bytes:
-        """What stands on the server when all of it is there."""
+        """Return the content of the stamp files."""
         return f"{restore} {self.source.sha256}\n".encode()
 
 
 def once(settings: Settings, what: str) -> str:
-    """The configuration file of a start that comes only once, ``reset`` or ``wake``; it counts before all others."""
+    """Return the path of a temporary k3s drop-in file that overrides all others."""
     return f"{settings.config}.d/zzzzzzzz-drkit-{what}.yaml"
 
 
 def snapshot_path(settings: Settings) -> str:
-    """Where the snapshot lies on the server while it is restored."""
+    """Return the path to which the snapshot is uploaded on the server."""
     return f"{settings.server_directory}/drkit-snapshot"
 
 
 def restore_etcd(node: Node, settings: Settings, archive: Archive, restore: str, *, token: str) -> None:
-    """Let a server's own etcd be the snapshot's, with it as the only member.
+    """Reset the server's embedded etcd to the snapshot, with this server as the only member.
 
     Args:
-        node: the first server, with its files, where k3s never ran.
-        settings: what k3s is told there.
-        archive: the snapshot.
-        restore: the restore's id.
-        token: the cluster's. A reset does not read ``server/token``: it generates a token if none is configured.
+        node: the first server. Its files are in place and k3s has not run on it yet.
+        token: the cluster token. A reset does not read ``server/token``: it generates a token if none is configured.
 
     Raises:
-        WrongKey: the token is not the one that was in force at the snapshot.
-        RestoreFailed: k3s does not restore it.
-        VerificationFailed: the archive is not what was sealed.
+        WrongKey: the snapshot was taken with a different token.
+        RestoreFailed: the reset failed.
+        VerificationFailed: the archive does not match its checksum.
     """
     machine.see_mark(node, restore)
-    note = archive.note(restore)
+    stamp = archive.note(restore)
     path, drop_in = snapshot_path(settings), once(settings, "reset")
-    if node.read(NOTE) == note:
+    if node.read(NOTE) == stamp:
         machine.shell(node, _UNDO_RESET, drop_in, path)
         return
     machine.shell(node, _CLEAN, settings.server_directory)
     if machine.shell(node, _IS_THERE, path).strip() != archive.source.sha256:
         _send(node, path, archive)
-    node.write(_NOTED, note, mode=0o600)
+    node.write(_NOTED, stamp, mode=0o600)
     machine.shell(node, machine.PUT, stdin=machine.packed(_reset_files(settings, token)))
     try:
         machine.start(node, k3s.SERVER_UNIT, deadline=_RESET_SECONDS)
     except RestoreFailed as error:
-        if any(words in error.message for words in _DIFFERENT_TOKEN):
+        if any(phrase in error.message for phrase in _DIFFERENT_TOKEN):
             raise WrongKey(
-                f"{node.name}: the token does not open the snapshot's identity: it was another one then",
-                "choose a recovery point whose server-files and datastore are of the same time",
-            ) from None
+                f"{node.name}: the token does not decrypt the snapshot, which was taken with a different token",
+                "choose a recovery point whose server-files and datastore are from the same backup run",
+            ) from error
         raise
     finally:
         machine.shell(node, _UNDO_RESET, drop_in)
-    if node.read(NOTE) != note:
-        raise RestoreFailed(f"{node.name}: k3s did not say that it restored the snapshot\n{machine.log(node, 'k3s')}")
+    if node.read(NOTE) != stamp:
+        raise RestoreFailed(f"{node.name}: k3s did not confirm the snapshot restore\n{machine.log(node, 'k3s')}")
     machine.shell(node, _UNDO_RESET, drop_in, path)
 
 
@@ -174,7 +171,7 @@ def _reset_files(settings: Settings, token: str) -> dict[str, File]:
 
 
 def restore_sqlite(node: Node, settings: Settings, archive: Archive, restore: str) -> None:
-    """Put a server's SQLite database in place; see ``restore_etcd``."""
+    """Upload the SQLite database to the server, unless an earlier attempt has done so."""
     machine.see_mark(node, restore)
     if node.read(NOTE) == archive.note(restore):
         return
@@ -185,40 +182,40 @@ def restore_sqlite(node: Node, settings: Settings, archive: Archive, restore: st
 
 def _send(node: Node, path: str, archive: Archive) -> None:
     source = archive.source
-    with open_checked(archive.vault, source) as whole:
-        node.send(path, iter(lambda: whole.read(_BLOCK), b""), size=source.size, sha256=source.sha256, mode=0o600)
+    with open_checked(archive.vault, source) as reader:
+        node.send(path, iter(lambda: reader.read(_BLOCK), b""), size=source.size, sha256=source.sha256, mode=0o600)
 
 
 def restore_postgresql(
     node: Node, settings: Settings, archive: Archive, restore: str, bin_dirs: tuple[Path, ...] = ()
 ) -> None:
-    """Load an external PostgreSQL that the configuration names, reached through the server; see ``restore_etcd``.
+    """Load the dump into the external PostgreSQL datastore, connecting through the server.
 
     Raises:
-        TargetNotEmpty: k3s's table is there, and is not of this restore.
-        PreflightFailed: the database does not answer.
+        TargetNotEmpty: the ``kine`` table exists and was not loaded by this restore.
+        PreflightFailed: the database is unreachable.
     """
     machine.see_mark(node, restore)
-    note = archive.note(restore)
-    if node.read(NOTE) == note:
+    stamp = archive.note(restore)
+    if node.read(NOTE) == stamp:
         return
     with ExitStack() as stack:
         server = ByDsn(postgresql.reached(stack, node, settings), None, bin_dirs)
-        begun = node.read(BEGUN) == note
+        started = node.read(BEGUN) == stamp
         if not _has_objects(server):
-            node.write(BEGUN, note, mode=0o600)
+            node.write(BEGUN, stamp, mode=0o600)
             _load(server, archive)
-        elif not begun:
+        elif not started:
             raise TargetNotEmpty(
-                f"{server.shown} holds a cluster's objects (the table kine) already; nothing was touched",
-                "give an empty database: datastore-endpoint of the target",
+                f"{server.shown} already holds a cluster's objects (table kine); nothing was changed",
+                "point the target's datastore-endpoint to an empty database",
             )
-        # It was loaded in one transaction by the run that noted that it began: what is there is whole.
-    node.write(NOTE, note, mode=0o600)
+        # Otherwise an earlier attempt loaded the table in a single transaction, so it is complete.
+    node.write(NOTE, stamp, mode=0o600)
 
 
 def _has_objects(server: ByDsn) -> bool:
-    """Whether k3s's table is there; the database is made where it is not."""
+    """Create the database if it is missing, and return whether it has the ``kine`` table."""
     with maintenance(server) as session:
         if not aside.exists(session, server.database):
             session.execute(f"create database {identifier(server.database)}")
@@ -230,7 +227,7 @@ def _load(server: ByDsn, archive: Archive) -> None:
     major = int(str(archive.source.details["versions"]["postgresql"]).partition(".")[0])
     with connected(server) as session:
         major = max(major, target.major_of(session))
-    # Whoever owned the table before, k3s's user of this server owns it now.
+    # The table must belong to the role that k3s connects as, regardless of its original owner.
     options = ["--single-transaction", "--no-owner", "--no-privileges"]
     with load.session(server.dsn) as (env, descriptors):
         program = programs.client("pg_restore", major, server.bin_dirs)
@@ -243,17 +240,16 @@ def _load(server: ByDsn, archive: Archive) -> None:
 
 
 def by_hand(settings: Settings, snapshot: str) -> str:
-    """What drkit does not do: an etcd of its own, with its members' machines, is brought back by whoever runs it. Pure.
+    """Return instructions for restoring an external etcd, which drkit does not do itself.
 
     Args:
-        settings: what k3s is told; its endpoints and certificates.
-        snapshot: where the snapshot was written to (``drkit restore --only datastore --into DIR``).
+        snapshot: the path of the extracted snapshot (``drkit restore --only datastore --into DIR``).
     """
-    endpoints = [each.strip() for each in settings.endpoint.split(",") if each.strip()]
-    hosts = [each.partition("//")[2].rpartition(":")[0] for each in endpoints]
+    endpoints = [endpoint.strip() for endpoint in settings.endpoint.split(",") if endpoint.strip()]
+    hosts = [endpoint.partition("//")[2].rpartition(":")[0] for endpoint in endpoints]
     members = ",".join(f"etcd{number}=https://{host}:2380" for number, host in enumerate(hosts, 1))
     lines = [
-        "k3s's datastore is an etcd with machines of its own. Stop all its members; then on each of them, as root:"
+        "The k3s datastore is an external etcd. Stop all members, then run on each of them as root:"
     ]
     for number, host in enumerate(hosts, 1):
         lines.append(f"  # on {host}, with a copy of {snapshot}")
@@ -263,48 +259,48 @@ def by_hand(settings: Settings, snapshot: str) -> str:
             f" --initial-cluster={members} --initial-advertise-peer-urls=https://{host}:2380"
             " --bump-revision=1000000000 --mark-compacted"
         )
-    lines.append("Start all of them, and see that they are healthy:")
-    trust = {"cacert": settings.cafile, "cert": settings.certfile, "key": settings.keyfile}
-    options = [f"--{option}={path}" for option, path in trust.items() if path]
+    lines.append("Start all members and check their health:")
+    tls_files = {"cacert": settings.cafile, "cert": settings.certfile, "key": settings.keyfile}
+    options = [f"--{option}={path}" for option, path in tls_files.items() if path]
     lines.append("  " + " ".join(["etcdctl", *options, f"--endpoints={','.join(endpoints)}", "endpoint health"]))
     lines.append("Then: drkit restore … --resume")
     return "\n".join(lines)
 
 
 def wake(node: Node, settings: Settings) -> None:
-    """Start the first server with its API alone: nothing is scheduled, controlled or run, and no webhook is asked.
+    """Start only the API server: no scheduler, controllers, kubelet or admission webhooks.
 
     Raises:
-        RestoreFailed: it does not come up.
-        WrongKey: its token does not open the datastore.
+        RestoreFailed: k3s did not start.
+        WrongKey: the token does not decrypt the datastore.
     """
     text = (
         "disable-scheduler: true\ndisable-controller-manager: true\ndisable-agent: true\n"
-        # Those that answer them are pods, of which none runs: what they must agree to could not be changed.
+        # Webhooks are served by pods, and none is running, so they would block changes.
         "kube-apiserver-arg+:\n"
         "- disable-admission-plugins=MutatingAdmissionWebhook,ValidatingAdmissionWebhook\n"
     )
-    path = once(settings, "wake")
+    path = once(settings, "first-start")
     if node.read(path) != text.encode():
         machine.shell(node, machine.PUT, stdin=machine.packed({path: machine.as_file(text)}))
         machine.shell(node, "systemctl stop k3s")
     try:
         machine.start(node, k3s.SERVER_UNIT, deadline=_START_SECONDS)
     except RestoreFailed as error:
-        if any(words in error.message for words in _DIFFERENT_TOKEN):
-            raise WrongKey(f"{node.name}: its token does not open the datastore") from None
+        if any(phrase in error.message for phrase in _DIFFERENT_TOKEN):
+            raise WrongKey(f"{node.name}: the token does not decrypt the datastore") from error
         raise
 
 
 def start_whole(node: Node, settings: Settings) -> None:
-    """Start the first server with all it has, now and after each start of the machine.
+    """Enable k3s on the first server and restart it with all components.
 
-    It is a new process: no watch of the first start, from before the datastore was scrubbed, lives on.
+    The restart ensures that no watch survives from before the stale objects were removed.
 
     Raises:
-        RestoreFailed: it does not come up.
+        RestoreFailed: k3s did not start.
     """
     try:
-        machine.shell(node, _WHOLE_START, once(settings, "wake"), deadline=_START_SECONDS)
+        machine.shell(node, _WHOLE_START, once(settings, "first-start"), deadline=_START_SECONDS)
     except RestoreFailed as error:
-        raise RestoreFailed(f"{error.message}\n{machine.log(node, 'k3s')}") from None
+        raise RestoreFailed(f"{error.message}\n{machine.log(node, 'k3s')}") from error

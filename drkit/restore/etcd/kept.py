@@ -25,48 +25,48 @@ PACKAGED = frozenset(
 """Files in ``server/manifests`` that k3s writes itself at every start (k3s: directory manifests)."""
 _PACKAGED_DIRECTORIES = ("metrics-server/", "gateway-api-crd/")
 _DEPLOYED = (".yaml", ".yml", ".json")
-HELD = b"held by drkit's restore until the data is there\n"
-"""In a ``.skip`` file of drkit's own, which keeps k3s from deploying the file beside it."""
+HELD = b"suspended by drkit restore until the data is loaded\n"
+"""Identifies the ``.skip`` files that drkit wrote. k3s does not deploy a manifest that has such a file."""
 _HETZNER_RESOLVERS = b"nameserver 185.12.64.1\nnameserver 185.12.64.2\n"
 _NOT_THE_USERS = ("/server/", "/agent/", "/etc/rancher/", "/systemd/system/")
 
 
 def replacing(moved: Mapping[str, str]) -> Callable[[str], str]:
-    """What puts new addresses in place of old ones, where they stand as whole addresses."""
+    """Return a function that replaces old IP addresses in a text, matching complete addresses only."""
     if not moved:
         return lambda text: text
-    either = "|".join(
-        rf"(?<![0-9A-Fa-f:]){re.escape(each)}(?![0-9A-Fa-f:])"
-        if ":" in each
-        else rf"(?<![0-9.]){re.escape(each)}(?![0-9]|\.[0-9])"
-        for each in moved
+    alternatives = "|".join(
+        rf"(?<![0-9A-Fa-f:]){re.escape(address)}(?![0-9A-Fa-f:])"
+        if ":" in address
+        else rf"(?<![0-9.]){re.escape(address)}(?![0-9]|\.[0-9])"
+        for address in moved
     )
-    pattern = re.compile(either)
+    pattern = re.compile(alternatives)
     return lambda text: pattern.sub(lambda match: moved[match[0]], text)
 
 
 def kept(
     old: Old, machine: Machine, rebuild: Rebuild, settings: k3s.Settings, told: Configuration
 ) -> tuple[dict[str, File], list[str]]:
-    """The files beside the configuration that a machine of this role gets, and what was changed in them."""
+    """Return the tokens, manifests and referenced files that a new node inherits, and notes on the changes."""
     server = settings.server_directory
     static_pods = f"{settings.data_directory}/agent/pod-manifests/"
-    found = {path: file for path, file in old.files.items() if path.startswith(static_pods)}
+    restored = {path: file for path, file in old.files.items() if path.startswith(static_pods)}
     if machine.role == "server" and not rebuild.fresh:
-        found[f"{server}/token"] = File(f"{rebuild.token.strip()}\n".encode())
+        restored[f"{server}/token"] = File(f"{rebuild.token.strip()}\n".encode())
         if f"{server}/agent-token" in old.files:
-            found[f"{server}/agent-token"] = old.files[f"{server}/agent-token"]
+            restored[f"{server}/agent-token"] = old.files[f"{server}/agent-token"]
     if machine.role == "server":
-        found |= _manifests(old.files, f"{server}/manifests/")
+        restored |= _manifests(old.files, f"{server}/manifests/")
     tokens = _token_files(old, machine, rebuild.token, settings, told)
     unit = k3s.SERVER_UNIT if machine.role == "server" else k3s.AGENT_UNIT
     referenced, notes = _referenced({**old.files, **told.files(), **tokens}, unit, rebuild.addresses)
     notes += [f"{path} was missing or outdated: it now holds the cluster's token" for path in tokens]
-    return tokens | referenced | found, notes
+    return tokens | referenced | restored, notes
 
 
 def is_stale(configured: str, token: str) -> bool:
-    """Return whether a token is configured and has another secret than the cluster's."""
+    """Return whether a token is configured and its secret differs from the cluster's."""
     return bool(configured) and k3s.token_password(configured) != k3s.token_password(token)
 
 
@@ -74,38 +74,38 @@ def _token_files(
     old: Old, machine: Machine, token: str, settings: k3s.Settings, told: Configuration
 ) -> dict[str, File]:
     """Return the token files that the archive cannot supply. k3s exits without them, whatever ``token`` says."""
-    found = {}
+    restored = {}
     if path := told.text("token-file"):
         archived = old.files[path].content.decode(errors="replace") if path in old.files else ""
         if not archived or (machine.role == "server" and is_stale(archived, token)):
-            found[path] = File(f"{token.strip()}\n".encode())
+            restored[path] = File(f"{token.strip()}\n".encode())
     if (path := told.text("agent-token-file")) and path not in old.files:
-        own = old.files.get(f"{settings.server_directory}/agent-token")
-        found[path] = File(f"{k3s.token_password(own.content.decode() if own else token)}\n".encode())
-    return found
+        agent_token = old.files.get(f"{settings.server_directory}/agent-token")
+        restored[path] = File(f"{k3s.token_password(agent_token.content.decode() if agent_token else token)}\n".encode())
+    return restored
 
 
 def _referenced(files: Mapping[str, File], unit: str, moved: Mapping[str, str]) -> tuple[dict[str, File], list[str]]:
     """Return the files that the settings name, with new addresses in text files, and notes for the user."""
     referenced = referenced_files.find({path: file.content for path, file in files.items()}, unit)
-    found, notes = {}, []
+    restored, notes = {}, []
     for path in sorted(referenced.present):
-        found[path] = file = files[path]
+        restored[path] = file = files[path]
         content = replacing(moved)(file.content.decode(errors="surrogateescape")).encode(errors="surrogateescape")
         if content != file.content and b"\0" not in content:
-            found[path] = replace(file, content=content)
-            notes.append(f"{path} has the new addresses in place of the old ones")
+            restored[path] = replace(file, content=content)
+            notes.append(f"{path} now uses the new addresses")
     for reference in referenced.missing:
-        remedy = "put it there"
+        remedy = "copy it to the server"
         if reference.is_resolver:
-            found[reference.path] = File(_HETZNER_RESOLVERS, 0o644)
+            restored[reference.path] = File(_HETZNER_RESOLVERS, 0o644)
             remedy = "unless the server has it, it is written with Hetzner's resolvers"
-        notes.append(f"{reference.setting} names {reference.path}, which is in no recovery point: {remedy}")
+        notes.append(f"{reference.setting} refers to {reference.path}, which was not backed up: {remedy}")
     for reference in referenced.references:
-        if reference.is_resolver and reference.path in found:
-            # A server that comes with the file knows its own network's name servers better.
-            found[reference.path] = replace(found[reference.path], overwrite=False)
-    return found, notes
+        if reference.is_resolver and reference.path in restored:
+            # If the new server has this file, its own name servers are more likely to work.
+            restored[reference.path] = replace(restored[reference.path], overwrite=False)
+    return restored, notes
 
 
 def _manifests(files: Mapping[str, File], directory: str) -> dict[str, File]:
@@ -118,44 +118,43 @@ def _manifests(files: Mapping[str, File], directory: str) -> dict[str, File]:
     packaged = {*PACKAGED, *(name for name in names.values() if name.startswith(_PACKAGED_DIRECTORIES))}
     replacements = {name for name in names.values() if name.startswith(PREFIX)}
     needed = {name.rpartition("/")[2] for name in packaged | replacements}
-    found = {}
+    restored = {}
     for path, name in names.items():
         if name in packaged and not name.endswith(".skip"):
             continue
-        found[path] = files[path]
+        restored[path] = files[path]
         if name.lower().endswith(_DEPLOYED) and f"{path}.skip" not in files and name.rpartition("/")[2] not in needed:
-            found[f"{path}.skip"] = File(HELD)
-    return found
+            restored[f"{path}.skip"] = File(HELD)
+    return restored
 
 
 def not_restored(old: Old, found: Mapping[str, File]) -> list[str]:
-    """Return a note on the user's archived files that no setting names."""
-    left = [path for path in old.files if path not in found and not any(each in path for each in _NOT_THE_USERS)]
-    return [f"not put back: {', '.join(sorted(left))} (drkit restore --only server-files --into DIR)"] if left else []
+    """Return a note that lists the user's archived files that no setting refers to."""
+    skipped = [path for path in old.files if path not in found and not any(part in path for part in _NOT_THE_USERS)]
+    return [f"not restored: {', '.join(sorted(skipped))} (drkit restore --only server-files --into DIR)"] if skipped else []
 
 
 def cluster_token(servers: Iterable[Old], identities: Iterable[str]) -> str:
-    """The token that opens a datastore's identity, as one of the old servers kept it or was told it.
+    """Return the old servers' token that decrypts the datastore's bootstrap data.
 
     Args:
-        servers: the old servers.
-        identities: the keys under which the datastore keeps identities, as its descriptor says.
+        bootstrap_keys: the keys of the bootstrap data in the datastore, from the descriptor.
 
     Raises:
-        WrongKey: none of the tokens does.
+        WrongKey: no token matches.
     """
-    wanted, seen = set(identities), False
+    keys, has_token = set(identities), False
     for server in servers:
         settings = k3s.settings({path: file.content for path, file in server.files.items()})
         file = server.files.get(f"{settings.server_directory}/token")
         for token in (file.content.decode(errors="replace").strip() if file else "", settings.token):
-            if token and identity_key(token) in wanted:
+            if token and identity_key(token) in keys:
                 register(k3s.token_password(token))
                 return register(token)
-            seen = seen or bool(token)
+            has_token = has_token or bool(token)
     raise WrongKey(
-        "the server's token in this recovery point does not open the datastore's identity"
-        if seen
-        else "no server's token is in this recovery point, and nothing else opens the datastore's identity",
-        "the token was changed between both backups: choose a point whose files and datastore are of the same time",
+        "the server token in this recovery point does not decrypt the datastore's bootstrap data"
+        if has_token
+        else "this recovery point has no server token, which is needed to decrypt the datastore's bootstrap data",
+        "the token may have changed between backups: choose a point whose server files and datastore are from one run",
     )

@@ -37,16 +37,20 @@ _BY_ITSELF = frozenset(
         "p2p.k3s.cattle.io/enabled",
     }
 )
-"""What kubelet and k3s put on a node themselves."""
+"""Labels that the kubelet and k3s set themselves."""
 _BY_ITSELF_DOMAINS = ("instance.hetzner.cloud", "csi.hetzner.cloud")
 _UPGRADE_PLANS = "plan.upgrade.cattle.io"
 """Each upgrade changes these labels, so they must not be fixed in a configuration file."""
 _PASSING = ("node.kubernetes.io", "node.cloudprovider.kubernetes.io")
-"""Domains of taints that the control plane sets and takes away."""
+"""Domains of the taints that the control plane adds and removes."""
 
 
 def divided(labels: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """The labels that a node's configuration may hold, and those that only the API can set, without k3s's own."""
+    """Split a node's labels into those for its configuration and those that only the API can set.
+
+    Pods are scheduled as soon as a node joins, so labels belong in the configuration wherever NodeRestriction allows
+    (k8s.io/kubelet, ``pkg/apis/well_known_labels.go``). Automatic labels are dropped.
+    """
     configured: dict[str, str] = {}
     through_api: dict[str, str] = {}
     for name, value in sorted(labels.items()):
@@ -63,12 +67,12 @@ def _below(domain: str, parents: Iterable[str]) -> bool:
 
 
 def label_settings(labels: Mapping[str, str]) -> list[str]:
-    """As ``node-label`` takes them."""
+    """Format labels as ``node-label`` values."""
     return [f"{name}={value}" for name, value in sorted(labels.items())]
 
 
 def taint_settings(taints: Iterable[Mapping[str, str]]) -> list[str]:
-    """As ``node-taint`` takes them."""
+    """Format taints as ``node-taint`` values, dropping transient ones."""
     return [
         f"{taint['key']}={taint.get('value') or ''}:{taint['effect']}"
         for taint in taints

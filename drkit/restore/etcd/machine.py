@@ -1,7 +1,7 @@
-"""A machine that becomes a node of the cluster that is brought back: marked, given k3s and its files, started.
+"""Preparing a machine over SSH: claim it for a restore, install k3s, write its files, and start it.
 
-Everything here can be called again after drkit was killed in its middle, and ends the same. What a machine remembers of
-that is in ``/etc/drkit``. k3s is started by systemd alone: what it does goes on when drkit is gone, and is found again.
+Every function is idempotent, and progress is recorded on the machine in ``/etc/drkit``. k3s is only ever started
+through systemd, so it keeps running if drkit is killed.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from drkit.restore.etcd.values import Role
 
 MARK = "/etc/drkit/restore.json"
-"""Says which restore a machine is of: ``{"restore": "<id>"}``."""
+"""Records which restore owns the machine: ``{"restore": "<id>"}``."""
 OF_ITS_OWN = "/etc/drkit/restore-token"
-"""The token of a cluster that begins anew."""
+"""Holds the token of a cluster with a fresh identity."""
 UNITS: Mapping[Role, str] = {"server": k3s.SERVER_UNIT, "agent": k3s.AGENT_UNIT}
 _SECONDS = 60.0
 _START_SECONDS = 600.0
@@ -46,7 +46,7 @@ if ! [ -e "$1" ]; then
 fi
 cat "$1"
 """
-# Of a link only one can be made under a name: of two restores to one machine one comes first.
+# ln fails if the name exists, so only one of two concurrent restores can claim the machine.
 _MARK = f"""
 umask 077
 mkdir -p /etc/drkit || exit 1
@@ -66,7 +66,7 @@ cat "$1"
 """
 _RAN = 3
 PUT = "umask 022; cd / && tar -x -p -f - && sync && systemctl daemon-reload"
-"""Takes what ``packed`` made."""
+"""Reads the output of ``pack_files`` from stdin."""
 _UNHOLD = """
 [ -d "$1" ] || exit 0
 find "$1/" -name '*.skip' -type f -exec sh -c '
@@ -82,96 +82,80 @@ log "$@" | grep -E 'level=fatal|^Error: |Shutdown request received|different tok
 
 
 def shell(node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SECONDS) -> str:
-    """What a shell script on the machine prints.
+    """Run a shell script on the node and return its output.
 
     Raises:
-        RestoreFailed: it failed, or took too long; with its last words.
-        NodeUnreachable: the machine does not answer; likewise everywhere below.
+        RestoreFailed: the script failed or timed out.
+        NodeUnreachable: the node does not respond.
     """
     try:
-        done = node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
+        result = node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
     except DeadlineExceeded as error:
-        raise RestoreFailed(f"{node.name}: {error}") from None
-    if done.status != 0:
-        raise RestoreFailed(f"{node.name}: {process.tail(done.stderr)}")
-    return done.stdout.decode(errors="replace")
+        raise RestoreFailed(f"{node.name}: {error}") from error
+    if result.status != 0:
+        raise RestoreFailed(f"{node.name}: {process.tail(result.stderr)}")
+    return result.stdout.decode(errors="replace")
 
 
 def mark(node: Node, restore: str) -> None:
-    """Let a machine be of this restore.
+    """Claim a machine for this restore.
 
     Raises:
-        TargetNotEmpty: it is of another one, or k3s has run there before; nothing was touched.
+        TargetNotEmpty: another restore owns the machine, or k3s has run on it before.
     """
     text = json.dumps({"restore": restore})
-    done = node.run(["sh", "-c", _MARK, "sh", MARK, text, k3s.DATA_DIRECTORY], deadline=_SECONDS)
-    _see_free(node, restore, done, "cannot be marked")
+    result = node.run(["sh", "-c", _MARK, "sh", MARK, text, k3s.DATA_DIRECTORY], deadline=_SECONDS)
+    _see_free(node, restore, result, "cannot write the restore marker")
 
 
 def see_free(node: Node, restore: str) -> None:
-    """See that ``mark`` would not refuse a machine; nothing is changed there.
-
-    Raises:
-        TargetNotEmpty: as ``mark``.
-    """
+    """Raise ``TargetNotEmpty`` if ``write_marker`` would reject the machine, without changing anything."""
     text = json.dumps({"restore": restore})
-    done = node.run(["sh", "-c", _SEE, "sh", MARK, text, k3s.DATA_DIRECTORY], deadline=_SECONDS)
-    if done.status != 0 or done.stdout:
-        _see_free(node, restore, done, "cannot be looked at")
+    result = node.run(["sh", "-c", _SEE, "sh", MARK, text, k3s.DATA_DIRECTORY], deadline=_SECONDS)
+    if result.status != 0 or result.stdout:
+        _see_free(node, restore, result, "cannot read the restore marker")
 
 
 def _see_free(node: Node, restore: str, done: process.Completed, failed: str) -> None:
     if done.status == _RAN:
         raise TargetNotEmpty(
-            f"{node.name}: k3s has run there before ({process.tail(done.stderr)})",
-            "give an empty machine, or remove k3s there: k3s-uninstall.sh (on an agent: k3s-agent-uninstall.sh);"
+            f"{node.name}: k3s has run on this machine before ({process.tail(done.stderr)})",
+            "use a clean machine, or uninstall k3s: k3s-uninstall.sh (on an agent: k3s-agent-uninstall.sh);"
             " rm /etc/rancher/node/password",
         )
     if done.status != 0:
-        raise RestoreFailed(f"{node.name}: it {failed}: {process.tail(done.stderr)}")
+        raise RestoreFailed(f"{node.name}: {failed}: {process.tail(done.stderr)}")
     if marked(done.stdout) != restore:
         raise TargetNotEmpty(
-            f"{node.name}: it is of the restore {marked(done.stdout) or 'of somebody'} ({MARK}), not of {restore}",
-            "go on with that one (--resume); or take a fresh machine: what drkit made goes with --destroy, your own are"
-            " yours to set up anew",
+            f"{node.name} belongs to restore {marked(done.stdout) or '(unknown)'} ({MARK}), not to {restore}",
+            "continue that restore with --resume, or use a clean machine: --destroy deletes servers that drkit created;"
+            " reinstall your own servers yourself",
         )
 
 
 def marked(content: bytes) -> str:
-    """Of which restore a mark says that the machine is; empty where it says nothing. Pure."""
+    """Return the restore id in a marker file, or an empty string if the file is invalid."""
     try:
-        found = json.loads(content)
+        marker = json.loads(content)
     except ValueError:
         return ""
-    return str(found.get("restore", "")) if isinstance(found, dict) else ""
+    return str(marker.get("restore", "")) if isinstance(marker, dict) else ""
 
 
 def fresh_token(node: Node) -> str:
-    """The token of a cluster that begins anew, made on its first server, which is marked; the same each time.
-
-    Raises:
-        RestoreFailed: it cannot be made.
-    """
+    """Generate a new cluster token on the first server, or return the one generated earlier."""
     return register(shell(node, _BEGIN_ANEW, OF_ITS_OWN).strip())
 
 
 def see_mark(node: Node, restore: str) -> None:
-    """See that a machine is of this restore.
-
-    Raises:
-        TargetNotEmpty: it is not.
-    """
-    found = marked(node.read(MARK) or b"")
-    if found != restore:
-        raise TargetNotEmpty(f"{node.name}: it is not of the restore {restore} ({MARK}: {found or 'nothing'})")
+    """Raise ``TargetNotEmpty`` unless this restore owns the machine."""
+    owner = marked(node.read(MARK) or b"")
+    if owner != restore:
+        raise TargetNotEmpty(f"{node.name} does not belong to restore {restore} ({MARK}: {owner or 'missing'})")
 
 
 def put_files(node: Node, found: Rewritten) -> None:
-    """Put a machine's files there.
-
-    Raises:
-        RestoreFailed: they cannot be written.
-    """
+    """Write a node's configuration files, or raise ``RestoreFailed``."""
     files = {path: file for path, file in found.files.items() if file.overwrite or node.read(path) is None}
     shell(node, PUT, stdin=packed(files, [found.settings.server_directory]))
 
@@ -184,12 +168,12 @@ def put_own_credentials(node: Node, found: Rewritten) -> None:
 
 
 def as_file(text: str) -> File:
-    """A file for root alone."""
+    """Return the text as a file that only root can read."""
     return File(text.encode())
 
 
 def packed(files: Mapping[str, File], private: Sequence[str] = ()) -> bytes:
-    """Files by absolute path as one archive, below directories of which those in ``private`` are root's alone. Pure."""
+    """Return a tar archive of files given by absolute path. The ``private`` directories get mode 0700."""
     blocks: list[bytes] = []
     writer = archive.Writer(blocks.append)
     for directory in private if any(path.startswith(tuple(private)) for path in files) else ():
@@ -201,32 +185,28 @@ def packed(files: Mapping[str, File], private: Sequence[str] = ()) -> bytes:
 
 
 def enable(node: Node, role: Role) -> None:
-    """Let k3s run on a machine from now on, after each of its starts too; not waited for.
-
-    Raises:
-        RestoreFailed: systemd refuses.
-    """
+    """Enable and start the k3s service without waiting for it, or raise ``RestoreFailed``."""
     unit = UNITS[role]
     shell(node, 'systemctl enable --quiet "$1" && systemctl start --no-block "$1"', unit)
 
 
 def start(node: Node, unit: str, deadline: float = _START_SECONDS) -> None:
-    """Start a unit, and wait until systemd calls it started.
+    """Start a systemd unit and wait until it is up.
 
     Raises:
-        RestoreFailed: it does not come up; what k3s said is in the message.
+        RestoreFailed: the unit did not start. The message includes its log.
     """
     since = shell(node, "date +%s").strip()
     try:
-        done = node.run(["systemctl", "start", unit], deadline=deadline)
+        result = node.run(["systemctl", "start", unit], deadline=deadline)
     except DeadlineExceeded:
-        done = None
-    if done is not None and done.status == 0:
+        result = None
+    if result is not None and result.status == 0:
         return
-    said = log(node, unit, since)
-    node.run(["systemctl", "stop", unit], deadline=_SECONDS)  # systemd would start it again and again
-    what = "does not start" if done is not None else f"did not start in {deadline:.0f} s"
-    raise RestoreFailed(f"{node.name}: {unit} {what}\n{said}")
+    output = log(node, unit, since)
+    node.run(["systemctl", "stop", unit], deadline=_SECONDS)  # systemd would keep restarting it
+    problem = "failed to start" if result is not None else f"did not start in {deadline:.0f} s"
+    raise RestoreFailed(f"{node.name}: {unit} {problem}\n{output}")
 
 
 def log(node: Node, unit: str, since: str = "0") -> str:
@@ -236,27 +216,21 @@ def log(node: Node, unit: str, since: str = "0") -> str:
 
 
 def access(node: Node, path: str, server: str) -> Access:
-    """How the cluster's API is reached as its administrator; nothing of it is on this machine's disk.
+    """Read a server's admin kubeconfig without writing it to the local disk.
 
     Args:
-        node: a server whose API answers.
-        path: where its kubeconfig is.
-        server: the API's URL, as seen from here.
+        server: the URL of the API as seen from this machine.
 
     Raises:
-        RestoreFailed: there is no kubeconfig.
-        ConfigurationError: it is none.
+        RestoreFailed: the kubeconfig does not exist.
+        ConfigurationError: the kubeconfig is invalid.
     """
     content = node.read(path)
     if content is None:
-        raise RestoreFailed(f"{node.name}: {path} is not there", "k3s server writes it when its API answers")
+        raise RestoreFailed(f"{node.name}: {path} not found", "k3s server writes this file once its API is up")
     return kubeconfig.parse(Path(path), content, server)
 
 
 def unhold(node: Node, settings: k3s.Settings, text: bytes) -> None:
-    """Let k3s deploy the user's own manifests: take away the ``.skip`` files with this content.
-
-    Raises:
-        RestoreFailed: that fails.
-    """
+    """Delete the ``.skip`` files that contain ``text``, so that k3s deploys the user's manifests."""
     shell(node, _UNHOLD, f"{settings.server_directory}/manifests", text.decode().strip())

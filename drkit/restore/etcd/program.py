@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from drkit.config.model import K3sInstallation
     from drkit.restore.etcd.values import Role
 
-# Downloaded first and run then: a pipe would hide a failed download. An image that brings the SELinux policy, as
-# kube-hetzner's does, needs it loaded, and must not have the package installed again.
+# Download first, then run: a pipe would hide a failed download. If the image ships the SELinux policy, as
+# kube-hetzner's does, load that policy instead of installing the package again.
 _INSTALL = f"""
 script=$(mktemp) || exit 1
 trap 'rm -f "$script"' EXIT
@@ -44,48 +44,37 @@ systemctl cat "$1.service" >/dev/null 2>&1 && echo "drkit: unit"
 
 
 def see_version(node: Node, role: Role, version: str) -> None:
-    """See that ``install`` would not refuse what is there; nothing is changed.
-
-    Raises:
-        PreflightFailed: another version is there.
-    """
+    """Raise ``PreflightFailed`` if an incompatible k3s is installed, without changing anything."""
     _see_fits(node, _installed(node, role)[0], version)
 
 
 def require_files(target: str, source: K3sInstallation) -> None:
-    """Check that the user's own installer and binary can be read.
-
-    Raises:
-        PreflightFailed: one of them cannot.
-    """
+    """Raise ``PreflightFailed`` if a configured local installer or binary is unreadable."""
     for key, path in (("installer", source.installer), ("binary", source.binary)):
         if isinstance(path, Path) and not (path.is_file() and os.access(path, os.R_OK)):
             raise PreflightFailed(
-                f"clusters.{target}.k3s.{key}: cannot read {path}", "put the file there, or remove the setting"
+                f"clusters.{target}.k3s.{key}: cannot read {path}", "provide the file, or remove the setting"
             )
 
 
 def install(node: Node, role: Role, version: str, source: K3sInstallation) -> None:
-    """See that k3s of this version is there, with a unit, and install it where it is not; it is not started.
+    """Install k3s and its systemd unit unless they are present. Do not start it.
 
     Args:
-        node: the machine.
-        role: what it is going to be.
-        version: as ``k3s --version`` names it; a newer patch, or one minor version more, will do too. Where it is
-            empty, whichever is there will do, and else the newest stable one is installed.
+        version: as printed by ``k3s --version``. If empty, accept any installed version or install the latest stable.
         source: where the installer and the binary come from.
 
     Raises:
-        PreflightFailed: another version is there, or it cannot be installed.
+        PreflightFailed: an incompatible version is installed, or the installation failed.
     """
-    there, unit = _installed(node, role)
-    if not there or not unit:
-        done = _run_installer(node, role, version, source)
-        there, unit = _installed(node, role)
-        if done.status != 0 or not there or not unit:
-            reason = process.tail(done.stderr)
+    installed, has_unit = _installed(node, role)
+    if not installed or not has_unit:
+        result = _run_installer(node, role, version, source)
+        installed, has_unit = _installed(node, role)
+        if result.status != 0 or not installed or not has_unit:
+            reason = process.tail(result.stderr)
             raise PreflightFailed(f"{node.name}: k3s could not be installed: {reason}", _INSTALL_HINT)
-    _see_fits(node, there, version)
+    _see_fits(node, installed, version)
 
 
 def _run_installer(node: Node, role: Role, version: str, source: K3sInstallation) -> process.Completed:
@@ -113,8 +102,8 @@ def _upload(node: Node, binary: Path) -> None:
 def _see_fits(node: Node, there: str, version: str) -> None:
     if version and there and not fits(there, version):
         raise PreflightFailed(
-            f"{node.name} has k3s {there}, and the cluster was on {version}",
-            f"install {version} there, or remove k3s: it is then installed",
+            f"{node.name} has k3s {there}, but the backup is from {version}",
+            f"install {version} on it, or uninstall k3s and let drkit install it",
         )
 
 
@@ -125,22 +114,22 @@ _INSTALL_HINT = (
 
 
 def _installed(node: Node, role: Role) -> tuple[str, bool]:
-    """The version of k3s that is there, empty where there is none, and whether its unit is."""
-    done = node.run(["sh", "-c", _LOOK, "sh", UNITS[role]], deadline=_SECONDS)
-    words = done.stdout.decode(errors="replace").split()
+    """Return the installed k3s version (empty if none) and whether its systemd unit exists."""
+    result = node.run(["sh", "-c", _LOOK, "sh", UNITS[role]], deadline=_SECONDS)
+    words = result.stdout.decode(errors="replace").split()
     version = next((word for word in words if re.match(r"v\d+\.\d+\.\d+", word)), "")
-    return version, "drkit: unit" in done.stdout.decode(errors="replace")
+    return version, "drkit: unit" in result.stdout.decode(errors="replace")
 
 
 def fits(there: str, wanted: str) -> bool:
-    """Whether a version can take over the datastore of another: the same or a newer patch, or the next minor. Pure.
+    """Return whether ``installed`` can use a datastore of ``original``: same or newer patch, or next minor.
 
-    Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never goes back.
+    Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
     """
-    numbers = [re.match(r"v?(\d+)\.(\d+)\.(\d+)", each) for each in (there, wanted)]
-    if None in numbers:
+    matches = [re.match(r"v?(\d+)\.(\d+)\.(\d+)", version) for version in (there, wanted)]
+    if None in matches:
         return there == wanted
     (major, minor, patch), (old_major, old_minor, old_patch) = (
-        tuple(map(int, each.groups())) for each in numbers if each
+        tuple(map(int, match.groups())) for match in matches if match
     )
     return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

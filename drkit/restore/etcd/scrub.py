@@ -1,8 +1,7 @@
-"""What a datastore that was brought back still says of the old machines, and what must be done about it. Pure.
+"""Deciding which objects in a restored datastore refer to the old machines and must be removed.
 
-It is asked of an API that runs alone, without scheduler, controllers and kubelets: so what is there came out of the
-datastore, or was made by the API server and k3s since. An object is of the old cluster where it was made before the
-datastore was copied: a node of a new machine is not, whatever its name.
+The objects are listed while only the API server is running, so each was either restored or just created by k3s. An
+object is stale only if it predates the backup: a new node is never stale, even if it reuses an old name.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube import Object
 
     Listed = Mapping[Resource, list[Object]]
-    """All objects of each of ``KINDS``; of those that the API does not serve, none."""
+    """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
 
 
 def _resource(group: str, version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
@@ -52,16 +51,15 @@ WORKLOADS = (
     _resource("batch", "v1", "jobs", "Job"),
 )
 HELD = (POOLERS, *WORKLOADS)
-"""What may have to be held, in the order in which it is given back."""
+"""In the order in which they are resumed."""
 KINDS = (
     *(CLAIMS, VOLUMES, NODES, PODS, SECRETS, CONFIG_MAPS, LEASES, ATTACHMENTS, CSI_NODES, CLUSTERS, POOLERS),
     *WORKLOADS,
 )
-"""What must be listed."""
 _OF_A_NODE = ".node-password.k3s"
 _KUBE_SYSTEM = "kube-system"
 RECORD = CONFIG_MAPS.object_path(_KUBE_SYSTEM, RESTORE_RECORD)
-"""The ConfigMap that says which restore the cluster is of."""
+"""The ConfigMap that records which restore created the cluster."""
 _HOST = "kubernetes.io/hostname"
 _SELECTED = "volume.kubernetes.io/selected-node"
 _NO_FINALIZERS: Object = {"metadata": {"finalizers": None}}
@@ -69,15 +67,14 @@ _NO_FINALIZERS: Object = {"metadata": {"finalizers": None}}
 
 @dataclass(frozen=True)
 class Asked:
-    """What is asked for.
+    """The parameters of the cleanup.
 
-    Args:
-        restore: the restore's id.
-        sealed: when the datastore was copied; what was made later is of the new cluster.
-        claims: those that somebody else takes care of, CloudNativePG's above all.
-        hosts: names of databases that are no clusters of CloudNativePG, and are brought back too.
-        nodes: the new nodes' names, where they are known.
-        filled: claims whose volumes get their files back: who mounts them is held until then.
+    Attributes:
+        backup_time: when the datastore was copied. Newer objects belong to the new cluster.
+        ignored_claims: claims that another step handles, mainly those of CloudNativePG.
+        hosts: the host names of external databases that are also being restored.
+        nodes: the names of the new nodes, if known.
+        restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
     """
 
     restore: str
@@ -90,12 +87,12 @@ class Asked:
 
 @dataclass(frozen=True)
 class Selected:
-    """What must be done, in this order, and what cannot be had back.
+    """The remaining cleanup, and what cannot be recovered.
 
     Attributes:
-        operations: none where all of it is done.
-        lost: claims whose data was on an old machine's disk; they are made anew, empty.
-        said: what else died with the machines, and what waits for one of them.
+        operations: the requests to send, in order; empty once the cleanup is complete.
+        lost: claims whose data was on an old node's disk. They are recreated empty.
+        warnings: messages about lost bare pods and workloads pinned to an old node.
     """
 
     operations: tuple[Operation, ...]
@@ -104,7 +101,7 @@ class Selected:
 
 
 def select(listed: Listed, asked: Asked) -> Selected:
-    """What must be done so that the cluster can go on without its old machines, its databases' users asleep."""
+    """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
     lost = _lost(listed, asked)
     operations = [
         *_record(listed, asked, lost),
@@ -117,12 +114,11 @@ def select(listed: Listed, asked: Asked) -> Selected:
 
 
 def _is_old(obj: Object, asked: Asked) -> bool:
-    """Whether it came out of the datastore; one that was being deleted then waits for who will never come."""
     return _at(obj["metadata"].get("creationTimestamp")) <= asked.sealed
 
 
 def _at(text: Any) -> datetime:
-    """A point in time as the API writes it; of what it says nothing of, long ago."""
+    """Parse an API timestamp, treating a missing one as the distant past."""
     try:
         return datetime.fromisoformat(str(text))
     except ValueError:
@@ -148,23 +144,23 @@ def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operat
 
 
 def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
-    """Whatever waits for it to go waits for what does not run, or is about the old machine."""
+    """Delete an object and its finalizers, which would wait for stopped controllers or an old node."""
     if obj["metadata"].get("finalizers"):
         yield from _patch(kind, obj, _NO_FINALIZERS)
     yield Operation("delete", _path(kind, obj), _about(kind, obj), uid=obj["metadata"].get("uid", ""))
 
 
 def _record(listed: Listed, asked: Asked, lost: Iterable[Volume]) -> Iterator[Operation]:
-    """Note the restore's id, and the claims that are deleted to be made anew: a crash in between must not lose them."""
-    there, fresh = _noted(listed, asked), _anew(listed, lost)
-    if there is not None and fresh.keys() <= there.keys():
+    """Record the restore id and the claims to recreate, so that a crash after their deletion loses nothing."""
+    recorded, pending = _noted(listed, asked), _anew(listed, lost)
+    if recorded is not None and pending.keys() <= recorded.keys():
         return
-    noted = record(asked.restore, claims=json.dumps({**fresh, **(there or {})}))
-    yield Operation("apply", RECORD, f"ConfigMap {_KUBE_SYSTEM}/{RESTORE_RECORD}", noted)
+    config_map = record(asked.restore, claims=json.dumps({**pending, **(recorded or {})}))
+    yield Operation("apply", RECORD, f"ConfigMap {_KUBE_SYSTEM}/{RESTORE_RECORD}", config_map)
 
 
 def record(restore: str, **more: str) -> Object:
-    """The ConfigMap that says which restore the cluster is of, and more."""
+    """Return the ConfigMap that records which restore created the cluster."""
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -174,124 +170,120 @@ def record(restore: str, **more: str) -> Object:
 
 
 def _anew(listed: Listed, lost: Iterable[Volume]) -> dict[str, Object]:
-    """The claims whose data is lost, as they are applied again."""
-    wanted = {(each.namespace, each.claim) for each in lost}
-    return {"/".join(_name(each)): strip(each) for each in listed[CLAIMS] if _name(each) in wanted}
+    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
+    return {"/".join(_name(claim)): strip(claim) for claim in listed[CLAIMS] if _name(claim) in lost_claims}
 
 
 def _noted(listed: Listed, asked: Asked) -> dict[str, Object] | None:
-    """The claims that this restore has noted; nothing where it has noted nothing yet."""
-    for each in listed[CONFIG_MAPS]:
-        data = each.get("data") or {}
-        if _name(each) == (_KUBE_SYSTEM, RESTORE_RECORD) and data.get("restore") == asked.restore:
-            found: dict[str, Object] = json.loads(data.get("claims", "{}"))
-            return found
+    """Return the claims that this restore has recorded, or None if it has no record yet."""
+    for config_map in listed[CONFIG_MAPS]:
+        data = config_map.get("data") or {}
+        if _name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD) and data.get("restore") == asked.restore:
+            claims: dict[str, Object] = json.loads(data.get("claims", "{}"))
+            return claims
     return None
 
 
 def _holds(listed: Listed, asked: Asked) -> Iterator[Operation]:
-    workloads = [each for kind in WORKLOADS for each in listed[kind]]
-    found = database_users.databases(listed[CLUSTERS], listed[POOLERS], listed[SECRETS], asked.hosts)
-    using = database_users.users(workloads, found, listed[CONFIG_MAPS], listed[SECRETS])
-    using |= volume_users.users(workloads, asked.filled)
-    chosen = holds.choose([*workloads, *listed[POOLERS]], using)
+    workloads = [workload for kind in WORKLOADS for workload in listed[kind]]
+    references = database_users.databases(listed[CLUSTERS], listed[POOLERS], listed[SECRETS], asked.hosts)
+    dependents = database_users.users(workloads, references, listed[CONFIG_MAPS], listed[SECRETS])
+    dependents |= volume_users.users(workloads, asked.filled)
+    selection = holds.choose([*workloads, *listed[POOLERS]], dependents)
     kinds = {kind.kind: kind for kind in HELD}
-    for each in chosen.held:
-        yield from _patch(kinds[each["kind"]], each, holds.hold_patch(each))
-    for each in chosen.followers:
-        yield from _patch(kinds[each["kind"]], each, holds.follower_patch(each))
+    for workload in selection.held:
+        yield from _patch(kinds[workload["kind"]], workload, holds.hold_patch(workload))
+    for workload in selection.followers:
+        yield from _patch(kinds[workload["kind"]], workload, holds.follower_patch(workload))
 
 
 def _pods(pods: Iterable[Object], asked: Asked) -> Iterator[Operation]:
-    """Those on dead machines, and those that would be put on a new one before who made them has a say."""
-    for each in pods:
-        if _is_old(each, asked) and ((each.get("spec") or {}).get("nodeName") or holds.owner(each)):
-            yield from _delete(PODS, each)
+    """Delete pods bound to old nodes, and pending pods that would be scheduled before their controller acts."""
+    for pod in pods:
+        if _is_old(pod, asked) and ((pod.get("spec") or {}).get("nodeName") or holds.owner(pod)):
+            yield from _delete(PODS, pod)
 
 
 def _alone(pods: Iterable[Object], asked: Asked) -> Iterator[str]:
-    for each in pods:
-        mirror = "kubernetes.io/config.mirror" in (each["metadata"].get("annotations") or {})
-        ended = (each.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
-        bound = (each.get("spec") or {}).get("nodeName")
+    for pod in pods:
+        mirror = "kubernetes.io/config.mirror" in (pod["metadata"].get("annotations") or {})
+        ended = (pod.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
+        node = (pod.get("spec") or {}).get("nodeName")
         if (
-            bound
-            and _is_old(each, asked)
-            and not _is_going(each)
-            and not (each["metadata"].get("ownerReferences") or mirror or ended)
+            node
+            and _is_old(pod, asked)
+            and not _is_going(pod)
+            and not (pod["metadata"].get("ownerReferences") or mirror or ended)
         ):
-            yield f"{_about(PODS, each)} died with {bound}, and nothing makes it again: apply it anew"
+            yield f"{_about(PODS, pod)} was lost with node {node} and has no controller: apply it again"
 
 
 def _waiting(listed: Listed, asked: Asked) -> Iterator[str]:
     for kind in WORKLOADS if asked.nodes else ():
-        for each in listed[kind]:
-            node = (database_users.pod_spec(each).get("nodeSelector") or {}).get(_HOST)
-            if node and node not in asked.nodes and holds.owner(each) is None:
-                yield f"{_about(kind, each)} runs on the node {node} alone, which is gone: change its nodeSelector"
+        for workload in listed[kind]:
+            node = (database_users.pod_spec(workload).get("nodeSelector") or {}).get(_HOST)
+            if node and node not in asked.nodes and holds.owner(workload) is None:
+                yield f"{_about(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
 
 
 def _is_local(volume: Object) -> bool:
-    """Whether a volume's data is on a node's own disk."""
     spec = volume.get("spec") or {}
     return "hostPath" in spec or "local" in spec
 
 
 def _lost(listed: Listed, asked: Asked) -> list[Volume]:
-    bound = [each for each in _on_old_disks(listed, asked) if not _is_going(each)]
-    found = uncovered((), bound, listed[PODS], listed[_STATEFUL_SETS], ())
-    return [each for each in found if (each.namespace, each.claim) not in asked.claims]
+    bound = [claim for claim in _on_old_disks(listed, asked) if not _is_going(claim)]
+    volumes = uncovered((), bound, listed[PODS], listed[_STATEFUL_SETS], ())
+    return [volume for volume in volumes if (volume.namespace, volume.claim) not in asked.claims]
 
 
 def _on_old_disks(listed: Listed, asked: Asked) -> list[Object]:
-    """The claims whose volume was on an old machine's disk."""
-    local = {each["metadata"]["name"] for each in listed[VOLUMES] if _is_local(each) and _is_old(each, asked)}
-    return [each for each in listed[CLAIMS] if (each.get("spec") or {}).get("volumeName") in local]
+    local = {volume["metadata"]["name"] for volume in listed[VOLUMES] if _is_local(volume) and _is_old(volume, asked)}
+    return [claim for claim in listed[CLAIMS] if (claim.get("spec") or {}).get("volumeName") in local]
 
 
 def _is_going(obj: Object) -> bool:
-    """Whether somebody has deleted it, and something still holds it."""
     return bool(obj["metadata"].get("deletionTimestamp"))
 
 
 def _claims(listed: Listed, asked: Asked, lost: Iterable[Volume]) -> Iterator[Operation]:
-    """Claims whose data is lost are made anew, unless somebody had deleted them; volumes on old disks go."""
-    wanted = {(each.namespace, each.claim) for each in lost}
-    deleted = {_name(each) for each in _on_old_disks(listed, asked) if _is_going(each)} - asked.claims
-    for each in listed[CLAIMS]:
-        if _name(each) in wanted | deleted:
-            yield from _delete(CLAIMS, each)
-        elif _name(each) not in asked.claims and not (each.get("spec") or {}).get("volumeName"):
-            annotations = each["metadata"].get("annotations") or {}
+    """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
+    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
+    deleted = {_name(claim) for claim in _on_old_disks(listed, asked) if _is_going(claim)} - asked.claims
+    for claim in listed[CLAIMS]:
+        if _name(claim) in lost_claims | deleted:
+            yield from _delete(CLAIMS, claim)
+        elif _name(claim) not in asked.claims and not (claim.get("spec") or {}).get("volumeName"):
+            annotations = claim["metadata"].get("annotations") or {}
             yield from _patch(
-                CLAIMS, each, {"metadata": {"annotations": {_SELECTED: None}}} if _SELECTED in annotations else None
+                CLAIMS, claim, {"metadata": {"annotations": {_SELECTED: None}}} if _SELECTED in annotations else None
             )
-    for each in listed[VOLUMES]:
-        claim = (each.get("spec") or {}).get("claimRef") or {}
-        theirs = (claim.get("namespace", ""), claim.get("name", "")) in asked.claims
-        if _is_local(each) and _is_old(each, asked) and not theirs:
-            yield from _delete(VOLUMES, each)
-    there = {_name(each) for each in listed[CLAIMS]} - wanted
-    again = {**_anew(listed, lost), **(_noted(listed, asked) or {})}
-    for each in again.values():
-        if _name(each) not in there:
-            yield Operation("apply", _path(CLAIMS, each), _about(CLAIMS, each), each)
+    for volume in listed[VOLUMES]:
+        reference = (volume.get("spec") or {}).get("claimRef") or {}
+        ignored = (reference.get("namespace", ""), reference.get("name", "")) in asked.claims
+        if _is_local(volume) and _is_old(volume, asked) and not ignored:
+            yield from _delete(VOLUMES, volume)
+    existing = {_name(claim) for claim in listed[CLAIMS]} - lost_claims
+    to_recreate = {**_anew(listed, lost), **(_noted(listed, asked) or {})}
+    for claim in to_recreate.values():
+        if _name(claim) not in existing:
+            yield Operation("apply", _path(CLAIMS, claim), _about(CLAIMS, claim), claim)
 
 
 def _nodes(listed: Listed, asked: Asked) -> Iterator[Operation]:
-    """The old nodes, and what only they meant something to."""
-    for each in listed[SECRETS]:
-        namespace, name = _name(each)
-        if namespace == _KUBE_SYSTEM and name.endswith(_OF_A_NODE) and _is_old(each, asked):
-            yield from _delete(SECRETS, each)
-    for each in listed[LEASES]:
-        # One that was renewed since has a holder that lives: the server that was woken.
-        if _is_old(each, asked) and _at((each.get("spec") or {}).get("renewTime")) <= asked.sealed:
-            yield from _delete(LEASES, each)
+    """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
+    for secret in listed[SECRETS]:
+        namespace, name = _name(secret)
+        if namespace == _KUBE_SYSTEM and name.endswith(_OF_A_NODE) and _is_old(secret, asked):
+            yield from _delete(SECRETS, secret)
+    for lease in listed[LEASES]:
+        # A lease that was renewed after the backup is held by the new server.
+        if _is_old(lease, asked) and _at((lease.get("spec") or {}).get("renewTime")) <= asked.sealed:
+            yield from _delete(LEASES, lease)
     for kind in (ATTACHMENTS, CSI_NODES, NODES):
-        for each in listed[kind]:
-            if _is_old(each, asked):
-                yield from _delete(kind, each)
+        for obj in listed[kind]:
+            if _is_old(obj, asked):
+                yield from _delete(kind, obj)
 
 
 _STATEFUL_SETS = WORKLOADS[2]

@@ -1,4 +1,4 @@
-"""What a node was, what takes its place, and what its files become: plain values."""
+"""Old nodes, the new nodes that replace them, and the files that a new node inherits."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ class File:
     content: bytes = field(repr=False)
     mode: int = 0o600
     overwrite: bool = field(default=True, kw_only=True)
-    """Whether it replaces a file that the new server has already."""
+    """Whether to replace an existing file on the new server."""
 
 
 @dataclass(frozen=True)
 class Old:
-    """An old node: its place in the cluster, as the topology has it, and its files by absolute path."""
+    """A node of the backed-up cluster: its topology entry and its files by absolute path."""
 
     name: str
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -42,16 +42,14 @@ class Old:
 
 @dataclass(frozen=True)
 class Machine:
-    """What takes its place.
+    """A provisioned machine that becomes a node of the new cluster.
 
-    Args:
-        name: what the cluster calls it from now on.
-        role: what k3s is on it.
-        internal: the addresses by which the cluster's machines reach it, of each family one.
-        external: its public addresses, of each family one; without a private network they are the internal ones too.
-        interface: the one that ``internal`` is on; needed where flannel was told of one.
-        join: an address of the server that it joins; empty for the first server.
-        provider_id: see ``drkit.providers.port.Server``.
+    Attributes:
+        internal: the addresses that other nodes use, one per IP family.
+        external: the public addresses, one per IP family. Without a private network they equal ``internal``.
+        interface: the interface that has the internal addresses, for ``flannel-iface``.
+        join: the address of the server to join; empty for the first server.
+        provider_id: the value of the Node's ``spec.providerID``.
     """
 
     name: str
@@ -64,21 +62,19 @@ class Machine:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All of them, those inside first."""
+        """All addresses, internal ones first."""
         return tuple(dict.fromkeys((*self.internal, *self.external)))
 
 
 @dataclass(frozen=True)
 class Rebuild:
-    """What is the same for all machines.
+    """The settings shared by all nodes of a rebuilt cluster.
 
-    Args:
-        pairs: each old node and its machine.
-        etcd: whether the datastore is k3s's own etcd.
-        token: the cluster's, as its server kept it.
-        endpoint: the external datastore's; empty where it is where it was, or is none.
-        fresh: whether the cluster begins anew, with ``token`` as its own: nothing of the old identity or datastore
-            is told or put there.
+    Attributes:
+        pairs: each old node and its replacement.
+        etcd: whether the datastore is embedded etcd.
+        endpoint: the new endpoint of an external datastore; empty if unchanged or not applicable.
+        fresh: the cluster gets a fresh identity, so the old tokens and datastore settings are dropped.
     """
 
     pairs: tuple[tuple[Old, Machine], ...]
@@ -89,22 +85,22 @@ class Rebuild:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """Each old address, and what took its place: the address of the same kind and family."""
-        found: dict[str, str] = {}
+        """A map from each old address to the new one of the same scope and IP family."""
+        mapping: dict[str, str] = {}
         for old, machine in self.pairs:
-            for before, now in ((old.external, machine.external or machine.internal), (old.internal, machine.internal)):
-                by_family = {family(address): address for address in reversed(now)}
-                found |= {address: by_family[family(address)] for address in before if family(address) in by_family}
-        return found
+            for before, after in ((old.external, machine.external or machine.internal), (old.internal, machine.internal)):
+                by_family = {family(address): address for address in reversed(after)}
+                mapping |= {address: by_family[family(address)] for address in before if family(address) in by_family}
+        return mapping
 
     @property
     def names(self) -> dict[str, str]:
-        """Each old node's name, and its machine's."""
+        """A map from old to new node names."""
         return {old.name: machine.name for old, machine in self.pairs}
 
 
 def family(address: str) -> int:
-    """4 or 6; 0 where it is no address."""
+    """Return 4 or 6, or 0 if the text is not an IP address."""
     try:
         return ip_address(address).version
     except ValueError:
@@ -112,12 +108,12 @@ def family(address: str) -> int:
 
 
 def old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, File]) -> Old:
-    """A node as the source ``topology`` described it; one that it does not know has only its name and files."""
-    node: Mapping[str, Any] = next((each for each in topology.get("nodes", []) if each["name"] == name), {})
+    """Look a node up in the backed-up topology. An unknown node gets only its name and files."""
+    node: Mapping[str, Any] = next((entry for entry in topology.get("nodes", []) if entry["name"] == name), {})
 
     def addresses(kind: str) -> tuple[str, ...]:
-        found = [each["address"] for each in node.get("addresses", []) if each["type"] == kind]
-        return tuple(sorted(found, key=family))
+        matching = [entry["address"] for entry in node.get("addresses", []) if entry["type"] == kind]
+        return tuple(sorted(matching, key=family))
 
     return Old(
         name,
@@ -130,13 +126,12 @@ def old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, File]) 
 
 
 def read_files(archive: Source) -> dict[str, File]:
-    """The files of an archive of the source ``server-files``, by absolute path; read to its end.
+    """Read a ``server-files`` archive to its end and return the regular files by absolute path.
 
-    Links are not among them: what they lead to is, where the archive has it. Large files are left out, except
-    manifests.
+    Large files other than manifests are skipped.
 
     Raises:
-        VerificationFailed: it is damaged, or holds a manifest of more than 64 MiB.
+        VerificationFailed: the archive is corrupt, or a manifest exceeds 64 MiB.
     """
     return {
         f"/{entry.name}": File(content.whole(_LARGEST_MANIFEST_BYTES), entry.mode)
@@ -146,5 +141,5 @@ def read_files(archive: Source) -> dict[str, File]:
 
 
 def shown(addresses: Iterable[str]) -> str:
-    """Addresses as k3s's settings take them."""
+    """Format addresses as the value of a k3s setting."""
     return ",".join(addresses)

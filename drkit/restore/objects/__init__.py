@@ -1,1 +1,1 @@
-"""A sealed export of manifests put back into a cluster's API."""
+"""Restore Kubernetes objects from a manifest export."""

@@ -1,8 +1,7 @@
-"""Ordered server-side apply: phase after phase, several objects at a time, again where that helps.
+"""Apply objects server-side, phase by phase, concurrently and with retries.
 
-Every object is compared with what is there first, so that a second run, after whatever ended the first one, does what
-is left to do and ends the same. An object that is refused does not keep the others from being applied; all of them are
-named at the end.
+Objects that already match are skipped, so an interrupted run can be repeated. A rejected object does not block the
+others; all failures are reported at the end.
 """
 
 from __future__ import annotations
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     Progress = Callable[[int, int], None]
 
 PATIENCE: Final = 60.0
-"""Seconds without any progress after which what is refused for a passing reason counts as failed."""
 
 
 def apply(
@@ -38,19 +36,18 @@ def apply(
     patience: float = PATIENCE,
     progress: Progress = lambda _done, _total: None,
 ) -> Applied:
-    """Apply all objects that were gathered. Comes to the same when it is done again.
+    """Apply all objects. Safe to repeat.
 
     Args:
-        api: the new cluster's; ``connect(access, ALONE)`` is one that is not slowed down.
-        gathered: the objects.
-        transform: what is applied of an object, or nothing where it is left out.
-        patience: seconds without progress after which what may pass has failed.
-        progress: told how many objects of how many are done.
+        api: the target cluster, preferably connected with ``BULK_LIMITS``.
+        transform: returns the object to apply, or ``None`` to exclude it.
+        stall_seconds: how long to retry transient errors without any progress.
+        progress: called with the finished and total number of objects.
 
     Raises:
-        RestoreFailed: some were not taken; all of them are named.
-        KubeUnreachable: nobody answers any more.
-        KubeRefused: what is there cannot be read.
+        RestoreFailed: some objects were rejected. The message lists them all.
+        KubeUnreachable: the API server stayed unreachable.
+        KubeRefused: the live objects cannot be read.
     """
     run = _Applying(api, gathered, transform, patience, progress)
     for phase in Phase:
@@ -69,47 +66,42 @@ class _Applying:
         self._there = There(api)
         self._putting = Putting(api, self._there, awaited.own(api))
         self._put: dict[Entry, Put | None] = {}
-        """With which it is over; nothing where the transform left it out."""
+        """``None`` for objects that the transform excluded."""
         self._failed: dict[Entry, str] = {}
         self._over = 0
 
     def apply(self, phase: Phase) -> None:
-        """Apply those of a phase that are not lost yet; webhooks only where all the others are there."""
+        """Apply the objects of a phase. Webhooks are applied only if nothing has failed."""
         entries = [entry for entry in self._gathered.entries if entry.phase is phase and entry not in self._failed]
         if phase is Phase.ADMISSION and self._failed:
             self._fail(dict.fromkeys(entries, outcome.WEBHOOKS_WAIT))
             return
-        for claims in (True, False):
-            self._settle([entry for entry in entries if entry.claims is claims])
+        for has_node_port in (True, False):
+            self._settle([entry for entry in entries if entry.claims is has_node_port])
 
     def await_definitions(self) -> None:
-        """Wait until all is served, and give up the objects of kinds that are not."""
+        """Wait for the CRDs, and fail the objects whose kind is not served."""
         self._fail(awaited.definitions(self._api, self._taken(Phase.DEFINITIONS), self._patience))
         self._fail(awaited.unserved(self._api, self._waiting()))
 
     def see_namespaces(self) -> None:
-        """Give up what is in namespaces that did not come to be."""
+        """Fail the objects whose namespace is missing."""
         self._fail(awaited.homeless(self._api, self._waiting()))
 
     def outcome(self) -> Applied:
-        """What became of it all.
-
-        Raises:
-            RestoreFailed: not all of it is there.
-        """
         if self._failed:
             raise outcome.failed(self._failed, len(self._gathered.entries))
         return outcome.of(self._put)
 
     def _settle(self, entries: Sequence[Entry]) -> None:
         self._there.look(entries)
-        settled = settle(entries, self._one, self._patience, self._tell)
-        self._put |= settled.done
-        self._failed |= settled.failed
+        batch = settle(entries, self._one, self._patience, self._tell)
+        self._put |= batch.done
+        self._failed |= batch.failed
 
     def _one(self, entry: Entry) -> Put | None:
-        wish = self._transform(self._gathered.load(entry))
-        return None if wish is None else self._putting.put(entry, wish)
+        desired = self._transform(self._gathered.load(entry))
+        return None if desired is None else self._putting.put(entry, desired)
 
     def _tell(self) -> None:
         self._over += 1
@@ -119,7 +111,7 @@ class _Applying:
         self._failed |= failed
 
     def _taken(self, phase: Phase) -> list[Entry]:
-        return [entry for entry, put in self._put.items() if put is not None and entry.phase is phase]
+        return [entry for entry, result in self._put.items() if result is not None and entry.phase is phase]
 
     def _waiting(self) -> list[Entry]:
         return [entry for entry in self._gathered.entries if entry not in self._put and entry not in self._failed]

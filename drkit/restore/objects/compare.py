@@ -1,7 +1,7 @@
-"""Whether a cluster has the objects that were sealed: a proof for each kind. Pure.
+"""Verify a cluster's objects against a recovery point, kind by kind.
 
-What is missing and what differs is named, field by field; what the cluster keeps itself is set apart. What is there
-beside the sealed objects is named too, and speaks against nothing: a new cluster has things of its own.
+Missing and changed objects are reported, and cluster-managed ones are listed separately. Extra objects are listed but
+are not errors, since a new cluster creates objects of its own.
 """
 
 from __future__ import annotations
@@ -27,61 +27,60 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class KindProof:
-    """One kind: names are ``NAMESPACE/NAME``, or ``NAME`` where there is no namespace."""
+    """The result for one kind. Names are ``NAMESPACE/NAME`` or ``NAME``.
+
+    Attributes:
+        kind: for example ``apps/deployments``.
+        sealed: the number of restorable objects in the backup.
+        left_out: how many of those were excluded.
+        found: how many of those exist in the cluster.
+        kept: cluster-managed objects that are missing or differ.
+    """
 
     kind: str
-    """Such as ``apps/deployments``."""
     sealed: int
-    """Objects that a restore applies."""
     left_out: int = 0
-    """Of these, the ones that were not to be applied."""
     found: int = 0
-    """Of these, the ones that are there."""
     missing: tuple[str, ...] = ()
     different: tuple[ObjectChange, ...] = ()
     kept: tuple[str, ...] = ()
-    """Missing or different, and the cluster's own."""
     extra: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Proof:
-    """All kinds of which there is anything to say."""
+    """The results for all kinds that have objects."""
 
     kinds: tuple[KindProof, ...]
 
     @property
     def complete(self) -> bool:
         """Whether nothing is missing."""
-        return not any(each.missing for each in self.kinds)
+        return not any(kind.missing for kind in self.kinds)
 
     @property
     def equal(self) -> bool:
         """Whether nothing is missing or different."""
-        return self.complete and not any(each.different for each in self.kinds)
+        return self.complete and not any(kind.different for kind in self.kinds)
 
     def as_json(self) -> dict[str, Any]:
-        """For the report."""
-        return {"complete": self.complete, "equal": self.equal, "kinds": [asdict(each) for each in self.kinds]}
+        return {"complete": self.complete, "equal": self.equal, "kinds": [asdict(kind) for kind in self.kinds]}
 
 
 @dataclass(frozen=True)
 class Wishes:
-    """The sealed objects of a kind: their names, and how each is had as it was to be applied (nothing: left out)."""
+    """The backed-up objects of one kind. ``load`` returns ``None`` for an excluded object."""
 
     names: Iterable[Key]
     load: Callable[[Key], Object | None]
 
 
 def of_kind(kind: Resource, wishes: Wishes, live: Iterable[Object], own: Own, *, with_extra: bool) -> KindProof:
-    """Compare one kind.
+    """Compare the desired and live objects of one kind.
 
     Args:
-        kind: which one.
-        wishes: what was sealed.
-        live: all of its objects as the API gives them; gone through once, nothing of them is kept but names.
-        own: what k3s has there of its own.
-        with_extra: whether everything that was there was sealed, so that what is there beside it is worth naming.
+        live: raw objects from the API, consumed once.
+        with_extra: also list objects that are not in the backup. Useful only after a full restore.
     """
     digests: dict[Key, bytes] = {}
     left_out = 0
@@ -93,32 +92,32 @@ def of_kind(kind: Resource, wishes: Wishes, live: Iterable[Object], own: Own, *,
             digests[key] = _digest(obj)
     sealed = left_out + len(digests)
     different: list[ObjectChange] = []
-    kept_names: list[str] = []
+    managed: list[str] = []
     extra: list[str] = []
     found = 0
     for item in live:
         obj = named(item, kind)
         key = _key(obj)
-        wished = digests.pop(key, None)
-        if wished is None:
+        expected = digests.pop(key, None)
+        if expected is None:
             extra += [] if skipped(obj, kind) or not with_extra else [_shown(key)]
             continue
         found += 1
-        change = None if wished == _digest(strip(obj)) else _change(kind, wishes, key, obj)
+        change = None if expected == _digest(strip(obj)) else _change(kind, wishes, key, obj)
         if change is not None and kept.reason(kind, _wish(wishes, key), obj, own):
-            kept_names.append(_shown(key))
+            managed.append(_shown(key))
         elif change is not None:
             different.append(change)
     missing = {key: bool(kept.reason(kind, _wish(wishes, key), None, own)) for key in digests}
-    kept_names += [_shown(key) for key, is_kept in missing.items() if is_kept]
+    managed += [_shown(key) for key, is_managed in missing.items() if is_managed]
     return KindProof(
         paths.of_kind(kind),
         sealed,
         left_out,
         found,
-        tuple(sorted(_shown(key) for key, is_kept in missing.items() if not is_kept)),
-        tuple(sorted(different, key=lambda each: (each.namespace, each.name))),
-        tuple(sorted(kept_names)),
+        tuple(sorted(_shown(key) for key, is_managed in missing.items() if not is_managed)),
+        tuple(sorted(different, key=lambda entry: (entry.namespace, entry.name))),
+        tuple(sorted(managed)),
         tuple(sorted(extra)),
     )
 
@@ -133,7 +132,6 @@ def _change(kind: Resource, wishes: Wishes, key: Key, live: Object) -> ObjectCha
 
 
 def _digest(obj: Object) -> bytes:
-    """Of all but the version in which the API gave it."""
     return digest({name: value for name, value in obj.items() if name != "apiVersion"})
 
 

@@ -1,8 +1,15 @@
-"""The objects that a restore applies: read from the archive in one pass, then as often and in any order as is needed.
+"""Select the objects to restore, and spool them for random access.
 
-What waits is compressed and encrypted under a key in memory (``drkit.manifests.spool``), so that little of it is in
-memory and no secret reaches a disk in clear. Nothing is applied before the whole archive was compared with what was
-sealed.
+The spool is encrypted, so no secret reaches the disk in plaintext. Nothing is applied until the entire archive is
+verified. ``--only`` accepts these selectors::
+
+    manifests                          everything
+    manifests/NAMESPACE                a namespace and its contents
+    manifests/NAMESPACE/KIND           its objects of one kind
+    manifests/NAMESPACE/KIND/NAME      one object
+    manifests/-[/KIND[/NAME]]          cluster-scoped objects
+
+KIND is case-insensitive: ``Deployment``, ``deployments``, or with its group, ``clusters.postgresql.cnpg.io``.
 """
 
 from __future__ import annotations
@@ -25,24 +32,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """One object, and when it is applied. Each is equal to itself alone."""
+    """A spooled object and its phase. Entries compare by identity."""
 
     kind: Resource
     namespace: str
-    """Empty for one of the whole cluster."""
+    """Empty for cluster-scoped objects."""
     name: str
     phase: Phase
     claims: bool
-    """Whether it asks for a port that another one of its phase could be given by chance: it goes first."""
+    """Services with explicit node ports go first, before those ports can be assigned at random."""
     record: Record
 
     @property
     def path(self) -> str:
-        """Where it is in the API.
-
-        Raises:
-            ValueError: no object can have such a name.
-        """
+        """The object's API path. Raises ``ValueError`` if the name is invalid."""
         return self.kind.object_path(self.namespace, self.name)
 
     def __str__(self) -> str:
@@ -51,52 +54,47 @@ class Entry:
 
 @dataclass(frozen=True)
 class Gathered:
-    """All of them; valid for the body of ``gather``. Safe to use from several threads."""
+    """The objects to restore. Thread-safe, and valid only inside the ``gather`` block."""
 
     entries: Sequence[Entry]
     _spool: Spool
 
     def load(self, entry: Entry) -> Object:
-        """The object of an entry."""
-        found: Object = json.loads(self._spool.get(entry.record))
-        return found
+        obj: Object = json.loads(self._spool.get(entry.record))
+        return obj
 
     def objects(self) -> Iterator[Found]:
-        """All objects, one after the other, for whoever has to look at them as a whole."""
         for entry in self.entries:
             yield entry.kind, self.load(entry)
 
 
 @contextmanager
 def gather(found: Iterable[Found]) -> Iterator[Gathered]:
-    """Read them all.
-
-    Args:
-        found: the objects as a restore applies them: ``read.wished(read.objects(…))``.
+    """Spool the result of ``restorable_objects`` and assign each object to a phase.
 
     Raises:
-        RestoreFailed: there is no room for them.
-        VerificationFailed: they are not what was sealed.
+        RestoreFailed: the temporary directory is full.
+        VerificationFailed: the objects do not match the descriptor.
     """
     with Spool() as spool:
-        read: list[tuple[Resource, str, str, bool, Record]] = []
+        spooled: list[tuple[Resource, str, str, bool, Record]] = []
 
-        def reading() -> Iterator[Found]:
+        def spool_objects() -> Iterator[Found]:
             for kind, obj in found:
                 try:
-                    read.append((kind, *_named(kind, obj), _claims(kind, obj), spool.put(_packed(obj))))
+                    spooled.append((kind, *_named(kind, obj), _claims(kind, obj), spool.put(_packed(obj))))
                 except OSError as error:
                     raise RestoreFailed(
-                        f"the objects cannot be kept until they are applied: {error.strerror}",
-                        "make room in the directory for temporary files",
-                    ) from None
+                        f"cannot buffer the objects to restore: {error.strerror}",
+                        "free up space in the temporary directory",
+                    ) from error
                 yield kind, obj
 
-        operators = order.operators(reading())
+        operators = order.operators(spool_objects())
         entries: list[Entry] = []
-        for kind, namespace, name, claims, record in read:
+        for kind, namespace, name, has_node_port, record in spooled:
             obj = json.loads(spool.get(record)) if order.may_operate(kind) else {}
-            entries.append(Entry(kind, namespace, name, order.phase(kind, obj, operators), claims, record))
+            entries.append(Entry(kind, namespace, name, order.phase(kind, obj, operators), has_node_port, record))
         yield Gathered(entries, spool)
 
 
@@ -105,7 +103,7 @@ def _named(kind: Resource, obj: Object) -> tuple[str, str]:
     name = metadata.get("name") if isinstance(metadata, dict) else None
     namespace = metadata.get("namespace", "") if isinstance(metadata, dict) else None
     if not isinstance(name, str) or not isinstance(namespace, str):
-        raise VerificationFailed(f"an export of manifests holds an object without a name: {kind.plural}")
+        raise VerificationFailed(f"the manifest export contains an object without a name: {kind.plural}")
     return namespace, name
 
 

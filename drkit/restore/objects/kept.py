@@ -1,12 +1,11 @@
-"""Which objects a new cluster keeps itself, so that a restore leaves them alone, each with the reason. Pure.
+"""Identify the objects that the target cluster manages itself, which a restore must not overwrite.
 
-What an export need not hold at all is left out of it already (``drkit.manifests.skip``). The rest shows only in the new
-cluster: k3s deploys the files in ``server/manifests``, its packaged components among them, and installs packaged
-charts; the API server makes the default rights. What the old cluster had of these may be that of another version.
+Unlike the rules in ``drkit.manifests.skip``, these depend on the target: k3s deploys ``server/manifests`` and its
+packaged charts, and the API server creates the default RBAC objects. The backup may have another version of them.
 
-k3s marks what it deploys with the annotations of its library (github.com/rancher/wrangler, pkg/apply), and its
-controllers write as ``CONTROLLER@NODE`` (k3s, pkg/util/client.go: GetUserAgent). Helm marks what belongs to a release
-(https://helm.sh/docs/topics/charts_hooks, "meta.helm.sh").
+k3s marks its objects with wrangler annotations (github.com/rancher/wrangler, pkg/apply), and its field managers are
+named ``CONTROLLER@NODE`` (k3s, pkg/util/client.go: GetUserAgent). Helm marks the objects of a release with
+``meta.helm.sh`` annotations.
 """
 
 from __future__ import annotations
@@ -28,38 +27,30 @@ _DEFINITIONS: Final = ("apiextensions.k8s.io", "customresourcedefinitions")
 _RIGHTS: Final = "rbac.authorization.k8s.io"
 _K3S: Final = frozenset({"k3s", "k3s-supervisor", "k3s-cloud-controller-manager", "deploy", "helm-controller"})
 _COUNTERS: Final = frozenset({"kube-controller-manager", "kube-scheduler", "kubelet"})
-"""They note in an object what became of it, whoever made it."""
+"""Field managers that also update objects they did not create."""
 _RELEASE: Final = "helm.sh/release.v1"
 
 Named = tuple[str, str]
-"""Namespace and name."""
 
 
 @dataclass(frozen=True)
 class Own:
-    """What the new cluster has of k3s's own."""
+    """The components that k3s has deployed in the target cluster."""
 
     addons: frozenset[Named] = field(default_factory=frozenset)
-    """Objects that stand for a file in ``server/manifests``."""
+    """One Addon for each file in ``server/manifests``."""
     releases: frozenset[Named] = field(default_factory=frozenset)
     """Releases of packaged charts."""
 
 
 def own(addons: Iterable[Object], charts: Iterable[Object]) -> Own:
-    """Read it from the objects of two kinds, ``ADDONS`` and ``CHARTS``."""
-    found = (_named(obj) for obj in addons)
-    return Own(frozenset(found), frozenset(_release(obj) for obj in charts if is_packaged_chart(obj)))
+    """Collect the components from Addon and HelmChart objects."""
+    names = (_named(obj) for obj in addons)
+    return Own(frozenset(names), frozenset(_release(obj) for obj in charts if is_packaged_chart(obj)))
 
 
 def reason(kind: Resource, wish: Object, live: Object | None, there: Own) -> str:
-    """Why an object is left alone; empty where it is not.
-
-    Args:
-        kind: its kind.
-        wish: as the restore would apply it.
-        live: as it is in the new cluster, where it is.
-        there: what k3s has there.
-    """
+    """Return why an object counts as cluster-managed, or an empty string if it should be restored."""
     annotations = _mapping(wish, "metadata", "annotations")
     if _owner(annotations, "Addon") in there.addons:
         return "deployed by k3s from server/manifests"
@@ -68,9 +59,9 @@ def reason(kind: Resource, wish: Object, live: Object | None, there: Own) -> str
     if live is None:
         return ""
     if _is_k3s_own(kind, live):
-        return "kept by k3s"
+        return "managed by k3s"
     if kind.group == _RIGHTS and _is_default(live) and _updates(annotations):
-        return "kept by the API server"
+        return "managed by the API server"
     return ""
 
 
@@ -83,8 +74,8 @@ def _is_k3s_own(kind: Resource, live: Object) -> bool:
         for entry in _list(_mapping(live, "metadata").get("managedFields"))
         if isinstance(entry, dict) and not entry.get("subresource")
     }
-    makers = managers - _COUNTERS
-    return bool(makers) and makers <= _K3S
+    creators = managers - _COUNTERS
+    return bool(creators) and creators <= _K3S
 
 
 def _is_default(live: Object) -> bool:
@@ -92,7 +83,6 @@ def _is_default(live: Object) -> bool:
 
 
 def _updates(annotations: Mapping[str, Any]) -> bool:
-    """Whether nobody has taken the right out of the API server's care."""
     return annotations.get("rbac.authorization.kubernetes.io/autoupdate") != "false"
 
 
@@ -100,19 +90,19 @@ def _owner(annotations: Mapping[str, Any], kind: str) -> Named | None:
     gvk = annotations.get("objectset.rio.cattle.io/owner-gvk")
     if not isinstance(gvk, str) or not gvk.endswith(f"Kind={kind}"):
         return None
-    named = (annotations.get(f"objectset.rio.cattle.io/owner-{part}") for part in ("namespace", "name"))
-    namespace, name = (str(each or "") for each in named)
+    values = (annotations.get(f"objectset.rio.cattle.io/owner-{part}") for part in ("namespace", "name"))
+    namespace, name = (str(value or "") for value in values)
     return namespace, name
 
 
 def _is_of_release(wish: Object, annotations: Mapping[str, Any], there: Own) -> bool:
-    marked = tuple(str(annotations.get(f"meta.helm.sh/release-{part}") or "") for part in ("namespace", "name"))
-    if marked in there.releases:
+    annotated = tuple(str(annotations.get(f"meta.helm.sh/release-{part}") or "") for part in ("namespace", "name"))
+    if annotated in there.releases:
         return True
-    # The release itself.
+    # The Secret that stores the release.
     metadata = _mapping(wish, "metadata")
-    named = str(metadata.get("namespace")), str(_mapping(metadata, "labels").get("name"))
-    return wish.get("type") == _RELEASE and named in there.releases
+    release = str(metadata.get("namespace")), str(_mapping(metadata, "labels").get("name"))
+    return wish.get("type") == _RELEASE and release in there.releases
 
 
 def _release(chart: Object) -> Named:
@@ -127,10 +117,10 @@ def _named(obj: Object) -> Named:
 
 
 def _mapping(obj: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
-    found: Any = obj
+    value: Any = obj
     for key in keys:
-        found = found.get(key) if isinstance(found, dict) else None
-    return found if isinstance(found, dict) else {}
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, dict) else {}
 
 
 def _list(value: Any) -> list[Any]:

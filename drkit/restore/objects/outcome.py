@@ -1,4 +1,4 @@
-"""What became of the objects of a restore: values for the report, and the words for what failed. Pure."""
+"""Summarize the results of applying objects."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from drkit.restore.objects.gather import Entry
     from drkit.restore.objects.put import Put
 
-WEBHOOKS_WAIT: Final = "applied only when all other objects are there"
+WEBHOOKS_WAIT: Final = "applied only after all other objects are restored"
 
 
 @dataclass(frozen=True)
 class Note:
-    """An object, such as ``Deployment docfast/web``, and what is to be told of it."""
+    """A remark about an object such as ``Deployment docfast/web``."""
 
     name: str
     why: str
@@ -27,49 +27,51 @@ class Note:
 
 @dataclass(frozen=True)
 class Applied:
-    """What became of all objects, where none failed."""
+    """The summary of a successful run.
+
+    Attributes:
+        equal: objects that already matched.
+        left_out: objects that the transform excluded.
+        left: cluster-managed objects that differ from the backup.
+        replaced: recreated objects, with their immutable fields.
+        taken_over: objects with forced conflicts, with the previous managers and their fields.
+    """
 
     applied: int
     equal: int
-    """Were there already, as they are wished."""
     left_out: int
-    """By the transform."""
     left: tuple[Note, ...]
-    """The cluster keeps them itself, and they are not as they were sealed."""
     replaced: tuple[Note, ...]
-    """Deleted and made anew, for these fields."""
     taken_over: tuple[Note, ...]
-    """Whose fields became drkit's: the managers and their fields."""
 
     def as_json(self) -> dict[str, Any]:
-        """For the report."""
         return asdict(self)
 
 
 def of(put: Mapping[Entry, Put | None]) -> Applied:
-    """What became of all; nothing stands for an object that was left out."""
-    told = [(str(entry), each) for entry, each in put.items() if each is not None]
+    """Summarize the results, in which ``None`` stands for an excluded object."""
+    included = [(str(entry), result) for entry, result in put.items() if result is not None]
 
     def notes(how: How) -> tuple[Note, ...]:
-        return tuple(Note(name, each.why) for name, each in told if each.how is how)
+        return tuple(Note(name, result.why) for name, result in included if result.how is how)
 
     return Applied(
-        applied=sum(each.how in {How.APPLIED, How.REPLACED} for _, each in told),
-        equal=sum(each.how is How.EQUAL for _, each in told),
-        left_out=len(put) - len(told),
+        applied=sum(result.how in {How.APPLIED, How.REPLACED} for _, result in included),
+        equal=sum(result.how is How.EQUAL for _, result in included),
+        left_out=len(put) - len(included),
         left=notes(How.LEFT),
         replaced=notes(How.REPLACED),
-        taken_over=tuple(Note(name, each.taken_over) for name, each in told if each.taken_over),
+        taken_over=tuple(Note(name, result.taken_over) for name, result in included if result.taken_over),
     )
 
 
 def failed(failures: Mapping[Entry, str], total: int) -> RestoreFailed:
-    """The error that names every object that was not taken, those with the same reason together."""
+    """Return an error that lists all rejected objects, grouped by reason."""
     by_reason: dict[str, list[str]] = {}
-    for entry, why in failures.items():
-        by_reason.setdefault(why, []).append(str(entry))
-    lines = [f"  {', '.join(sorted(names))}: {why}" for why, names in by_reason.items()]
+    for entry, reason in failures.items():
+        by_reason.setdefault(reason, []).append(str(entry))
+    lines = [f"  {', '.join(sorted(names))}: {reason}" for reason, names in by_reason.items()]
     return RestoreFailed(
-        "\n".join([f"{len(failures)} of {total} objects were not taken by the new cluster", *lines]),
-        "mend what is named, and go on with --resume: what is there by then is passed over",
+        "\n".join([f"{len(failures)} of {total} objects could not be applied to the new cluster", *lines]),
+        "fix these errors and continue with --resume, which skips the restored objects",
     )

@@ -1,4 +1,4 @@
-"""Restore owner references, by which operators recognise the objects that they generated.
+"""Restore owner references, by which operators recognize the objects that they generated.
 
 A restored owner has a new UID, and the garbage collector deletes objects that refer to a missing UID. So objects are
 applied without references and get them back once their owners exist. Without this, CloudNativePG ignores a pooler
@@ -59,16 +59,16 @@ class _Problem:
 
 def annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
     """Return the objects that carry ``FORMER_OWNERS``."""
-    found = []
+    dependents = []
     for obj in objects:
         try:
             references = fields.items(json.loads(fields.text(obj, "metadata", "annotations", FORMER_OWNERS)))
         except ValueError:
             continue
-        found.append(
+        dependents.append(
             Dependent(kind=kind, namespace=fields.namespace(obj), name=fields.name(obj), references=references)
         )
-    return found
+    return dependents
 
 
 def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> list[str]:
@@ -82,7 +82,7 @@ def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> lis
         seconds: how long to wait for owners that an operator generates, and for transient refusals to end.
 
     Raises:
-        KubeUnreachable: the API server does not answer.
+        KubeUnreachable: the API server is unreachable.
     """
     if not dependents:
         return []

@@ -1,14 +1,4 @@
-"""Parts of an export of manifests: which objects ``--only manifests/…`` means. Pure.
-
-    manifests                          everything
-    manifests/NAMESPACE                a namespace with all that is in it
-    manifests/NAMESPACE/KIND           its objects of one kind
-    manifests/NAMESPACE/KIND/NAME      one of them
-    manifests/-[/KIND[/NAME]]          likewise of what is in no namespace
-
-A kind is named as in a manifest (``Deployment``), in the plural (``deployments``), or with its group where two groups
-have one of that name (``clusters.postgresql.cnpg.io``); capitals make no difference.
-"""
+"""Parse and evaluate ``--only manifests/…``."""
 
 from __future__ import annotations
 
@@ -32,18 +22,17 @@ _SUGGESTIONS: Final = 3
 
 @dataclass(frozen=True)
 class Part:
-    """One part. What is empty is not restricted."""
+    """One ``--only manifests/…`` argument. Empty fields match everything."""
 
     namespace: str = ""
-    """``-`` for what is in none."""
+    """``-`` selects cluster-scoped objects."""
     kind: str = ""
     name: str = ""
 
     def __str__(self) -> str:
-        return "/".join(word for word in (SOURCE, self.namespace, self.kind, self.name) if word)
+        return "/".join(segment for segment in (SOURCE, self.namespace, self.kind, self.name) if segment)
 
     def has(self, kind: Resource, obj: Object) -> bool:
-        """Whether an object belongs to it."""
         namespace, name = _named(obj)
         if self.kind and not _is_called(kind, self.kind):
             return False
@@ -57,40 +46,40 @@ class Part:
 
 
 def parse(text: str) -> Part:
-    """A part as the command line has it.
+    """Parse an ``--only`` argument.
 
     Raises:
-        UsageError: it names none.
+        UsageError: the selector is invalid.
     """
-    words = text.split("/")
-    if words[0] != SOURCE or len(words) > _MOST_WORDS or not all(words):
+    segments = text.split("/")
+    if segments[0] != SOURCE or len(segments) > _MOST_WORDS or not all(segments):
         raise UsageError(
             f"--only {text}: expected {SOURCE}/NAMESPACE, {SOURCE}/NAMESPACE/KIND or {SOURCE}/NAMESPACE/KIND/NAME",
-            f"for what is in no namespace: {SOURCE}/{NO_NAMESPACE}/ClusterRole/NAME",
+            f"for cluster-scoped objects: {SOURCE}/{NO_NAMESPACE}/ClusterRole/NAME",
         )
-    return Part(*words[1:])
+    return Part(*segments[1:])
 
 
 def select(found: Iterable[Found], parts: Sequence[Part]) -> Iterator[Found]:
-    """Of all objects those that belong to any of the parts.
+    """Yield the objects that match any selector. Errors are raised after the last object.
 
     Raises:
-        NoSuchPoint: when all were seen: there is nothing of one part.
-        UsageError: likewise: a kind's name means several.
+        NoSuchPoint: a selector matched nothing.
+        UsageError: a kind is ambiguous.
     """
-    kinds: dict[Part, set[Resource]] = {part: set() for part in parts}
-    near: dict[Part, list[str]] = {part: [] for part in parts}
+    kinds: dict[Part, set[Resource]] = {selector: set() for selector in parts}
+    suggestions: dict[Part, list[str]] = {selector: [] for selector in parts}
     for kind, obj in found:
-        mine = [part for part in parts if part.has(kind, obj)]
-        for part in mine:
-            kinds[part].add(kind)
-        for part in parts:
-            if not kinds[part]:
-                near[part] += _nearly(part, kind, obj)
-        if mine:
+        matching = [selector for selector in parts if selector.has(kind, obj)]
+        for selector in matching:
+            kinds[selector].add(kind)
+        for selector in parts:
+            if not kinds[selector]:
+                suggestions[selector] += _nearly(selector, kind, obj)
+        if matching:
             yield kind, obj
-    for part in parts:
-        _see(part, kinds[part], near[part])
+    for selector in parts:
+        _see(selector, kinds[selector], suggestions[selector])
 
 
 def _see(part: Part, kinds: set[Resource], near: list[str]) -> None:
@@ -99,20 +88,20 @@ def _see(part: Part, kinds: set[Resource], near: list[str]) -> None:
             f"the recovery point has no {part}",
             f"did you mean {', or '.join(near[:_SUGGESTIONS])}?"
             if near
-            else "look at what it has: drkit restore --into DIR",
+            else "inspect its contents: drkit restore --into DIR",
         )
     if part.kind and len(kinds) > 1:
-        named = ", ".join(sorted(f"{each.plural}.{each.group}" if each.group else each.plural for each in kinds))
-        raise UsageError(f"--only {part}: {part.kind} may be any of {named}", "name the one that you mean")
+        choices = ", ".join(sorted(f"{kind.plural}.{kind.group}" if kind.group else kind.plural for kind in kinds))
+        raise UsageError(f"--only {part}: {part.kind} may be any of {choices}", "use one of these full names")
 
 
 def _nearly(part: Part, kind: Resource, obj: Object) -> list[str]:
-    """The part that names this object, where that may have been meant."""
+    """Return this object's selector if it resembles the one that the user typed."""
     if not part.name or not _is_called(kind, part.kind):
         return []
     namespace, name = _named(obj)
-    other = str(Part(namespace or NO_NAMESPACE, part.kind, name))
-    return [other] if name == part.name or difflib.get_close_matches(part.name, [name], 1, 0.8) else []
+    candidate = str(Part(namespace or NO_NAMESPACE, part.kind, name))
+    return [candidate] if name == part.name or difflib.get_close_matches(part.name, [name], 1, 0.8) else []
 
 
 def _is_called(kind: Resource, text: str) -> bool:

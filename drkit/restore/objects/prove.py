@@ -1,4 +1,4 @@
-"""Reading a cluster's objects again, and comparing them with the sealed ones."""
+"""Verify a cluster's objects."""
 
 from __future__ import annotations
 
@@ -30,17 +30,13 @@ def prove(
     details: Mapping[str, Any] | None = None,
     transform: Transform = lambda obj: obj,
 ) -> Proof:
-    """Whether the objects that were sealed are there, and as they were.
+    """Compare the cluster with the backed-up objects.
 
-    A kind whose objects have the count and digest that the descriptor names is equal as a whole; the others are
-    compared object by object.
+    A kind whose count and digest match the descriptor is equal. Other kinds are compared object by object.
 
     Args:
-        api: the cluster.
-        gathered: the sealed objects.
-        details: of the descriptor, where all of it was to be restored: what is there beside it is named then.
-        transform: what was to be applied of an object; nothing where it was left out. For what was held and is released
-            again, without the holds.
+        details: the descriptor's details, given only for a full restore. Extra objects are then listed.
+        transform: returns an object's expected state after workloads are resumed, or ``None`` if it was excluded.
 
     Raises:
         KubeUnreachable, KubeRefused: the cluster cannot be read.
@@ -48,26 +44,26 @@ def prove(
     entries: dict[Resource, list[Entry]] = {kind: [] for kind in (exports.kinds(details).values() if details else ())}
     for entry in gathered.entries:
         entries.setdefault(entry.kind, []).append(entry)
-    served = {(each.group, each.plural): each for each in api.discover().resources}
-    own = awaited.own(api)
-    proofs: list[KindProof] = []
-    for kind, mine in sorted(entries.items(), key=lambda each: (each[0].group, each[0].plural)):
+    served = {(resource.group, resource.plural): resource for resource in api.discover().resources}
+    components = awaited.own(api)
+    results: list[KindProof] = []
+    for kind, kind_entries in sorted(entries.items(), key=lambda item: (item[0].group, item[0].plural)):
         with Spool() as spool:
             live = _read(api, kind, served.get((kind.group, kind.plural)), spool)
             if details and live is not None and _is_as_sealed(live, details["kinds"].get(paths.of_kind(kind))):
-                proofs.append(KindProof(paths.of_kind(kind), len(mine), found=len(mine)))
+                results.append(KindProof(paths.of_kind(kind), len(kind_entries), found=len(kind_entries)))
                 continue
-            wishes, objects = _wishes(gathered, mine, transform), _objects(live, spool)
-            proofs.append(compare.of_kind(kind, wishes, objects, own, with_extra=bool(details)))
-    return Proof(tuple(each for each in proofs if each.sealed or each.extra))
+            desired, objects = _wishes(gathered, kind_entries, transform), _objects(live, spool)
+            results.append(compare.of_kind(kind, desired, objects, components, with_extra=bool(details)))
+    return Proof(tuple(result for result in results if result.sealed or result.extra))
 
 
 def _read(api: Api, kind: Resource, served: Resource | None, spool: Spool) -> Listing | None:
-    """The kind's objects in the version in which they were sealed, or in the one that is left; nothing without any."""
-    for each in dict.fromkeys((kind, served)):
-        if each is not None:
+    """List a kind in its backed-up version, else in the served version. Return ``None`` if neither exists."""
+    for candidate in dict.fromkeys((kind, served)):
+        if candidate is not None:
             try:
-                return listings.read(api, each, spool, lambda: None)
+                return listings.read(api, candidate, spool, lambda: None)
             except KubeRefused as error:
                 if error.status != _NOT_FOUND:
                     raise

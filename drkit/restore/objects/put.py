@@ -1,4 +1,4 @@
-"""One object: compared with what is there, left alone, applied, or made anew."""
+"""Compare one object with the live cluster, then skip, apply or recreate it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _GLANCE_SECONDS: Final = 0.2
 
 
 class How(Enum):
-    """What became of an object."""
+    """The action taken for an object."""
 
     EQUAL = "equal"
     APPLIED = "applied"
@@ -35,21 +35,16 @@ class How(Enum):
 
 @dataclass(frozen=True)
 class Put:
-    """What became of it, and what is to be told: why it was left, the fields for which it was replaced."""
+    """The result for one object. ``reason`` explains a skip, or lists the fields that forced a replacement."""
 
     how: How
     why: str = ""
     taken_over: str = ""
-    """Which managers' fields are drkit's now."""
+    """The fields that drkit took from other field managers."""
 
 
 class NotPut(Exception):
-    """It was not taken.
-
-    Args:
-        why: in words.
-        again: whether it may be taken later.
-    """
+    """An object could not be applied."""
 
     def __init__(self, why: str, *, again: bool) -> None:
         super().__init__(why)
@@ -58,18 +53,18 @@ class NotPut(Exception):
 
 @dataclass(frozen=True)
 class Putting:
-    """Puts objects into one API. Safe to use from several threads."""
+    """Applies objects to one cluster. Thread-safe."""
 
     api: Api
     there: There
     own: Own
 
     def put(self, entry: Entry, wish: Object) -> Put:
-        """See that it is there as it is wished, unless the cluster keeps it itself.
+        """Bring an object to the desired state, unless the cluster manages it.
 
         Raises:
-            NotPut: it was refused.
-            KubeUnreachable: nobody answers.
+            ApplyRejected: the object was rejected.
+            KubeUnreachable: the API server is unreachable.
         """
         if self.there.is_equal(entry, digest(wish)):
             return Put(How.EQUAL)
@@ -80,16 +75,16 @@ class Putting:
         except KubeRefused as error:
             raise NotPut(refusal.text(error), again=refusal.passes(error)) from None
         except ValueError:
-            raise NotPut("no object can have such a name", again=False) from None
+            raise NotPut("invalid object name", again=False) from None
         except RecursionError:
-            raise NotPut("it is nested too deep", again=False) from None
+            raise NotPut("nested too deeply", again=False) from None
 
     def _put(self, entry: Entry, path: str, wish: Object, live: Object | None) -> Put:
-        why = kept.reason(entry.kind, wish, live, self.own)
-        if why:
-            return Put(How.LEFT, why)
+        reason = kept.reason(entry.kind, wish, live, self.own)
+        if reason:
+            return Put(How.LEFT, reason)
         if live is not None and live["metadata"].get("deletionTimestamp"):
-            raise NotPut("the one that is there is being deleted", again=True)
+            raise NotPut("the existing object is being deleted", again=True)
         try:
             return self._apply(entry, path, wish, live)
         except KubeRefused as error:
@@ -100,34 +95,33 @@ class Putting:
 
     def _apply(self, entry: Entry, path: str, wish: Object, live: Object | None) -> Put:
         try:
-            answer = self.api.apply(path, wish, dry_run=False, take_over=False)
+            applied = self.api.apply(path, wish, dry_run=False, take_over=False)
         except KubeRefused as error:
             if not refusal.is_conflict(error):
                 raise
-            # It may have been made since it was looked for: by the cluster itself, which keeps it then.
-            why = kept.reason(entry.kind, wish, get_if_there(self.api, path), self.own)
-            if why:
-                return Put(How.LEFT, why)
+            # The cluster may have created the object since the last check, and then manages it.
+            reason = kept.reason(entry.kind, wish, get_if_there(self.api, path), self.own)
+            if reason:
+                return Put(How.LEFT, reason)
             self.api.apply(path, wish, dry_run=False)
             return Put(How.APPLIED, taken_over=refusal.owners(error))
-        # The server writes nothing where nothing changes, such as where it has only added defaults of its own.
-        unchanged = live is not None and _version(live) == _version(answer)
+        # A no-op apply keeps the resource version, for example if only server defaults differ.
+        unchanged = live is not None and _version(live) == _version(applied)
         return Put(How.EQUAL if unchanged else How.APPLIED)
 
     def _replace(self, entry: Entry, path: str, wish: Object, live: Object, error: KubeRefused) -> Put:
         fields = ", ".join(refusal.unchangeable(error, entry.kind, strip(live), wish))
         if not refusal.may_replace(entry.kind):
             raise NotPut(
-                f"another one is there, and what differs cannot be changed in it: {fields}; delete it if nothing in it "
-                "is needed",
+                f"the existing object differs in immutable fields: {fields}; delete it if it is not needed",
                 again=False,
             )
         uid = str(live["metadata"].get("uid") or "")
         self.api.delete(path, uid=uid)
-        until = time.monotonic() + _GONE_SECONDS
-        while (there := get_if_there(self.api, path)) is not None and there["metadata"].get("uid") == uid:
-            if time.monotonic() > until:
-                raise NotPut("the one that was there is being deleted, and a finalizer keeps it", again=True)
+        deadline = time.monotonic() + _GONE_SECONDS
+        while (current := get_if_there(self.api, path)) is not None and current["metadata"].get("uid") == uid:
+            if time.monotonic() > deadline:
+                raise NotPut("a finalizer is blocking deletion of the existing object", again=True)
             process.pause(_GLANCE_SECONDS)
         self.api.apply(path, wish, dry_run=False)
         return Put(How.REPLACED, fields)

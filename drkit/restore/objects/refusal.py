@@ -1,6 +1,6 @@
-"""What an API server's refusal of one object means: whether it passes, who stands against it, which field it is. Pure.
+"""Classify and describe the errors with which the API server rejects an object.
 
-A server quotes what it refuses, environment variables of pods among it, so values are never taken over from its words.
+The server quotes rejected values, which may be secret, so descriptions omit them.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _SERVER: Final = 500
 _OF_A_MANAGER: Final = "FieldManagerConflict"
 _MANAGER: Final = re.compile(r'conflict with "([^"]*)"')
 _PASSING: Final = re.compile(
-    # A namespace that goes; a quota that is not counted yet; a namespace whose account the controller has not made yet.
+    # A terminating namespace, or a quota status or default service account that does not exist yet.
     r"because it is being terminated|status unknown for quota|error looking up service account"
 )
 _NEVER: Final = "failed to create typed patch object"
-"""A field that the version of the server does not know; it says so with 500."""
+"""The server reports a field that its version does not know with status 500."""
 _UNCHANGEABLE: Final = re.compile(
     r"immutable|may not change|may not be changed|cannot change|updates to .* are forbidden|cannot be changed"
 )
@@ -48,16 +48,16 @@ _REPLACED: Final = frozenset(
         ("storage.k8s.io", "volumeattributesclasses"),
     }
 )
-"""Kinds that hold nothing but what is written in them: one that is deleted and made again has lost nothing."""
+"""Resource types that have no state beyond their manifest."""
 
 
 def may_replace(kind: Resource) -> bool:
-    """Whether an object whose fields cannot be changed is deleted and made anew."""
+    """Return whether an object may be deleted and recreated to change immutable fields."""
     return (kind.group, kind.plural) in _REPLACED
 
 
 def passes(error: KubeRefused) -> bool:
-    """Whether the same object may be taken a little later: what it needs is on its way, or a webhook's backend is."""
+    """Return whether a retry may succeed, for example once a dependency or a webhook backend exists."""
     if error.status == _FORBIDDEN:
         return _PASSING.search(error.said) is not None
     if error.status >= _SERVER:
@@ -66,17 +66,17 @@ def passes(error: KubeRefused) -> bool:
 
 
 def is_conflict(error: KubeRefused) -> bool:
-    """Whether other managers wish fields otherwise."""
+    """Return whether the error is a conflict with other field managers."""
     return error.status == _CONFLICT and any(cause.reason == _OF_A_MANAGER for cause in error.causes)
 
 
 def owners(error: KubeRefused) -> str:
-    """Who owns which fields: ``kubectl-patch: .spec.replicas, .spec.paused; …``."""
-    return "; ".join(f"{manager}: {', '.join(each)}" for manager, each in _owned(error).items())
+    """Format the conflicts as ``kubectl-patch: .spec.replicas, .spec.paused; …``."""
+    return "; ".join(f"{manager}: {', '.join(paths)}" for manager, paths in _owned(error).items())
 
 
 def owners_of(error: KubeRefused) -> frozenset[str]:
-    """The managers that wish fields otherwise."""
+    """Return the names of the field managers in a conflict."""
     return frozenset(_owned(error))
 
 
@@ -90,32 +90,26 @@ def _owned(error: KubeRefused) -> dict[str, list[str]]:
 
 
 def is_unchangeable(error: KubeRefused) -> bool:
-    """Whether it would change what cannot be changed in an object that is there."""
+    """Return whether the request tried to change an immutable field."""
     return error.status == _INVALID and any(_UNCHANGEABLE.search(cause.message) for cause in error.causes)
 
 
 def unchangeable(error: KubeRefused, kind: Resource, live: Object, wish: Object) -> tuple[str, ...]:
-    """The fields that cannot be changed and would be.
+    """Return the immutable fields that differ between the stripped live object and the desired one.
 
-    The server often names no more than ``spec``; what differs below that is told from both forms.
-
-    Args:
-        error: the refusal.
-        kind: the object's.
-        live: as it is, stripped.
-        wish: as it was to be.
+    The server often names only ``spec``, so the exact fields are found by comparing the objects.
     """
     changed = [
         change.path
-        for each in compare([(kind, live)], [(kind, wish)])
-        for change in each.fields
-        if change.change != REMOVED  # applying leaves fields alone that are not wished
+        for difference in compare([(kind, live)], [(kind, wish)])
+        for change in difference.fields
+        if change.change != REMOVED  # apply does not touch omitted fields
     ]
-    found: list[str] = []
+    paths: list[str] = []
     for cause in error.causes:
         if _UNCHANGEABLE.search(cause.message):
-            found += [path for path in changed if _is_below(path, cause.field)] or [cause.field]
-    return tuple(dict.fromkeys(found))
+            paths += [path for path in changed if _is_below(path, cause.field)] or [cause.field]
+    return tuple(dict.fromkeys(paths))
 
 
 def _is_below(path: str, field: str) -> bool:
@@ -123,13 +117,13 @@ def _is_below(path: str, field: str) -> bool:
 
 
 def text(error: KubeRefused) -> str:
-    """The server's reasons, without the values that it quotes."""
-    named = [_said(cause) for cause in error.causes if cause.field]
-    return "; ".join(named) or error.said
+    """Return the server's reasons without the quoted values."""
+    reasons = [_said(cause) for cause in error.causes if cause.field]
+    return "; ".join(reasons) or error.said
 
 
 def _said(cause: Cause) -> str:
     message = cause.message.partition("\n")[0]
-    # What is wrong with a value stands behind it.
-    said = message.rpartition(": ")[2] if _QUOTES.match(message) else message
-    return f"{cause.field}: {said}"
+    # The reason follows the quoted value.
+    reason = message.rpartition(": ")[2] if _QUOTES.match(message) else message
+    return f"{cause.field}: {reason}"

@@ -1,10 +1,8 @@
-"""A namespace under another name: in the objects that are in it, and wherever objects refer to it by a field. Pure.
+"""Rename namespaces in objects and in the fields that refer to them.
 
-Fields that name a namespace are found by what they are called, in built-in kinds and in custom resources alike
-(``namespace``, ``secretNamespace``, ``namespaces``, ``matchNames``, …), and by what they hold (the label that every
-namespace carries, the user names of service accounts). Text is nobody's field: what an environment variable, an
-argument or a ConfigMap says is left as it is, and told of (``mentions``) where it seems to mean the namespace, as the
-DNS name of a service does.
+In built-in and custom resources alike, references are recognized by field name (``namespace``, ``secretNamespace``,
+``matchNames``, …) or by content (the namespace name label, service account user names). Free text, such as environment
+variables and ConfigMap data, is never changed; ``find_mentions`` reports likely references in it.
 """
 
 from __future__ import annotations
@@ -29,7 +27,6 @@ _SYSTEM: Final = frozenset({"default", "kube-node-lease", "kube-public", "kube-s
 _ONE: Final = re.compile(r"namespace\Z|.*(Namespace|-namespace)\Z")
 _SEVERAL: Final = re.compile(r"(namespaces|matchNames|.*Namespaces)\Z")
 _LABEL: Final = "kubernetes.io/metadata.name"
-"""Every namespace carries its name in it, for selectors."""
 _ACCOUNT: Final = re.compile(r"(system:serviceaccounts?:)([^:]+)(:.*)?\Z")
 _REFERENCES: Final = frozenset(
     {
@@ -40,42 +37,41 @@ _REFERENCES: Final = frozenset(
         "nginx.ingress.kubernetes.io/proxy-ssl-secret",
     }
 )
-"""Annotations that hold NAMESPACE/NAME."""
+"""Annotations whose value is NAMESPACE/NAME."""
 _RELEASE: Final = "meta.helm.sh/release-namespace"
 _LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _TEXTS: Final = {"ConfigMap": ("data", "binaryData"), "Secret": ("data", "stringData")}
-"""Kinds whose content is text, by its fields."""
 
 
 def parse(pairs: Sequence[str]) -> dict[str, str]:
-    """New names by the old ones, from ``OLD=NEW`` each.
+    """Parse ``OLD=NEW`` pairs.
 
     Raises:
-        UsageError: a name is none, or stands for two.
+        UsageError: a name is invalid, reserved or used twice.
     """
     names: dict[str, str] = {}
     for pair in pairs:
         old, equals, new = pair.partition("=")
         if not equals or not _NAME.match(old) or not _NAME.match(new):
-            raise UsageError(f"--namespace {pair}: expected OLD=NEW, two names of namespaces")
+            raise UsageError(f"--namespace {pair}: expected OLD=NEW, two namespace names")
         if old in _SYSTEM or new in _SYSTEM:
-            raise UsageError(f"--namespace {pair}: every cluster has these namespaces of its own")
+            raise UsageError(f"--namespace {pair}: system namespaces cannot be mapped")
         if old in names or new in names.values():
-            raise UsageError(f"--namespace {pair}: one of the two is named twice")
+            raise UsageError(f"--namespace {pair}: a namespace is mapped twice")
         names[old] = new
     return names
 
 
 def renamed(found: Iterable[Found], names: Names) -> Iterator[Found]:
-    """All objects, with the namespaces under their new names."""
+    """Yield all objects with their namespaces renamed."""
     for kind, obj in found:
         yield kind, rename(obj, names)
 
 
 def rename(obj: Object, names: Names) -> Object:
-    """A copy with the namespaces under their new names; the object itself stays as it is."""
-    texts = _TEXTS.get(str(obj.get("kind")), ()) if obj.get("apiVersion") == "v1" else ()
-    result = {key: value if key in texts else _field(key, value, names) for key, value in obj.items()}
+    """Return a copy of an object with its namespaces renamed."""
+    text_fields = _TEXTS.get(str(obj.get("kind")), ()) if obj.get("apiVersion") == "v1" else ()
+    result = {key: value if key in text_fields else _field(key, value, names) for key, value in obj.items()}
     metadata = result.get("metadata")
     if isinstance(metadata, dict):
         result["metadata"] = _metadata(obj, metadata, names)
@@ -83,17 +79,17 @@ def rename(obj: Object, names: Names) -> Object:
 
 
 def _metadata(obj: Object, metadata: dict[str, Any], names: Names) -> dict[str, Any]:
-    found = dict(metadata)
+    result = dict(metadata)
     if (obj.get("apiVersion"), obj.get("kind")) == ("v1", "Namespace"):
-        found["name"] = _new(found.get("name"), names)
+        result["name"] = _new(result.get("name"), names)
     annotations = obj["metadata"].get("annotations")
     if isinstance(annotations, dict):
-        kept = {key: _annotation(key, value, names) for key, value in annotations.items()}
-        if found != obj["metadata"]:
-            # kubectl would take the old namespace out of it.
-            kept.pop(_LAST_APPLIED, None)
-        found["annotations"] = kept
-    return found
+        updated = {key: _annotation(key, value, names) for key, value in annotations.items()}
+        if result != obj["metadata"]:
+            # kubectl would read the old namespace from this annotation.
+            updated.pop(_LAST_APPLIED, None)
+        result["annotations"] = updated
+    return result
 
 
 def _annotation(key: str, value: Any, names: Names) -> Any:
@@ -110,7 +106,7 @@ def _field(key: str, value: Any, names: Names) -> Any:
         return _mapping(value, names)
     if isinstance(value, list):
         are_names = _SEVERAL.match(key) is not None
-        return [_new(each, names) if are_names and isinstance(each, str) else _field("", each, names) for each in value]
+        return [_new(item, names) if are_names and isinstance(item, str) else _field("", item, names) for item in value]
     if not isinstance(value, str):
         return value
     if key == _LABEL or _ONE.match(key):
@@ -122,8 +118,8 @@ def _field(key: str, value: Any, names: Names) -> Any:
 def _mapping(value: dict[str, Any], names: Names) -> dict[str, Any]:
     selected = value.get("values")
     if value.get("key") == _LABEL and isinstance(selected, list):
-        return {**value, "values": [_new(each, names) for each in selected]}
-    return {key: _field(key, each, names) for key, each in value.items()}
+        return {**value, "values": [_new(item, names) for item in selected]}
+    return {key: _field(key, item, names) for key, item in value.items()}
 
 
 def _new(name: Any, names: Names) -> Any:
@@ -131,12 +127,7 @@ def _new(name: Any, names: Names) -> Any:
 
 
 def mentions(obj: Object, names: Names) -> tuple[str, ...]:
-    """Where text seems to mean one of the namespaces by its old name: paths such as ``data.url``.
-
-    Args:
-        obj: renamed already.
-        names: new ones by the old.
-    """
+    """Return the paths, such as ``data.url``, where a renamed object still seems to use an old name."""
     patterns = [_meaning(old) for old in names]
     if not patterns:
         return ()
@@ -150,19 +141,19 @@ def mentions(obj: Object, names: Names) -> tuple[str, ...]:
 
 
 def _meaning(old: str) -> str:
-    """A service's DNS name, an object as Traefik's provider spells it, or NAMESPACE/NAME as a whole value."""
+    """Match a service's DNS name, a Traefik provider reference, or the value NAMESPACE/NAME."""
     name = re.escape(old)
     return rf"[\w-]\.{name}(?:\.svc\b|(?![\w.-]))|\b{name}-[\w-]+@kubernetescrd|\A{name}/[\w.-]+\Z"
 
 
 def _texts(value: Any, path: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, dict):
-        for key, each in value.items():
-            yield from _texts(each, f"{path}.{key}" if path else str(key))
+        for key, item in value.items():
+            yield from _texts(item, f"{path}.{key}" if path else str(key))
     elif isinstance(value, list):
-        for number, each in enumerate(value):
-            name = each.get("name") if isinstance(each, dict) else None
-            yield from _texts(each, f"{path}[{f'name={name}' if isinstance(name, str) else number}]")
+        for number, item in enumerate(value):
+            name = item.get("name") if isinstance(item, dict) else None
+            yield from _texts(item, f"{path}[{f'name={name}' if isinstance(name, str) else number}]")
     elif isinstance(value, str):
         yield path, value
 

@@ -1,4 +1,4 @@
-"""Objects side by side, and again what was refused for a reason that passes."""
+"""Apply objects concurrently, with retries."""
 
 from __future__ import annotations
 
@@ -25,37 +25,30 @@ _LONGEST_PAUSE: Final = 5.0
 
 
 class Pace:
-    """How long to wait before another look, and when that has been done for long enough.
-
-    Args:
-        patience: seconds without progress.
-    """
+    """An exponential backoff that expires ``timeout`` seconds after the last ``reset``."""
 
     def __init__(self, patience: float) -> None:
         self._patience = patience
         self.begin()
 
     def begin(self) -> None:
-        """There was progress."""
         self._until = time.monotonic() + self._patience
         self._pause = _FIRST_PAUSE
 
     def is_over(self) -> bool:
-        """Whether it was waited for long enough."""
         return time.monotonic() >= self._until
 
     def wait(self) -> None:
-        """Wait a little, each time a little longer."""
         process.pause(min(self._pause, max(self._until - time.monotonic(), _FIRST_PAUSE)))
         self._pause = min(2 * self._pause, _LONGEST_PAUSE)
 
 
 class Round:
-    """Each of some objects once, several at a time.
+    """One concurrent attempt for each object in a batch.
 
     Args:
-        act: does it; raises ``NotPut`` or ``KubeUnreachable``.
-        tell: called after each object with which it is over.
+        apply_entry: may raise ``ApplyRejected`` or ``KubeUnreachable``.
+        on_finished: called for each object that succeeded or failed permanently.
     """
 
     def __init__(self, act: Act, tell: Callable[[], None]) -> None:
@@ -65,15 +58,14 @@ class Round:
         self.done: dict[Entry, Put | None] = {}
         self.failed: dict[Entry, str] = {}
         self.refused: dict[Entry, str] = {}
-        """For reasons that pass."""
         self.gone: KubeUnreachable | None = None
-        """Nobody answered any more; the rest was not tried."""
+        """Set if the round stopped early because the API server was unreachable."""
 
     def run(self, entries: Sequence[Entry]) -> list[Entry]:
-        """Do it, and return those with which it is not over."""
-        waiting = iter(entries)
+        """Attempt all entries and return those that need a retry."""
+        pending = iter(entries)
         with ThreadPoolExecutor(THREADS, "objects") as pool:
-            futures = [pool.submit(self._work, waiting) for _ in range(min(THREADS, len(entries)))]
+            futures = [pool.submit(self._work, pending) for _ in range(min(THREADS, len(entries)))]
             try:
                 for future in futures:
                     future.result()
@@ -95,7 +87,7 @@ class Round:
 
     def _one(self, entry: Entry) -> None:
         try:
-            put = self._act(entry)
+            result = self._act(entry)
         except NotPut as error:
             with self._lock:
                 (self.refused if error.again else self.failed)[entry] = error.why
@@ -106,34 +98,31 @@ class Round:
             self._stop.set()
         else:
             with self._lock:
-                self.done[entry] = put
+                self.done[entry] = result
                 self._tell()
 
 
 def settle(entries: Sequence[Entry], act: Act, patience: float, tell: Callable[[], None]) -> Round:
-    """Do it with each, again and again, until it is over with all or there was no progress for long.
-
-    Returns:
-        What became of all: nothing is ``refused`` any more, that has ``failed``.
+    """Run rounds until all entries are finished or progress stalls. Remaining entries count as failed.
 
     Raises:
-        KubeUnreachable: nobody answers any more.
+        KubeUnreachable: the API server stayed unreachable.
     """
-    whole = Round(act, tell)
-    pace = Pace(patience)
+    total = Round(act, tell)
+    backoff = Pace(patience)
     while entries:
-        one = Round(act, tell)
-        left = one.run(entries)
-        whole.done |= one.done
-        whole.failed |= one.failed
-        if len(left) < len(entries):
-            pace.begin()
-        elif pace.is_over():
-            if one.gone is not None:
-                raise one.gone
-            whole.failed |= one.refused
-            return whole
-        entries = left
+        current = Round(act, tell)
+        remaining = current.run(entries)
+        total.done |= current.done
+        total.failed |= current.failed
+        if len(remaining) < len(entries):
+            backoff.begin()
+        elif backoff.is_over():
+            if current.gone is not None:
+                raise current.gone
+            total.failed |= current.refused
+            return total
+        entries = remaining
         if entries:
-            pace.wait()
-    return whole
+            backoff.wait()
+    return total

@@ -1,1 +1,1 @@
-"""The suite of faults: on one machine of a lab's image, at the stand-in for Hetzner's API, at an API in memory."""
+"""Contract tests for faults, run on a lab node, the Hetzner API stand-in and an in-memory Kubernetes API."""

@@ -1,4 +1,4 @@
-"""The machine that faults are done to, and a state directory for each test."""
+"""Fixtures for fault tests: the target machine and a private state directory."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ RUN = "20261122T024500Z-of-the-test"
 
 @pytest.fixture(autouse=True)
 def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Notes of these tests are nobody else's."""
+    """Keep the revert notes of each test in a private directory."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.fixture(scope="session")
 def booted(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    """The one machine of the session."""
+    """Boot one machine for the whole session."""
     image = ensure_node(docker_engine, None, PlainReporter())
     with machines.machine(docker_engine, image, tmp_path_factory.mktemp("faults")) as running:
         yield running
@@ -38,7 +38,7 @@ def booted(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
 
 @pytest.fixture
 def machine(booted: Machine) -> Iterator[Machine]:
-    """It, whole; what a test that failed left there is gone after it."""
+    """Yield the machine when it is healthy, and revert leftover faults afterwards."""
     booted.wait_until_whole()
     yield booted
     booted.sh("for each in /run/drkit-drill/*/undo; do [ -e $each ] && sh $each; done")
@@ -46,5 +46,5 @@ def machine(booted: Machine) -> Iterator[Machine]:
 
 @pytest.fixture
 def means(machine: Machine) -> Means:
-    """What faults on it are done with."""
+    """Return the context for faults on the machine."""
     return Means(RUN, "of-the-test", {machines.NAME: machine.node}, servers=(machines.NAME,))

@@ -1,4 +1,4 @@
-"""One machine of a lab's image, alone on its network: k3s runs on it, and its peer is a namespace within it."""
+"""A single lab node that runs k3s on its own network. A network namespace inside it acts as its peer."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ NAME = "server-1"
 PEER, PEER_PORT = "10.99.0.2", 6443
 MEMORY = 2 * 2**30
 SMALL_DISK, SMALL_BYTES = "/mnt/small", 16 * 2**20
-# Volumes below /sys/fs are seen in no other container.
+# Volumes below /sys/fs are not visible in other containers.
 _SETUP = f"""
 set -e
 ip netns add peer
@@ -53,12 +53,11 @@ running=$(k3s kubectl get pods -A --field-selector=spec.nodeName=server-1,status
 
 @dataclass(frozen=True)
 class Machine:
-    """The machine.
+    """The container into which faults are injected.
 
     Attributes:
-        node: over SSH.
-        address, ssh: how that reaches it.
-        gateway: this machine's address on its network.
+        node: SSH access to the container.
+        gateway: the test host's address on the container's network.
     """
 
     container: Container
@@ -68,20 +67,18 @@ class Machine:
     gateway: str
 
     def sh(self, script: str) -> subprocess.CompletedProcess[str]:
-        """Run a shell script on it, by the engine: no network is between."""
+        """Run a shell script with ``docker exec``, which works during network faults."""
         argv = ["docker", "exec", str(self.container.name), "sh", "-c", script]
         return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
 
     def holds(self, script: str) -> bool:
-        """Whether a shell script there succeeds."""
         return self.sh(script).returncode == 0
 
     def reaches_peer(self) -> bool:
-        """Whether it can open a connection to its peer."""
         return self.holds(f"timeout 1 bash -c '</dev/tcp/{PEER}/{PEER_PORT}'")
 
     def remains(self) -> str:
-        """What drills left on it."""
+        """Return the files, units, tables and devices that drills left behind."""
         return self.sh(
             "ls /run/drkit-drill /var/lib/drkit-drill /mnt/small 2>/dev/null | grep drkit-drill-;"
             "ls /run/drkit-drill 2>/dev/null;"
@@ -90,34 +87,34 @@ class Machine:
         ).stdout.strip()
 
     def wait_until_whole(self) -> None:
-        """Wait until k3s runs and its pods do."""
+        """Wait until k3s and its pods are running."""
         until(lambda: self.holds(_READY), seconds=240, every=1.0)
 
 
 @contextmanager
 def machine(engine: DockerClient, image: str, directory: Path) -> Iterator[Machine]:
-    """It, for the time of the body. What killed sessions left is removed first."""
+    """Run the machine for the duration of the block, after removing those of killed sessions."""
     for owner in containers.labs(engine, LABEL):
         if not Path("/proc", owner).exists():
             containers.remove(engine, owner, LABEL)
-    mine = str(os.getpid())
+    pid = str(os.getpid())
     try:
-        subnet = containers.create_network(engine, f"drkit-test-faults-{mine}", {LABEL: mine})
+        subnet = containers.create_network(engine, f"drkit-test-faults-{pid}", {LABEL: pid})
         yield _boot(engine, image, directory, subnet)
     finally:
-        containers.remove(engine, mine, LABEL)
+        containers.remove(engine, pid, LABEL)
 
 
 def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network) -> Machine:
-    mine, address = str(os.getpid()), str(subnet[10])
-    name = f"drkit-test-faults-{mine}"
+    pid, address = str(os.getpid()), str(subnet[10])
+    name = f"drkit-test-faults-{pid}"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / "key")], check=True)
-    engine.volumes.create(f"{name}-var", labels={LABEL: mine})
-    made: Container = engine.containers.create(
+    engine.volumes.create(f"{name}-var", labels={LABEL: pid})
+    container: Container = engine.containers.create(
         image,
         name=name,
         hostname=NAME,
-        labels={LABEL: mine},
+        labels={LABEL: pid},
         network=name,
         networking_config={name: engine.api.create_endpoint_config(ipv4_address=address)},
         volumes={f"{name}-var": {"bind": "/var", "mode": "rw"}},
@@ -133,12 +130,12 @@ def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network
     key = (directory / "key.pub").read_text()
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
     containers.place(
-        made, [Placed(machines.AUTHORIZED_KEYS, key, 0o600), Placed("/etc/rancher/k3s/config.yaml", config)]
+        container, [Placed(machines.AUTHORIZED_KEYS, key, 0o600), Placed("/etc/rancher/k3s/config.yaml", config)]
     )
-    made.start()
-    (directory / "known_hosts").write_text(f"{address} {machines.booted(made, address)}\n")
+    container.start()
+    (directory / "known_hosts").write_text(f"{address} {machines.booted(container, address)}\n")
     ssh = Ssh(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
-    booted = Machine(made, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
+    booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
     done = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")
     assert done.returncode == 0, done.stderr
     booted.wait_until_whole()

@@ -1,4 +1,4 @@
-"""The suite for faults that the provider does, at the stand-in for Hetzner's API; watched by a process here."""
+"""Faults that use the provider, tested against the Hetzner API stand-in with a local watchdog."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ CLUSTER, HIT = "of-the-test", "k3s-w1"
 
 @pytest.fixture
 def api() -> Iterator[StandIn]:
-    """The reference cluster, whose load balancer has its targets by name."""
+    """Serve the reference cluster, with load balancer targets listed by name."""
     with serving(MemoryMachines(), TOKEN) as running:
         build(running, by_label=False)
         yield running
@@ -54,75 +54,72 @@ def api() -> Iterator[StandIn]:
 
 @pytest.fixture
 def power(api: StandIn) -> HetznerPower:
-    """What asks often, because the stand-in's actions are short."""
+    """Return a client that polls often, because the stand-in's actions finish quickly."""
     return HetznerPower(api.token, api.endpoint, Heard(), patience=20.0, pause=0.005)
 
 
 @pytest.fixture
 def means(power: HetznerPower) -> Means:
-    """Watched by this machine."""
+    """Return a fault context with a local watchdog."""
     return Means(RUN, CLUSTER, {}, power=power, watchdog=LocalWatchdog())
 
 
 def remaining() -> str:
-    """Notes, with or without somebody who waits."""
-    return " ".join(sorted(each.name for each in notes.path_of("").parent.glob("*")))
+    """Return the names of all revert notes, whether or not a watchdog holds them."""
+    return " ".join(sorted(file.name for file in notes.path_of("").parent.glob("*")))
 
 
 def is_off(api: StandIn) -> bool:
-    """By Hetzner's own library."""
+    """Check the server's status independently, with the hcloud library."""
     return bool(there(client(api).servers.get_by_name(HIT)).status == "off")
 
 
 def is_detached(api: StandIn) -> bool:
-    """By Hetzner's own library."""
+    """Check the load balancer's targets independently, with the hcloud library."""
     targets = there(client(api).load_balancers.get_by_name("k3s-lb")).targets
-    return there(client(api).servers.get_by_name(HIT)).id not in {each.server.id for each in targets}
+    return there(client(api).servers.get_by_name(HIT)).id not in {target.server.id for target in targets}
 
 
 class AtProvider(FaultSuite):
-    """What a subclass has to say: ``kind``, ``does`` and how its effect is seen."""
+    """Tests for every provider fault. Subclasses define ``kind``, ``power_method`` and ``effect``."""
 
     kind: ClassVar[str]
     does: ClassVar[str]
-    """What of the provider is asked for."""
+    """The provider method that injects the fault."""
 
     def effect(self, api: StandIn) -> bool:
-        """Whether it is there."""
+        """Return whether the fault is in effect."""
         raise NotImplementedError
 
     @pytest.fixture
     def make(self, means: Means) -> Make:
-        """The fault."""
         return lambda: find.make(Injection(self.kind, HIT, 0.0, 1.0), means)
 
     @pytest.fixture
     def there(self, api: StandIn) -> There:
-        """By another client."""
+        """Observe the effect through a separate client."""
         return lambda: self.effect(api)
 
     @pytest.fixture
     def remains(self) -> Callable[[], str]:
-        """Notes."""
         return remaining
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The provider acknowledges, and does nothing."""
+        """Make the provider accept the request without acting on it."""
         monkeypatch.setattr(HetznerPower, self.does, lambda *_: None)
 
     def test_it_is_told_apart(self, make: Make) -> None:
-        """Whoever composes a drill is told that its undo needs a watchdog."""
         assert make().prepare().watched
 
     def test_without_a_watchdog_it_needs_force(self, means: Means, there: There, power: HetznerPower) -> None:
-        """Unwatched it is refused, unless that was said: then drkit's next run is what undoes it."""
+        """If forced, the fault is reverted by drkit's next run."""
         injection = Injection(self.kind, HIT, 0.0, 1.0)
-        with pytest.raises(PreflightFailed, match="nobody would undo it"):
+        with pytest.raises(PreflightFailed, match="no watchdog would revert it"):
             find.make(injection, replace(means, watchdog=None)).arm(LONG)
         assert remaining() == ""
         fault = find.make(injection, replace(means, watchdog=None, unwatched=True))
-        assert "drkit alone" in fault.arm(LONG)
+        assert "only this or the next drkit run" in fault.arm(LONG)
         fault.inject()
         assert there()
         assert len(clean(CLUSTER, [], power).done) == 1
@@ -130,7 +127,6 @@ class AtProvider(FaultSuite):
         assert remaining() == ""
 
     def test_the_next_run_cleans_it(self, make: Make, means: Means, there: There, power: HetznerPower) -> None:
-        """What a drill left is put right by the next one of the same cluster, and told once; nobody waits any more."""
         fault = make()
         fault.arm(LONG)
         fault.inject()
@@ -145,7 +141,6 @@ class AtProvider(FaultSuite):
         assert clean(CLUSTER, [], power).done == []
 
     def test_kill_9_leaves_it_to_the_watchdog(self, api: StandIn, there: There) -> None:
-        """A drkit that is killed with all its programs leaves the watchdog, which undoes it and shows no secret."""
         script = (
             "import sys, time\n"
             "from drkit.drill.faults import find\n"
@@ -185,42 +180,39 @@ class AtProvider(FaultSuite):
 
 
 def test_a_watchdog_has_to_reach_the_provider(power: HetznerPower, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host without a way out would give no machine its power back: that is said before it is taken."""
-    monkeypatch.setattr(armed, "missing", lambda *_: "")  # whoever runs this test may be nobody's root
+    monkeypatch.setattr(armed, "missing", lambda *_: "")  # the test may not run as root
     note = notes.Note("n", CLUSTER, "power-off", Recall(HIT), "elsewhere")
     watchdog = HostWatchdog(LocalNode("elsewhere"))
     assert watchdog.lacks(note, power) == ""
-    known = power.remotely(note.recall)
-    assert known is not None
-    monkeypatch.setattr(power, "remotely", lambda _: replace(known, address="http://127.0.0.1:1/v1"))
-    assert "does not reach http://127.0.0.1:1/v1" in watchdog.lacks(note, power)
+    remote = power.remotely(note.recall)
+    assert remote is not None
+    monkeypatch.setattr(power, "revert_script", lambda _: replace(remote, address="http://127.0.0.1:1/v1"))
+    assert "cannot reach http://127.0.0.1:1/v1" in watchdog.lacks(note, power)
 
 
 class TestPowerOff(AtProvider):
-    """``power-off``."""
 
     kind = "power-off"
     does = "power_off"
 
     def effect(self, api: StandIn) -> bool:
-        """See above."""
         return is_off(api)
 
     def test_one_that_is_still_on_its_way_is_undone_as_well(self, make: Make, api: StandIn) -> None:
-        """Until the provider is done the server runs: who looks at its status alone leaves it off for good."""
+        """The status is "running" until the action ends. Trusting it would leave the server off."""
         fault = make()
         fault.arm(LONG)
         api.project.trouble.seconds = 1.0
         impatient = HetznerPower(api.token, api.endpoint, Heard(), patience=0.1, pause=0.005)
-        with pytest.raises(ProviderFailed, match="still runs"):
+        with pytest.raises(ProviderFailed, match="is still running"):
             impatient.power_off(HIT)
         assert not is_off(api)
-        assert "has its power again" in fault.undo()
+        assert "is powered on again" in fault.undo()
         assert not is_off(api)
         assert remaining() == ""
 
     def test_one_that_somebody_else_ended_is_told_apart(self, make: Make, power: HetznerPower) -> None:
-        """Nobody knows since when the server runs again: what was measured is of a shorter fault."""
+        """The fault ended at an unknown time, so the drill measured a shorter one."""
         fault = make()
         fault.arm(LONG)
         fault.inject()
@@ -229,55 +221,51 @@ class TestPowerOff(AtProvider):
 
 
 class TestDetach(AtProvider):
-    """``detach``."""
 
     kind = "detach"
     does = "detach"
 
     def effect(self, api: StandIn) -> bool:
-        """See above."""
         return is_detached(api)
 
     def test_it_comes_back_as_it_was(self, make: Make, api: StandIn) -> None:
-        """The target has again what it had, the way by the private address included."""
         before = there(client(api).load_balancers.get_by_name("k3s-lb")).targets
         fault = make()
         fault.arm(LONG)
         fault.inject()
         fault.undo()
         after = there(client(api).load_balancers.get_by_name("k3s-lb")).targets
-        assert {(each.server.id, each.use_private_ip) for each in before} == {
-            (each.server.id, each.use_private_ip) for each in after
+        assert {(target.server.id, target.use_private_ip) for target in before} == {
+            (target.server.id, target.use_private_ip) for target in after
         }
 
 
 def test_another_host_watches_where_the_named_one_is_hit(power: HetznerPower) -> None:
-    """Of two workers one is the watchdog, and both are drilled; a host that the drill hits as well watches nobody."""
     named, worker, server = (LocalNode(name) for name in ("k3s-w2", "k3s-w1", "k3s-mgr"))
     watchdog = HostWatchdog(named, [server, worker])
     assert (watchdog.host("k3s-w1"), watchdog.host("k3s-w2")) == ("k3s-w2", "k3s-mgr")
     both = watchdog.sparing(["k3s-w2", "k3s-mgr"])
     assert (both.host("k3s-mgr"), both.host("k3s-w1")) == ("k3s-w1", "")
     note = notes.Note("n", CLUSTER, "power-off", Recall("k3s-w1"), both.host("k3s-w1"))
-    assert "so is whoever could stand in for it" in both.lacks(note, power)
+    assert "and all of its fallbacks" in both.lacks(note, power)
 
 
 def test_a_watchdog_that_is_dead_keeps_nobody_from_cleaning(api: StandIn, power: HetznerPower) -> None:
-    """It is the one case in which no timer fires: the next run has to do it, and to do it once."""
+    """No timer fires in this case, so the next run has to revert the fault."""
 
-    class Dead(LocalNode):
+    class UnreachableNode(LocalNode):
         def _start(self, *_what: object) -> NoReturn:
             raise NodeUnreachable(f"{self.name} does not answer")
 
     power.power_off(HIT)
     notes.write(notes.Note("n", CLUSTER, "power-off", Recall(HIT), "k3s-w2"))
-    dead = HostWatchdog(Dead("k3s-w2"))
+    dead = HostWatchdog(UnreachableNode("k3s-w2"))
     cleaned = clean(CLUSTER, [], power, watchdog=dead)
-    assert [each.partition(";")[0] for each in cleaned.done] == ["n: k3s-w1 has its power again"]
-    assert "waits on k3s-w2 to undo it is still there: k3s-w2 does not answer" in cleaned.done[0]
+    assert [message.partition(";")[0] for message in cleaned.done] == ["n: k3s-w1 is powered on again"]
+    assert "revert timer on k3s-w2 is still armed: k3s-w2 does not answer" in cleaned.done[0]
     assert not cleaned.failed
     assert not is_off(api)
-    power.power_off(HIT)  # days later, by its owner
+    power.power_off(HIT)  # the owner does this on purpose, days later
     again = clean(CLUSTER, [], power, watchdog=dead)
     assert not again.done + again.failed
     assert clean(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).done
@@ -286,101 +274,94 @@ def test_a_watchdog_that_is_dead_keeps_nobody_from_cleaning(api: StandIn, power:
 
 
 def test_what_a_watchdog_undid_is_not_undone_again(api: StandIn, power: HetznerPower) -> None:
-    """Days later the owner has switched the server off himself: a note that is left means nothing by then."""
+    """A stale note must not start a server that its owner has since turned off."""
 
-    class Done(LocalWatchdog):
+    class FinishedWatchdog(LocalWatchdog):
         def has_undone(self, note: notes.Note) -> bool:
             return bool(note.name)
 
     power.power_off(HIT)
     notes.write(notes.Note("n", CLUSTER, "power-off", Recall(HIT), "k3s-w2"))
-    assert clean(CLUSTER, [], power, watchdog=Done()).done == ["n: the watchdog has undone it"]
+    assert clean(CLUSTER, [], power, watchdog=FinishedWatchdog()).done == ["n: reverted by the watchdog"]
     assert is_off(api)
     assert remaining() == ""
 
 
 def refused(fault: Fault) -> str:
-    """Why a fault cannot be done."""
     return fault.prepare().impossible
 
 
 def test_a_target_by_label_cannot_be_taken_away(power: HetznerPower) -> None:
-    """A selector means others too: it is said beforehand that the machine alone cannot be detached."""
+    """Removing the selector would detach other servers too."""
     with serving(MemoryMachines(), TOKEN) as running:
         build(running)
         by_label = HetznerPower(running.token, running.endpoint, Heard(), patience=20.0, pause=0.005)
         fault = find.make(Injection("detach", HIT, 0.0, 1.0), Means(RUN, CLUSTER, {}, power=by_label))
-        assert "by its own name" in refused(fault)
+        assert "not a direct target" in refused(fault)
 
 
 def test_a_machine_that_the_provider_does_not_have(means: Means) -> None:
-    """A node that is called otherwise at the provider is found out before anything is done."""
     assert "no machine" in refused(find.make(Injection("power-off", "nobody", 0.0, 1.0), means))
 
 
 def test_a_machine_that_is_off_cannot_be_powered_off(means: Means, power: HetznerPower) -> None:
-    """What is off already would prove nothing."""
     power.power_off(HIT)
-    assert "off already" in refused(find.make(Injection("power-off", HIT, 0.0, 1.0), means))
+    assert "already off" in refused(find.make(Injection("power-off", HIT, 0.0, 1.0), means))
 
 
 def test_what_comes_after_its_time_is_undone(
     means: Means, api: StandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A provider that takes longer than the timer leaves nothing off: the fault is undone, and said to have failed."""
     fault = find.make(Injection("power-off", HIT, 0.0, 1.0), means)
-    at_once = power.power_off
+    real_power_off = power.power_off
 
-    def late(server: str) -> None:
+    def delayed_power_off(server: str) -> None:
         until(lambda: remaining() == "")
-        at_once(server)
+        real_power_off(server)
 
-    monkeypatch.setattr(power, "power_off", late)
+    monkeypatch.setattr(power, "power_off", delayed_power_off)
     fault.arm(0.5)
-    with pytest.raises(FaultFailed, match="after its time"):
+    with pytest.raises(FaultFailed, match="too late"):
         fault.inject()
     assert not is_off(api)
 
 
 def test_reset_goes_by_the_api(power: HetznerPower, api: StandIn) -> None:
-    """A server that was reset runs; the action is Hetzner's own."""
     power.reset(HIT)
     assert not is_off(api)
     assert power.has(HIT)
     assert "reset_server" in {
-        each.command for each in client(api).servers.get_actions(there(client(api).servers.get_by_name(HIT)))
+        action.command for action in client(api).servers.get_actions(there(client(api).servers.get_by_name(HIT)))
     }
 
 
 def test_a_recall_survives_json(power: HetznerPower) -> None:
-    """What is noted is what is done later; what is none is refused; and no token is in it."""
     recall = Recall(HIT, power.leads(HIT))
     text = json.dumps(recall.as_json())
     assert recall_from_json(json.loads(text)) == recall
     assert TOKEN not in text
-    with pytest.raises(ValueError, match="no recall"):
+    with pytest.raises(ValueError, match="invalid revert description"):
         recall_from_json({"server": HIT})
 
 
 def test_the_way_leads_to_the_same(power: HetznerPower) -> None:
-    """Another process finds the same provider; what holds the token does not show it."""
-    way = power.way()
-    assert TOKEN not in repr(way)
-    assert power_of(way, Heard()).has(HIT)
+    access = power.way()
+    assert TOKEN not in repr(access)
+    assert power_of(access, Heard()).has(HIT)
     with pytest.raises(ProviderFailed):
-        power_of(replace(way, provider="another"), Heard())
+        power_of(replace(access, provider="another"), Heard())
 
 
 def test_a_machine_of_the_same_name_in_another_project_is_a_stranger(power: HetznerPower, api: StandIn) -> None:
-    """A rebuilt cluster's nodes are called as the old one's: with the old one's token its machines lose their power."""
+    """A rebuilt cluster reuses node names. The old token would power off the old servers."""
     server = there(client(api).servers.get_by_name(HIT))
     drill = Drill("d", "", 1.0, (), (Injection("power-off", HIT, 0.0, 1.0),), 3, 60.0)
     prepared = [Prepared(hits=(HIT,), watched=True)]
 
-    def told(address: str) -> tuple[str, ...]:
+    def find_mismatches(address: str) -> tuple[str, ...]:
         node = {"metadata": {"name": HIT}, "status": {"addresses": [{"type": "InternalIP", "address": address}]}}
         return strangers(power, drill, prepared, [node])
 
-    assert told(server.private_net[0].ip) == ()
-    (said,) = told("192.0.2.99")
-    assert server.private_net[0].ip in said
+    assert find_mismatches(server.private_net[0].ip) == ()
+    (message,) = find_mismatches("192.0.2.99")
+    assert server.private_net[0].ip in message

@@ -1,6 +1,6 @@
-"""Kill -9 of drkit at any moment between arming a fault and having undone it: the machine ends up on, and unwatched.
+"""SIGKILL at any point between arming and reverting a power-off leaves the server running.
 
-The moments are calls of drkit's own functions, counted: each run is killed at another one, with all its programs.
+Each run kills the process group after a different number of calls to drkit functions.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ print(calls, flush=True)
 
 @pytest.fixture
 def api() -> Iterator[StandIn]:
-    """The reference cluster."""
+    """Serve the reference cluster."""
     with serving(MemoryMachines(), TOKEN) as running:
         build(running, by_label=False)
         yield running
 
 
 def drilled(api: StandIn, last: int) -> int | None:
-    """Power a machine off and on again, killed at a call; how many there were, None where it was killed."""
+    """Power a server off and on. Return the number of calls, or None if killed at ``kill_at_call``."""
     child = subprocess.Popen(
         [sys.executable, "-c", _DRILL],
         stdin=subprocess.PIPE,
@@ -72,12 +72,12 @@ def drilled(api: StandIn, last: int) -> int | None:
         text=True,
         process_group=0,
     )
-    said, _ = child.communicate(f"{TOKEN} {api.endpoint} {RUN} {CLUSTER} {HIT} {last}\n")
-    return int(said.split()[-1]) if child.returncode == 0 else None
+    stdout, _ = child.communicate(f"{TOKEN} {api.endpoint} {RUN} {CLUSTER} {HIT} {last}\n")
+    return int(stdout.split()[-1]) if child.returncode == 0 else None
 
 
 def is_watched() -> bool:
-    """Whether somebody still waits to undo it: who does, holds the note's lock."""
+    """Return whether a watchdog still holds the lock on a revert note."""
     for path in notes.path_of("").parent.glob("*"):
         with path.open("rb") as file:
             try:
@@ -89,7 +89,6 @@ def is_watched() -> bool:
 
 @pytest.mark.parametrize("moment", [0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98])
 def test_killed_at_any_moment_it_leaves_a_whole_machine(api: StandIn, moment: float) -> None:
-    """Before the note, between note and watchdog, while the machine goes off or comes back: it ends up on."""
     calls = drilled(api, 0)
     assert calls is not None
     assert not is_off(api)

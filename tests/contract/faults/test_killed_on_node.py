@@ -1,6 +1,6 @@
-"""Kill -9 of drkit at any moment between arming a fault on a machine and having undone it: the timer there undoes it.
+"""The node's timer reverts a fault after SIGKILL at any point between arming and reverting it.
 
-The moments are calls of drkit's own functions, counted, as in ``test_killed``.
+Each run kills the process group after a different number of calls to drkit functions.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ FAULTS: dict[str, tuple[dict[str, Any], str]] = {
     "fill-disk": ({"path": SMALL_DISK, "leave_bytes": 2**20}, f"ls {SMALL_DISK} | grep drkit-drill"),
     "kill-process": ({"process": "etcd", "signal": "STOP"}, "ps -eo stat=,args= | grep '^T.*/bin/etcd '"),
 }
-"""Their options, and a shell script that succeeds while they are there."""
+"""For each fault, its options and a shell script that succeeds while it is in effect."""
 
 
 def drilled(machine: Machine, kind: str, last: int) -> int | None:
-    """Do and undo it, killed at a call; how many there were, None where it was killed."""
-    given = {
+    """Inject and revert a fault. Return the number of calls, or None if killed at ``kill_at_call``."""
+    request = {
         "name": NAME,
         "address": machine.address,
         "ssh": machine.ssh.model_dump(mode="json"),
@@ -69,21 +69,20 @@ def drilled(machine: Machine, kind: str, last: int) -> int | None:
     }
     argv = [sys.executable, "-c", _DRILL]
     child = subprocess.run(
-        argv, input=json.dumps(given) + "\n", capture_output=True, text=True, process_group=0, check=False
+        argv, input=json.dumps(request) + "\n", capture_output=True, text=True, process_group=0, check=False
     )
     return int(child.stdout.split()[-1]) if child.returncode == 0 else None
 
 
 @pytest.mark.parametrize("kind", FAULTS)
 def test_killed_at_any_moment_it_leaves_a_whole_machine(machine: Machine, kind: str) -> None:
-    """Before the timer there is no fault, and after it the timer ends it; the next run finds nothing that stays."""
-    there = FAULTS[kind][1]
+    effect_check = FAULTS[kind][1]
     calls = drilled(machine, kind, 0)
     assert calls is not None
     assert machine.remains() == ""
     for moment in (0.3, 0.6, 0.75, 0.85, 0.95):
         assert drilled(machine, kind, max(1, round(calls * moment))) is None, "it was killed"
         until(lambda: not machine.holds(_WAITING), every=0.2)
-        until(lambda: not machine.holds(there), every=0.2)
+        until(lambda: not machine.holds(effect_check), every=0.2)
         assert clean("of-the-test", [machine.node]).failed == []
         assert machine.remains() == ""

@@ -1,4 +1,4 @@
-"""What needs k3s's API and a machine: a drain whose undo waits on a server; and a server as somebody's watchdog."""
+"""Faults whose revert timer runs on a k3s server: cordon, drain, and provider faults with a host watchdog."""
 
 from __future__ import annotations
 
@@ -39,33 +39,32 @@ pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]
 
 
 class TestCordon(OnNode):
-    """``cordon``."""
 
     kind = "cordon"
     effect: ClassVar[str] = f"k3s kubectl get node {NAME} -o 'jsonpath={{.spec.unschedulable}}' | grep -q true"
 
     @pytest.fixture
     def means(self, machine: Machine) -> Iterator[Means]:
-        """With the API, through SSH."""
-        with closing(Tunnel([machine.node])) as way:
-            yield Means(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,), kube=HttpApi(way))
+        """Yield a fault context that reaches the API through an SSH tunnel."""
+        with closing(Tunnel([machine.node])) as tunnel:
+            yield Means(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,), kube=HttpApi(tunnel))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The API acknowledges, and does nothing."""
+        """Make the API accept requests without acting on them."""
         monkeypatch.setattr(HttpApi, "patch", lambda *_, **__: {})
         monkeypatch.setattr(HttpApi, "evict", lambda *_, **__: True)
 
 
 class TestDrain(TestCordon):
-    """``drain``, of the only node that there is: its pods wait for its end."""
+    """A drain of the only node. Its pods stay pending until the revert."""
 
     kind = "drain"
 
 
 @pytest.fixture
 def api(machine: Machine) -> Iterator[StandIn]:
-    """The reference cluster in a stand-in for Hetzner's API that the machine reaches."""
+    """Serve the Hetzner API stand-in at an address that the machine can reach."""
     with serving(MemoryMachines(), TOKEN, machine.gateway) as running:
         build(running, by_label=False)
         yield running
@@ -73,7 +72,7 @@ def api(machine: Machine) -> Iterator[StandIn]:
 
 @pytest.fixture
 def watched(machine: Machine, api: StandIn) -> Means:
-    """Watched by the machine."""
+    """Return a fault context with the machine as watchdog."""
     power = HetznerPower(api.token, api.endpoint, Heard(), patience=20.0, pause=0.005)
     return Means(RUN, "of-the-test", {}, power=power, watchdog=HostWatchdog(machine.node))
 
@@ -82,7 +81,6 @@ def watched(machine: Machine, api: StandIn) -> Means:
 def test_a_host_undoes_it_by_itself(
     kind: str, seen: Callable[[StandIn], bool], watched: Means, api: StandIn, machine: Machine
 ) -> None:
-    """The timer on the watchdog calls the provider; the token is its owner's to read, no argument, and goes with it."""
     fault = find.make(Injection(kind, HIT, 0.0, 1.0), watched)
     assert fault.prepare().impossible == ""
     fault.arm(SHORT)
@@ -90,7 +88,7 @@ def test_a_host_undoes_it_by_itself(
     assert machine.sh("stat -c '%a %U' /run/drkit-drill").stdout.split() == ["700", "root"]
     fault.inject()
     assert seen(api)
-    # The pattern is no match of itself.
+    # The brackets keep grep from matching its own command line.
     assert not machine.holds(f"grep -ls '{TOKEN[:-1]}[{TOKEN[-1]}]' /proc/[0-9]*/cmdline /proc/[0-9]*/environ")
     until(lambda: not seen(api), every=0.2)
     until(lambda: machine.remains() == "", every=0.2)
@@ -98,7 +96,6 @@ def test_a_host_undoes_it_by_itself(
 
 @pytest.mark.parametrize("kind", ["power-off", "detach"])
 def test_drkit_undoes_it_and_takes_the_timer_away(kind: str, watched: Means, machine: Machine) -> None:
-    """After drkit's own undo nothing is left on the watchdog, the token neither."""
     fault = find.make(Injection(kind, HIT, 0.0, 1.0), watched)
     fault.arm(LONG)
     assert machine.remains()
@@ -109,9 +106,8 @@ def test_drkit_undoes_it_and_takes_the_timer_away(kind: str, watched: Means, mac
 
 
 def test_a_watchdog_is_another_machine(watched: Means) -> None:
-    """A machine that is hit cannot watch over itself."""
     itself = SshNode(HIT, "192.0.2.1", Ssh())
     fault = find.make(Injection("power-off", HIT, 0.0, 1.0), replace(watched, watchdog=HostWatchdog(itself)))
-    assert "is hit itself" in fault.prepare().impossible
+    assert "affects the watchdog" in fault.prepare().impossible
     with pytest.raises(PreflightFailed):
         fault.arm(LONG)

@@ -1,4 +1,4 @@
-"""``drkit drill undo``, as its user runs it: what a drill left is put right and told; what cannot be is an error."""
+"""``drkit drill undo`` reverts leftover faults and reports those that it cannot revert."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NODES = resource("nodes", "Node", namespaced=False)
 
 @pytest.fixture
 def kube() -> Iterator[MemoryApi]:
-    """A cluster whose machines are not asked over SSH."""
+    """Serve a cluster without nodes, so that no SSH access is needed."""
     with memory_api() as running:
         running.resources = [*running.resources, NODES]
         running.put(NAMESPACES, {"metadata": {"name": "kube-system"}})
@@ -44,7 +44,7 @@ def kube() -> Iterator[MemoryApi]:
 
 @pytest.fixture
 def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandIn]:
-    """The provider, with a machine that a drill has powered off; nobody waits to power it on."""
+    """Serve a Hetzner project in which a drill left a server powered off, without a watchdog."""
     with serving(MemoryMachines(), TOKEN) as running:
         build(running, by_label=False)
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
@@ -58,7 +58,6 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandIn]:
 
 @pytest.fixture
 def config(tmp_path: Path, kube: MemoryApi) -> Path:
-    """What leads there."""
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "token").chmod(0o600)
     path = tmp_path / "drkit.yaml"
@@ -71,42 +70,40 @@ def config(tmp_path: Path, kube: MemoryApi) -> Path:
 
 
 def undone(config: Path, *words: str) -> tuple[int, str]:
-    """How the command ended, and its stdout."""
+    """Run ``drkit drill undo`` and return its exit code and stdout."""
     done = CliRunner().invoke(app, ["drill", "undo", "--config", str(config), *words])
     assert done.exit_code in {0, 3}, done.output
     return done.exit_code, done.stdout
 
 
 def test_what_a_drill_left_is_undone_and_told(api: StandIn, config: Path) -> None:
-    """The machine is on again; a second time there is nothing to do, and that is no error."""
-    status, said = undone(config, "--json")
-    told = json.loads(said)
-    assert (status, told["failed"], len(told["undone"])) == (0, [], 1)
-    assert HIT in told["undone"][0]
+    status, stdout = undone(config, "--json")
+    document = json.loads(stdout)
+    assert (status, document["failed"], len(document["undone"])) == (0, [], 1)
+    assert HIT in document["undone"][0]
     assert not is_off(api)
     assert remaining() == ""
-    assert undone(config) == (0, "nothing was left\n")
+    assert undone(config) == (0, "nothing to revert\n")
 
 
 def test_the_faults_of_a_drill_that_lives_are_its_own(api: StandIn, config: Path) -> None:
-    """Neither an undo nor another drill takes them for left ones, not even while the cluster's API is away."""
+    """This holds even while the Kubernetes API is unreachable."""
     kubeconfig(config.parent, "http://127.0.0.1:1")
     with alone(CLUSTER, "drill control-plane-down"):
-        for words in (("undo",), ("run", "worker-down")):
-            done = CliRunner().invoke(app, ["drill", *words, "--config", str(config), "--json"])
+        for args in (("undo",), ("run", "worker-down")):
+            done = CliRunner().invoke(app, ["drill", *args, "--config", str(config), "--json"])
             assert done.exit_code == ClusterBusy.exit_code, done.output
             assert "drill control-plane-down" in json.loads(done.stdout)["error"]["message"]
     assert is_off(api)
 
 
 def test_what_cannot_be_undone_is_an_error(api: StandIn, config: Path) -> None:
-    """A provider that lets nobody in any more: 3, what is left is named, and the next run still knows of it."""
     (config.parent / "token").write_text("another")
-    status, said = undone(config, "--json")
-    told = json.loads(said)
-    assert (status, told["undone"], len(told["failed"])) == (3, [], 1)
+    status, stdout = undone(config, "--json")
+    document = json.loads(stdout)
+    assert (status, document["undone"], len(document["failed"])) == (3, [], 1)
     assert is_off(api)
-    assert "NOT undone: " in undone(config)[1]
+    assert "NOT reverted: " in undone(config)[1]
     (config.parent / "token").write_text(TOKEN)
     assert undone(config)[0] == 0
     assert not is_off(api)

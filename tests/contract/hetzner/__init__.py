@@ -1,1 +1,1 @@
-"""The provider for Hetzner against the stand-in, with machines in memory and the unmodified client."""
+"""Tests of the Hetzner provider with the unmodified client against the in-memory API stand-in."""

@@ -20,24 +20,23 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def machines() -> MemoryMachines:
-    """Where the stand-in's servers are."""
+    """Return the stand-in's server backend."""
     return MemoryMachines()
 
 
 @pytest.fixture
 def api(machines: MemoryMachines) -> Iterator[StandIn]:
-    """A stand-in with an empty project."""
+    """Run a stand-in with an empty project."""
     with serving(machines, TOKEN) as running:
         yield running
 
 
 @pytest.fixture
 def heard() -> Heard:
-    """What a provider tells."""
+    """Return a reporter that records the provider's messages."""
     return Heard()
 
 
 @pytest.fixture
 def provider(api: StandIn, heard: Heard) -> HetznerProvider:
-    """The provider under test."""
     return hetzner(api, heard)

@@ -1,4 +1,4 @@
-"""What a restore asks of the provider."""
+"""The provider calls that a restore makes."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ APEX = "docfast.dev"
 
 
 def hetzner(api: StandIn, heard: Heard | None = None, **more: float) -> HetznerProvider:
-    """A provider that asks often, because the stand-in's actions are short."""
-    return HetznerProvider(api.token, api.endpoint, heard or Heard(), **{"patience": 20.0, "pause": 0.005, **more})
+    """Return a provider with a short poll interval."""
+    return HetznerProvider(api.token, api.endpoint, heard or Heard(), **{"timeout": 20.0, "pause": 0.005, **more})
 
 
 def all_of_it(provider: HetznerProvider, wanted: Wanted) -> list[Server]:
-    """Everything that a restore asks of a provider, in its order."""
+    """Make all provider calls of a restore in order, and return the new servers."""
     provider.check(wanted)
     provider.foundation(wanted)
-    made = [provider.server(wanted, each.name) for each in wanted.servers]
+    servers = [provider.server(wanted, server.name) for server in wanted.servers]
     provider.fence(wanted)
     provider.balancer(wanted)
     provider.point(wanted.restore_id, Record(APEX, "A", ("198.51.100.9",)))
     provider.point(wanted.restore_id, Record(f"www.{APEX}", "A", ("198.51.100.9",)))
-    return made
+    return servers

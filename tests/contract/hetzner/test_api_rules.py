@@ -59,33 +59,33 @@ def test_retired_type_is_replaced(
     api: StandIn, provider: HetznerProvider, retired: str, alternatives: list[Any], expected: str
 ) -> None:
     """The user's alternatives come first, then the successor; the preflight names the replacement."""
-    wanted = asked(build(api), server_type=retired, alternatives=alternatives)
-    assert first_server(provider, wanted).server_type == expected
-    assert f"{retired} in nbg1 can no longer be ordered; a restore uses {expected}" in " ".join(provider.check(wanted))
+    desired = asked(build(api), server_type=retired, alternatives=alternatives)
+    assert first_server(provider, desired).server_type == expected
+    assert f"{retired} in nbg1 can no longer be ordered; a restore uses {expected}" in " ".join(provider.check(desired))
 
 
 @pytest.mark.parametrize("code", ["invalid_input", "invalid_server_type", "unsupported_error"])
 def test_refused_type_is_skipped(api: StandIn, provider: HetznerProvider, code: str) -> None:
     """A listed type that the API refuses gives way to an alternative, and is not waited for."""
-    wanted = asked(build(api), alternatives=[{"server_type": "cax21"}])
+    desired = asked(build(api), alternatives=[{"server_type": "cax21"}])
     fault = Fault("/servers", "POST", status=422, code=code, message="unsupported location for server type")
     api.project.trouble.faults = [fault]
-    assert first_server(provider, wanted).server_type == "cax21"
+    assert first_server(provider, desired).server_type == "cax21"
     fault.times = 2
     with pytest.raises(ProviderFailed, match="unsupported location"):
-        provider.server(wanted, wanted.servers[1].name)
+        provider.server(desired, desired.servers[1].name)
 
 
 @pytest.mark.parametrize("name", ["cax11", "debian-13", "lb11"])
 def test_removal_is_announced_then_refused(api: StandIn, provider: HetznerProvider, name: str) -> None:
     """The preflight names the date of a removal, and fails after that date."""
-    wanted = asked(build(api))
+    desired = asked(build(api))
     lose(api, "load_balancers")
     api.project.trouble.removals = {name: FUTURE}
-    assert len([note for note in provider.check(wanted) if name in note and "2099-03-01" in note]) == 1
+    assert len([note for note in provider.check(desired) if name in note and "2099-03-01" in note]) == 1
     api.project.trouble.removals = {name: PAST}
     with pytest.raises((ConfigurationError, PreflightFailed), match=name):
-        provider.check(wanted)
+        provider.check(desired)
 
 
 def test_deprecated_image_can_be_ordered(api: StandIn, provider: HetznerProvider) -> None:
@@ -97,9 +97,9 @@ def test_deprecated_image_can_be_ordered(api: StandIn, provider: HetznerProvider
 def test_secondary_zone_is_skipped(api: StandIn, provider: HetznerProvider) -> None:
     """Backup and cleanup work beside a secondary zone, and its records are left to the user."""
     zones.add_zone(api.project, "secondary.example", mode="secondary")
-    wanted = asked(build(api))
+    desired = asked(build(api))
     before = state(api)
-    first_server(provider, wanted)
+    first_server(provider, desired)
     provider.destroy(RESTORE)
     assert state(api) == before
     with pytest.raises(PreflightFailed, match="secondary zone"):
@@ -121,12 +121,12 @@ def test_dns_failure_leaves_no_servers(api: StandIn, provider: HetznerProvider, 
 
 @pytest.mark.parametrize(("others", "fits"), [(4, True), (5, False)])
 def test_full_placement_group(api: StandIn, provider: HetznerProvider, others: int, *, fits: bool) -> None:
-    """The new servers share one group: the old one if all of them fit, else a new one. Resuming keeps the choice."""
-    wanted = asked(build(api))
+    """The new servers share one group: the old one if all fit, else a new one. Resuming keeps it."""
+    desired = asked(build(api))
     named(api, "placement_groups", "k3s-spread")["servers"] += range(1, others + 1)
-    assert any("has no room" in note for note in provider.check(wanted)) != fits
-    first_server(provider, wanted)
-    (group,) = {state(api)["servers"][server.name]["group"] for server in all_of_it(provider, wanted)}
+    assert any("has no room" in note for note in provider.check(desired)) != fits
+    first_server(provider, desired)
+    (group,) = {state(api)["servers"][server.name]["group"] for server in all_of_it(provider, desired)}
     assert group.startswith("k3s-spread")
     assert (group == "k3s-spread") == fits
     provider.destroy(RESTORE)
@@ -144,9 +144,9 @@ def test_primary_ip_of_a_public_target(api: StandIn, provider: HetznerProvider, 
     api.project.promised[1] = api.project.promised[balancer["id"]]
     address = keep_address(api, named(api, "servers", "k3s-w1"))
     before = state(api)["balancers"]
-    wanted = asked(topology(api), replace=True)
-    provider.foundation(wanted)
-    assert provider.server(wanted, "k3s-w1").address == address
+    desired = asked(topology(api), replace=True)
+    provider.foundation(desired)
+    assert provider.server(desired, "k3s-w1").address == address
     assert state(api)["balancers"]["second"][0] == ["server k3s-w2"]
     provider.destroy(RESTORE)
     assert state(api)["balancers"] == before
@@ -174,13 +174,13 @@ def test_ipv6_targets(api: StandIn, provider: HetznerProvider) -> None:
 
 def test_load_balancer_in_another_network(api: StandIn, provider: HetznerProvider) -> None:
     """The load balancer moves to the new servers' network, and destroy moves it back to its old address."""
-    wanted = asked(build(api, by_label=False), network="other")
+    desired = asked(build(api, by_label=False), network="other")
     subnet = {"type": "cloud", "ip_range": "10.0.0.0/24", "network_zone": "eu-central"}
     other = things.network(api.project, {"name": "other", "ip_range": "10.0.0.0/16", "subnets": [subnet]})
     balancer = named(api, "load_balancers", "k3s-lb")
     balancer["private_net"][0]["ip"] = "10.0.0.200"
     before = dict(balancer)
-    all_of_it(provider, wanted)
+    all_of_it(provider, desired)
     assert [attachment["network"] for attachment in balancer["private_net"]] == [other["id"]]
     provider.destroy(RESTORE)
     assert balancer == before
@@ -193,9 +193,9 @@ def test_lost_load_balancer_keeps_its_address(
     """The Primary IP is reused in its own location; elsewhere the user is warned."""
     build(api)
     address = keep_address(api, named(api, "load_balancers", "k3s-lb"))
-    wanted = asked(topology(api), location=location)
+    desired = asked(topology(api), location=location)
     lose(api, "load_balancers")
-    all_of_it(provider, wanted)
+    all_of_it(provider, desired)
     assert (named(api, "load_balancers", "k3s-lb")["public_net"]["ipv4"]["ip"] == address) == (location == "nbg1")
     assert any(address in note for note in heard.notes) == (location != "nbg1")
 
@@ -206,12 +206,12 @@ def test_subnets_of_a_lost_network(api: StandIn, provider: HetznerProvider) -> N
     subnets = named(api, "networks", "k3s-net")["subnets"]
     subnets[0]["type"] = "server"
     subnets.append({**subnets[0], "type": "vswitch", "ip_range": "10.0.9.0/24", "vswitch_id": 77})
-    wanted = asked(topology(api))
-    assert "vSwitch" not in " ".join(provider.check(wanted))
+    desired = asked(topology(api))
+    assert "vSwitch" not in " ".join(provider.check(desired))
     lose(api, "servers", "load_balancers", "networks")
     api.project.trouble.date = "2027-04-15"
-    notes = provider.check(wanted)
-    provider.foundation(wanted)
+    notes = provider.check(desired)
+    provider.foundation(desired)
     assert [subnet["type"] for subnet in named(api, "networks", "k3s-net")["subnets"]] == ["cloud"]
     assert any("10.0.9.0/24" in note and "vSwitch 77" in note for note in notes)
 

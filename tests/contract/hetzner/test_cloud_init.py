@@ -1,4 +1,4 @@
-"""What new servers are configured with at their first boot."""
+"""The cloud-init configuration of new servers."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def without_ipv4(api: StandIn) -> dict[str, Any]:
 
 def test_default_route_without_public_ipv4(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:
     """A server behind a NAT gateway gets route and resolvers once its address is there; other servers get neither."""
-    wanted = asked(without_ipv4(api))
+    desired = asked(without_ipv4(api))
     gateway = named(api, "servers", "k3s-w1")["private_net"][0]["ip"]
     named(api, "networks", "k3s-net")["routes"] = [{"destination": "0.0.0.0/0", "gateway": gateway}]
-    assert "no public IPv4" not in " ".join(provider.check(wanted))
-    first_server(provider, wanted)
+    assert "no public IPv4" not in " ".join(provider.check(desired))
+    first_server(provider, desired)
     (script,) = user_data(machines)["bootcmd"]
-    provider.server(wanted, wanted.servers[1].name)
+    provider.server(desired, desired.servers[1].name)
     assert "bootcmd" not in user_data(machines)
     if subprocess.run([*_ISOLATED, "true"], check=False).returncode:
         pytest.skip("cannot create namespaces")
@@ -68,9 +68,9 @@ def test_default_route_without_public_ipv4(api: StandIn, provider: HetznerProvid
 @pytest.mark.parametrize("routes", [[], [{"destination": "0.0.0.0/0", "gateway": "10.0.0.250"}]])
 def test_missing_nat_gateway_is_reported(api: StandIn, provider: HetznerProvider, routes: list[Any]) -> None:
     """The preflight warns if there is no default route, or no server behind it."""
-    wanted = asked(without_ipv4(api))
+    desired = asked(without_ipv4(api))
     named(api, "networks", "k3s-net")["routes"] = routes
-    assert "k3s-mgr has no public IPv4" in " ".join(provider.check(wanted))
+    assert "k3s-mgr has no public IPv4" in " ".join(provider.check(desired))
 
 
 def test_kube_hetzner_settings(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:

@@ -109,10 +109,10 @@ def test_daily_check_uses_the_newest_topology(api: StandIn, tmp_path: Path) -> N
     ],
 )
 def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str, message: str) -> None:
-    """What the target names is checked without a topology."""
+    """The settings of the target are checked even without a topology."""
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
-    (look,) = hetzner.offers(config(str(tmp_path / "vault"), clusters={"new": target | change}))
-    result = tried(look)
+    (check,) = hetzner.offers(config(str(tmp_path / "vault"), clusters={"new": target | change}))
+    result = tried(check)
     assert (result.status, message in result.said) == (status, True), result.said
 
 
@@ -120,13 +120,13 @@ def test_storage_box_check(api: StandIn) -> None:
     """A Storage Box from ``init`` passes; each weakness is named. The cluster's token is enough in the same project."""
     url = create_account(storage_box.connect(api.token), "backups", "k3s", "nbg1").url
     assert tried(hetzner.storage_boxes(config(url, {}))[0]).status == "skipped"
-    look = hetzner.storage_boxes(config(url, {}, cluster={"token": READER}))[0]
-    assert tried(look).status == "ok"
+    check = hetzner.storage_boxes(config(url, {}, cluster={"token": READER}))[0]
+    assert tried(check).status == "ok"
     raw = named(api, "storage_boxes", "backups")
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
     account["access_settings"].update(ssh_enabled=False, reachable_externally=False)
-    result = tried(look)
+    result = tried(check)
     assert result.status == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
         assert message in result.said
@@ -136,12 +136,12 @@ def test_storage_box_check(api: StandIn) -> None:
 def test_prune_token_on_the_backup_machine(api: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check warns only where both the signing key and the write token can be read."""
     storage_boxes.add(api.project, username="u1")
-    look = hetzner.storage_boxes(config())[0]
-    assert "prune_token" not in tried(look).said
+    check = hetzner.storage_boxes(config())[0]
+    assert "prune_token" not in tried(check).said
     signing.signer(config(), may_create=True)
-    assert "prune_token" in tried(look).said
+    assert "prune_token" in tried(check).said
     monkeypatch.delenv("WRITER")
-    assert "prune_token" not in tried(look).said
+    assert "prune_token" not in tried(check).said
 
 
 def test_only_the_prune_job_gets_the_prune_token() -> None:

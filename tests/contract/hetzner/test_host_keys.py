@@ -1,4 +1,4 @@
-"""How a new server is believed: by the host key that it was handed."""
+"""Authenticating a new server by the host key that drkit passed to it."""
 
 from __future__ import annotations
 
@@ -30,21 +30,20 @@ if TYPE_CHECKING:
 def test_the_first_key_is_known_before_the_server_is(
     api: StandIn, provider: HetznerProvider, machines: MemoryMachines
 ) -> None:
-    """What the server is told to prove to be is what its label says; no key is on this machine's disk or in a repr."""
-    wanted = asked(build(api))
-    provider.foundation(wanted)
-    made = provider.server(wanted, wanted.servers[0].name)
-    told = next(spec.user_data for spec in machines.specs.values() if spec.name == made.name)
-    document = YAML(typ="safe").load(told)
-    assert told.startswith("#cloud-config\n")
-    assert made.host_keys == (document["ssh_keys"]["ed25519_public"],)
-    assert made.first_key
-    assert made.known_hosts() == f"{made.address} {made.host_keys[0]}\n"
-    both = provider.pin(made, (OWN_KEY, *made.host_keys))
-    assert provider.server(wanted, made.name) == both
-    own = provider.pin(both, (OWN_KEY,))
-    assert own == replace(made, host_keys=(OWN_KEY,), first_key=False)
-    assert provider.server(wanted, made.name) == own
+    desired = asked(build(api))
+    provider.foundation(desired)
+    server = provider.server(desired, desired.servers[0].name)
+    user_data = next(spec.user_data for spec in machines.specs.values() if spec.name == server.name)
+    document = YAML(typ="safe").load(user_data)
+    assert user_data.startswith("#cloud-config\n")
+    assert server.host_keys == (document["ssh_keys"]["ed25519_public"],)
+    assert server.first_key
+    assert server.known_hosts() == f"{server.address} {server.host_keys[0]}\n"
+    both = provider.pin(server, (OWN_KEY, *server.host_keys))
+    assert provider.server(desired, server.name) == both
+    rotated = provider.pin(both, (OWN_KEY,))
+    assert rotated == replace(server, host_keys=(OWN_KEY,), first_key=False)
+    assert provider.server(desired, server.name) == rotated
 
 
 OWN_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0 " + bytes(32)).decode()
@@ -52,7 +51,7 @@ OWN_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0 " + by
 
 @pytest.fixture
 def fresh_host() -> Iterator[LabBox]:
-    """An sshd on loopback, as a server's image has one."""
+    """Run an sshd on loopback."""
     with shell_host() as running:
         yield running
 
@@ -60,19 +59,18 @@ def fresh_host() -> Iterator[LabBox]:
 def test_a_server_with_the_handed_over_key_is_believed(
     api: StandIn, provider: HetznerProvider, machines: MemoryMachines, fresh_host: LabBox, tmp_path: Path
 ) -> None:
-    """A real sshd takes the key that stood in ``user_data``, and a client with the label's pin logs in to it."""
-    wanted = asked(build(api))
-    provider.foundation(wanted)
-    made = provider.server(wanted, wanted.servers[0].name)
-    told = next(spec.user_data for spec in machines.specs.values() if spec.name == made.name)
+    desired = asked(build(api))
+    provider.foundation(desired)
+    server = provider.server(desired, desired.servers[0].name)
+    user_data = next(spec.user_data for spec in machines.specs.values() if spec.name == server.name)
     key = fresh_host.directory / "host_key"
-    key.write_text(YAML(typ="safe").load(told)["ssh_keys"]["ed25519_private"])
+    key.write_text(YAML(typ="safe").load(user_data)["ssh_keys"]["ed25519_private"])
     fresh_host.restart()
     pins = tmp_path / "known_hosts"
-    pins.write_text(replace(made, address="127.0.0.1").known_hosts(fresh_host.port))
+    pins.write_text(replace(server, address="127.0.0.1").known_hosts(fresh_host.port))
     user = pwd.getpwuid(os.geteuid()).pw_name
     ssh = Ssh(user=user, key=fresh_host.key, known_hosts=pins, port=fresh_host.port)
-    node = SshNode(made.name, "127.0.0.1", ssh)
+    node = SshNode(server.name, "127.0.0.1", ssh)
     try:
         assert node.run(["echo", "here"], deadline=30).stdout == b"here\n"
     finally:
@@ -80,13 +78,13 @@ def test_a_server_with_the_handed_over_key_is_believed(
 
 
 def test_keys_of_labels_come_back() -> None:
-    """A public key goes into a label's 63 characters and comes back; what is none is refused."""
+    """A label value holds at most 63 characters."""
     key = hostkeys.generate()
     value = hostkeys.to_label(key.public)
     assert len(value) <= naming.LONGEST_NAME
     assert hostkeys.from_label(value) == key.public
     assert "PRIVATE" not in repr(key)
-    with pytest.raises(ValueError, match="no host key"):
+    with pytest.raises(ValueError, match="not a host key"):
         hostkeys.from_label("k" + "a" * 10)
-    with pytest.raises(ValueError, match="no ssh-ed25519 key"):
+    with pytest.raises(ValueError, match="not an ssh-ed25519 key"):
         hostkeys.to_label("ssh-rsa AAAA")

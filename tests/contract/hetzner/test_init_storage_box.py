@@ -67,14 +67,14 @@ def test_init_sets_up_a_storage_box(
 ) -> None:
     """Only Hetzner's host gets the password; append-only keys are added once, and no password or token is stored."""
     directory, keys = tmp_path / "config", home / ".ssh/authorized_keys"
-    words = ("--kubeconfig", str(tmp_path / "missing"), "--storage-box", "backups")
-    status, output = init(directory, *words)
+    arguments = ("--kubeconfig", str(tmp_path / "missing"), "--storage-box", "backups")
+    status, output = init(directory, *arguments)
     assert status != 0
     assert "does not offer SHA256:" in output
     assert not keys.exists()
 
     monkeypatch.setattr(storage_box, "HOST_KEY", hostkeys.parse(box.known_hosts.read_text())[0].fingerprint)
-    status, output = init(directory, *words)
+    status, output = init(directory, *arguments)
     assert status == 0, output
     assert ["--append-only" in line for line in keys.read_text().splitlines()] == [True, True]
     vault = load(directory / "drkit.yaml").vaults["cluster"]
@@ -87,7 +87,7 @@ def test_init_sets_up_a_storage_box(
 
     expected = keys.read_text() + "ssh-ed25519 AAAA prune-machine\n"
     keys.write_text(expected)
-    assert init(directory, *words, "--force")[0] == 0
+    assert init(directory, *arguments, "--force")[0] == 0
     assert keys.read_text() == expected
 
 

@@ -21,10 +21,10 @@ pytestmark = pytest.mark.skipif(
 
 def test_restore_conforms(api: StandIn, provider: HetznerProvider) -> None:
     """The requests of a restore are recorded as drkit's, and are valid."""
-    wanted = asked(build(api))
+    desired = asked(build(api))
     lose(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
     with recorded() as exchanges:
-        all_of_it(provider, wanted)
+        all_of_it(provider, desired)
         provider.destroy(RESTORE)
     assert {exchange.method for exchange in exchanges if exchange.from_drkit} == {"GET", "POST", "PUT", "DELETE"}
 

@@ -1,4 +1,4 @@
-"""Rehearsals in a Hetzner project in which the cluster lives, and what removes them."""
+"""Rehearsals in the Hetzner project of a live cluster, and their removal after expiry."""
 
 from __future__ import annotations
 
@@ -36,23 +36,22 @@ CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphra
 
 
 def rehearsal(document: dict[str, Any], name: str, expires: datetime) -> Wanted:
-    """The cluster once more, for so long, with a network of its own."""
-    wanted = rehearsed(asked(document, restore_id=name), to_text(expires))
-    assert wanted.network is not None
-    return replace(wanted, network=replace(wanted.network, name=f"net-{name}"))
+    """Return the desired resources of a rehearsal with its own network."""
+    desired = rehearsed(asked(document, restore_id=name), to_text(expires))
+    assert desired.network is not None
+    return replace(desired, network=replace(desired.network, name=f"net-{name}"))
 
 
 def make(provider: HetznerProvider, wanted: Wanted) -> None:
-    """All that a rehearsal asks of the provider."""
+    """Make all provider calls of a rehearsal."""
     provider.check(wanted)
     provider.foundation(wanted)
-    for each in wanted.servers:
-        provider.server(wanted, each.name)
+    for server in wanted.servers:
+        provider.server(wanted, server.name)
     assert provider.balancer(wanted) is None
 
 
 def test_a_rehearsal_changes_nothing_of_the_living_cluster(api: StandIn, provider: HetznerProvider) -> None:
-    """Load balancer, records and addresses stay as they are, and no selector means a server of the rehearsal."""
     document = build(api)
     before = state(api)
     make(provider, rehearsal(document, "first", NOW))
@@ -61,27 +60,26 @@ def test_a_rehearsal_changes_nothing_of_the_living_cluster(api: StandIn, provide
         key: before[key] for key in ("balancers", "records")
     }
     assert {name: after["servers"][name] for name in before["servers"]} == before["servers"]
-    new = [each for name, each in after["servers"].items() if name not in before["servers"]]
+    new = [server for name, server in after["servers"].items() if name not in before["servers"]]
     assert len(new) == 3
-    assert all(key.startswith("drkit-") for each in new for key in each["labels"])
+    assert all(key.startswith("drkit-") for server in new for key in server["labels"])
 
 
 def test_the_reaper_removes_exactly_what_has_outlived_its_time(
     api: StandIn, provider: HetznerProvider, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """Of two rehearsals and a restore that is to live, the first goes when its time is over, the second after it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
     document = build(api)
-    lives = asked(document, restore_id="lives")
-    provider.foundation(lives)
-    provider.server(lives, lives.servers[0].name)
+    permanent = asked(document, restore_id="lives")
+    provider.foundation(permanent)
+    provider.server(permanent, permanent.servers[0].name)
     before = state(api)
     make(provider, rehearsal(document, "second", NOW + timedelta(hours=1)))
     with_second = state(api)
     make(provider, rehearsal(document, "first", NOW))
     assert provider.outlived(NOW - timedelta(seconds=1)) == ()
     assert provider.outlived(NOW) == ("first",)
-    removed = {(each.kind, each.name) for each in reap_restores(CONFIG, provider, NOW)}
+    removed = {(resource.kind, resource.name) for resource in reap_restores(CONFIG, provider, NOW)}
     assert ("network", "net-first") in removed
     assert sum(kind == "server" for kind, _ in removed) == 3
     assert state(api) == with_second
@@ -96,23 +94,23 @@ def test_the_reaper_removes_exactly_what_has_outlived_its_time(
 
 
 def test_the_volumes_of_a_rehearsal_go_with_it(api: StandIn, provider: HetznerProvider) -> None:
-    """Those that its driver marked are removed, used or not; what else its servers had is left, and named."""
+    """Volumes labeled by its CSI driver are removed. Other attached volumes are kept and reported."""
     document = build(api)
-    wanted = rehearsal(document, "first", NOW)
-    make(provider, wanted)
-    marks, project = naming.made("first", {"managed-by": "csi-driver"}, wanted.expires), api.project
+    desired = rehearsal(document, "first", NOW)
+    make(provider, desired)
+    marks, project = naming.made("first", {"managed-by": "csi-driver"}, desired.expires), api.project
     with project.lock:
-        servers = {each["name"]: each["id"] for each in project.things["servers"].values()}
-        new = servers[wanted.servers[0].name]
+        servers = {server["name"]: server["id"] for server in project.things["servers"].values()}
+        new = servers[desired.servers[0].name]
         project.add("volumes", {"name": "used", "labels": marks}, server=new)
         project.add("volumes", {"name": "free", "labels": marks}, server=None)
         project.add("volumes", {"name": "by-hand"}, server=new)
         project.add("volumes", {"name": "living"}, server=servers["k3s-w1"])
         project.add("volumes", {"name": "salvaged", "labels": marks}, server=servers["k3s-w1"])
-    became = {each.name: each.became for each in reap_restores(CONFIG, provider, NOW) if each.kind == "volume"}
+    became = {resource.name: resource.became for resource in reap_restores(CONFIG, provider, NOW) if resource.kind == "volume"}
     assert became == {"used": REMOVED, "free": REMOVED, "by-hand": LEFT, "salvaged": LEFT}
     with project.lock:
-        assert {each["name"]: each["server"] for each in project.things["volumes"].values()} == {
+        assert {volume["name"]: volume["server"] for volume in project.things["volumes"].values()} == {
             "by-hand": None,
             "living": servers["k3s-w1"],
             "salvaged": servers["k3s-w1"],
@@ -120,7 +118,7 @@ def test_the_volumes_of_a_rehearsal_go_with_it(api: StandIn, provider: HetznerPr
 
 
 class Machine:
-    """One that rehearses in the project, and in another one whose token is refused."""
+    """A drkit host with two targets: the test project and a project that rejects its token."""
 
     def __init__(self, directory: Path, people: Sink) -> None:
         self.config = directory / "drkit.yaml"
@@ -135,37 +133,36 @@ class Machine:
         self.people = people
 
     def scheduled(self) -> int:
-        """What the scheduler does every hour, by itself; how it ended."""
+        """Run the scheduler's hourly ``reap`` job and return its exit code."""
         return CliRunner().invoke(app, ["schedule", "once", "reap", "--config", str(self.config)]).exit_code
 
     def began(self, target: str, expires: datetime) -> Journal:
-        """Have the records of a rehearsal that this machine began."""
+        """Create the journal of a rehearsal."""
         step = Step("machine", "machine make", "make it", (), {"expires": to_text(expires)})
         return journal.begin(target, f"{expires:%Y%m%dt%H%M%Sz}-abc123", Plan(target, (step,), (), ()).as_json())
 
     def told(self) -> list[tuple[str, str]]:
-        """The messages that came since."""
-        said = [json.loads(each.body) for each in self.people.sent]
+        """Return the notifications received since the last call."""
+        messages = [json.loads(request.body) for request in self.people.sent]
         self.people.sent.clear()
-        return [(each["type"], each["message"]) for each in said]
+        return [(message["type"], message["message"]) for message in messages]
 
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: StandIn) -> Iterator[Machine]:
-    """It, with state of its own."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("PROJECT", api.token)
     monkeypatch.setenv("OTHER_PROJECT", "a token that is none any more")
-    with sink() as people:
-        monkeypatch.setenv("NOTIFY_URL", f"json://{people.place}/")
-        yield Machine(tmp_path, people)
+    with sink() as notifications:
+        monkeypatch.setenv("NOTIFY_URL", f"json://{notifications.place}/")
+        yield Machine(tmp_path, notifications)
 
 
 def test_the_scheduler_reaps_by_itself_and_tells_where_it_cannot(
     api: StandIn, provider: HetznerProvider, machine: Machine
 ) -> None:
-    """What is over goes though another project refuses; that is told where a rehearsal of this machine may be there."""
+    """An inaccessible project is reported only if this host has an expired rehearsal there."""
     document = build(api)
     before = state(api)
     make(provider, rehearsal(document, "over", datetime.now(UTC) - timedelta(minutes=1)))
@@ -173,28 +170,27 @@ def test_the_scheduler_reaps_by_itself_and_tells_where_it_cannot(
     assert state(api) == before
     assert machine.told() == []
 
-    lives = rehearsal(document, "lives", datetime.now(UTC) + timedelta(hours=1))
-    make(provider, lives)
-    with_it = state(api)
+    active = rehearsal(document, "lives", datetime.now(UTC) + timedelta(hours=1))
+    make(provider, active)
+    with_active = state(api)
     machine.began("other", datetime.now(UTC) + timedelta(hours=1))
     assert machine.scheduled() == 0
-    over = machine.began("other", datetime.now(UTC) - timedelta(minutes=1))
+    expired = machine.began("other", datetime.now(UTC) - timedelta(minutes=1))
     assert machine.scheduled() == 1
-    [(kind, said)] = machine.told()
+    [(kind, message)] = machine.told()
     assert kind == "failure"
-    assert "the job reap failed" in said
-    assert "outlived its time on other" in said
-    assert state(api) == with_it
-    over.write(status=journal.DESTROYED)
+    assert "the job reap failed" in message
+    assert "expired rehearsal may remain on other" in message
+    assert state(api) == with_active
+    expired.write(status=journal.DESTROYED)
     assert machine.scheduled() == 0
     assert [kind for kind, _ in machine.told()] == ["success"]
 
 
 def test_what_was_reaped_is_missed_no_more(api: StandIn, machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once a target was looked at and nothing is over there, no later refusal is taken for a rehearsal left behind."""
-    begun = machine.began("new", datetime.now(UTC) - timedelta(minutes=1))
+    restore_journal = machine.began("new", datetime.now(UTC) - timedelta(minutes=1))
     assert machine.scheduled() == 0
-    known = journal.read(begun)
+    known = journal.read(restore_journal)
     assert known is not None
     assert known.destroyed
     monkeypatch.setenv("PROJECT", "revoked")

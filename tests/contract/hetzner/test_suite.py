@@ -1,4 +1,4 @@
-"""The suite for providers, with an old cluster in three states."""
+"""The provider contract suite for Hetzner, with the old cluster in three states."""
 
 from __future__ import annotations
 
@@ -16,39 +16,34 @@ if TYPE_CHECKING:
 
 
 class TestHetznerBesideTheOldCluster(ProviderSuite):
-    """The old cluster's servers are still there."""
+    """The old cluster's servers still exist."""
 
     @pytest.fixture
     def wanted(self, api: StandIn) -> Wanted:
-        """The cluster again."""
         return asked(build(api))
 
     @pytest.fixture
     def name(self) -> str:
-        """In the project's zone."""
         return APEX
 
 
 class TestHetznerWithNothingLeft(ProviderSuite):
-    """All of the cluster is gone."""
+    """All resources of the old cluster are lost."""
 
     @pytest.fixture
     def wanted(self, api: StandIn) -> Wanted:
-        """The cluster again."""
         document = build(api, by_label=False)
         lose(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
         return asked(document)
 
     @pytest.fixture
     def name(self) -> str:
-        """In the project's zone."""
         return APEX
 
 
 class TestHetznerReplacing(ProviderSuite):
-    """The new servers take over the names."""
+    """The new servers take over the old servers' names."""
 
     @pytest.fixture
     def wanted(self, api: StandIn) -> Wanted:
-        """The cluster again."""
         return asked(build(api), replace=True)

@@ -1,1 +1,1 @@
-"""What drkit relies on of k3s, stated against the lab's stand-in, and against the real one where it is given."""
+"""The k3s behavior that drkit relies on, tested against the lab's stand-in or a real k3s binary."""

@@ -1,4 +1,4 @@
-"""The cluster that most modules of the suite share, and what its pods are."""
+"""Constants and pod helpers for the cluster that most k3s tests share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 
 SNAPSHOTS = "/var/lib/rancher/k3s/server/db/snapshots"
 OLD_SNAPSHOTS = ("etcd-snapshot-srv1-1700000000", "etcd-snapshot-srv1-1700000001")
-"""What lies there before the server starts for the first time, and is not among the newest of its schedule soon."""
+"""Snapshots created before the server's first start, which its schedule soon prunes."""
 
 
 @dataclass(frozen=True)
@@ -27,12 +27,11 @@ class Cluster:
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """All its machines."""
         return (self.server, *self.agents)
 
 
 def container(name: str, **more: object) -> dict[str, Any]:
-    """A container of the suite's own image, which answers with ``name``."""
+    """Return the spec of a probe container that responds with ``name``."""
     return {
         "name": "probe",
         "image": PROBE,
@@ -43,7 +42,7 @@ def container(name: str, **more: object) -> dict[str, Any]:
 
 
 def pod(name: str, node: str) -> list[dict[str, Any]]:
-    """A pod on a given node, and a service of the same name in front of it."""
+    """Return a pod on the given node and a Service of the same name."""
     spec = {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [container(name)]}
     service = {"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]}
     return [
@@ -53,26 +52,26 @@ def pod(name: str, node: str) -> list[dict[str, Any]]:
 
 
 def pods_running(server: Node) -> set[str]:
-    """The names of the pods that are ready."""
+    """Return the names of the ready pods."""
     return {
         item["metadata"]["name"]
         for item in server.get("pods")["items"]
-        if any(each["ready"] for each in item["status"].get("containerStatuses", []))
+        if any(status["ready"] for status in item["status"].get("containerStatuses", []))
     }
 
 
 def ask(server: Node, source: str, url: str) -> str:
-    """What a pod gets when it asks ``url``."""
+    """Request ``url`` from the pod ``source`` and return the response."""
     return server.kubectl("exec", source, "--", "/probe", "ask", url).output.strip()
 
 
 def everyone_reaches_everyone(server: Node) -> bool:
-    """Whether each pod gets an answer from each service, its own included (whose bare name is the pod itself)."""
+    """Return whether every pod reaches every Service. A bare name would resolve to the pod itself."""
     names = ("on-srv1", "on-w1", "on-w2")
     return all(ask(server, source, f"http://{target}.default/") == target for source in names for target in names)
 
 
 def heartbeat(server: Node, name: str) -> str:
-    """When the API server last heard of a node's kubelet; empty where that is not known."""
+    """Return when a node last renewed its lease, or an empty string if unknown."""
     found = server.kubectl("get", "lease", "--namespace=kube-node-lease", name, "--output=jsonpath={.spec.renewTime}")
     return found.output if found.good else ""

@@ -1,4 +1,4 @@
-"""The machines of the suite, the image of its pods, and the cluster that most modules share."""
+"""The session fixture that provides machines for the k3s tests."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 def machines(
     docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[Machines]:
-    """A network without machines, and what they are made of: the lab's node image, with the given k3s or without."""
+    """Build the node and probe images, and yield a machine factory with an empty network."""
     reporter = PlainReporter()
     named = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
     k3s = given(*(Path(name) if name else None for name in named))
-    here = Path(__file__).parent
+    directory = Path(__file__).parent
     # The tests in shared/ run on etcd, and do not wait for kine to be compiled.
-    kine = any(item.path.parent == here for item in request.session.items)
+    kine = any(item.path.parent == directory for item in request.session.items)
     image = node_images.ensure_node(docker_engine, k3s, reporter, kine=kine)
-    probe = Module("probe", (), place=here)
+    probe = Module("probe", (), place=directory)
     program = build.build(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
     archive = tmp_path_factory.mktemp("probe") / "probe.tar"
     images.write(images.Image(suite.PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine())

@@ -1,4 +1,4 @@
-"""The machines of one session of the contract suite, and their network; all of it carries the session's pid."""
+"""The containers and network of one test session, all labeled with the session's PID."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from docker.models.containers import Container
 
 PROBE = "localhost/drkit-tests/probe:1"
-"""The image of the suite's pods: it says who it is, and asks others who they are."""
+"""The image of the test pods, which serves the pod's name and can query other pods."""
 
 REAL = bool(os.environ.get(BINARY_VARIABLE))
-"""Whether the real k3s runs on the machines: the suite is the same, apart from what one of the two alone does."""
+"""Whether the machines run the real k3s instead of the stand-in."""
 
 _LABEL = "drkit-tests.k3s"
 _IMAGES = "/var/lib/rancher/k3s/agent/images"
@@ -36,14 +36,12 @@ _REMOVAL_SECONDS = 120.0
 
 @dataclass(frozen=True)
 class Machines:
-    """What machines are made of. An address is used once: whoever comes later has another.
+    """A factory for machines. Addresses are never reused.
 
     Attributes:
-        engine: where they run.
-        subnet: their network's.
-        image: of a node, with k3s.
-        capabilities: what a node needs beyond a lab's usual ones.
-        probe: the file of the pods' image.
+        image: the node image, including k3s.
+        capabilities: Linux capabilities in addition to the lab's defaults.
+        probe: the archive of the pod image.
     """
 
     engine: DockerClient
@@ -54,7 +52,7 @@ class Machines:
     _names: list[str] = field(default_factory=list)
 
     def add(self, *names: str) -> list[Node]:
-        """Boot machines of these names, side by side."""
+        """Boot one machine per name, in parallel."""
         nodes = [self._next(name) for name in names]
         at_once(self._boot, nodes)
         return nodes
@@ -62,13 +60,13 @@ class Machines:
     def add_database(self, image: str, password: str) -> str:
         """Start the lab's PostgreSQL, and return its address."""
         database = self._next("database")
-        made = self._create(database, image, {"data": "/var/lib/postgresql"})
-        containers.place(made, [Placed("/etc/lab/password", password + "\n")])
-        made.start()
+        container = self._create(database, image, {"data": "/var/lib/postgresql"})
+        containers.place(container, [Placed("/etc/lab/password", password + "\n")])
+        container.start()
         return database.address
 
     def remove(self, *nodes: Node) -> None:
-        """Take machines away, with all they had."""
+        """Remove machines and their volumes."""
         for node in nodes:
             self.engine.containers.get(node.container).remove(force=True, v=True)
             for volume in self.engine.volumes.list(filters={"name": node.container}):
@@ -96,30 +94,30 @@ class Machines:
         docker("cp", str(self.probe), f"{node.container}:{_IMAGES}/probe.tar")
 
     def _create(self, node: Node, image: str, volumes: Mapping[str, str], **more: Any) -> Container:
-        mine = {_LABEL: str(os.getpid())}
+        labels = {_LABEL: str(os.getpid())}
         for volume in volumes:
-            self.engine.volumes.create(f"{node.container}-{volume}", labels=mine)
+            self.engine.volumes.create(f"{node.container}-{volume}", labels=labels)
         endpoint = self.engine.api.create_endpoint_config(ipv4_address=node.address)
-        made: Container = self.engine.containers.create(
+        container: Container = self.engine.containers.create(
             image,
             name=node.container,
-            labels=mine,
+            labels=labels,
             network=network_name(),
             networking_config={network_name(): endpoint},
             volumes={f"{node.container}-{volume}": {"bind": path, "mode": "rw"} for volume, path in volumes.items()},
             **more,
         )
-        return made
+        return container
 
 
 def network_name() -> str:
-    """The name of the session's network, which all its machines' names begin with."""
+    """Return the name of the session's network, which also prefixes its container names."""
     return f"drkit-test-{os.getpid()}"
 
 
 @contextmanager
 def network(engine: DockerClient) -> Iterator[IPv4Network]:
-    """A network for the session, which takes all its machines with it; what killed sessions left is removed first."""
+    """Clean up after killed sessions, create the network, and remove all containers on exit."""
     with exclusive("k3s-suite-left-over", "removing what is left over", _REMOVAL_SECONDS, RuntimeError, print):
         for owner in containers.labs(engine, _LABEL):
             if not Path("/proc", owner).exists():

@@ -1,4 +1,4 @@
-"""One machine of the contract suite: a container with systemd, and what is done on it."""
+"""A k3s test node: a container that runs systemd."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _SECONDS = 240.0
 
 
 def docker(*arguments: str, stdin: bytes | None = None, check: bool = True) -> str:
-    """Run docker and return what it printed."""
+    """Run docker and return its output."""
     done = subprocess.run(["docker", *arguments], input=stdin, capture_output=True, check=False)
     assert not check or done.returncode == 0, done.stderr.decode()
     return done.stdout.decode().strip()
 
 
 def until(condition: Callable[[], object], seconds: float = _SECONDS, what: str = "the condition") -> None:
-    """Return when ``condition`` holds; fail where it does not in time."""
+    """Wait until ``condition`` is true, or fail after ``seconds``."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"{what} did not come true within {seconds:.0f} s"
@@ -34,27 +34,25 @@ def until(condition: Callable[[], object], seconds: float = _SECONDS, what: str 
 
 @dataclass
 class Result:
-    """How a command on a node ended."""
+    """Exit status and combined output of a command."""
 
     status: int
     output: str
 
     @property
     def good(self) -> bool:
-        """Whether it succeeded."""
         return self.status == 0
 
 
 @dataclass
 class Node:
-    """One machine."""
+    """A machine that is controlled through ``docker exec``."""
 
     container: str
     name: str
     address: str
 
     def run(self, *argv: str, stdin: str = "") -> Result:
-        """Run a command on it to its end."""
         done = subprocess.run(
             ["docker", "exec", "--interactive", self.container, *argv],
             input=stdin.encode(),
@@ -65,7 +63,7 @@ class Node:
         return Result(done.returncode, done.stdout.decode(errors="replace"))
 
     def ok(self, *argv: str, stdin: str = "") -> str:
-        """Run a command that must succeed, and return what it said."""
+        """Run a command that must succeed, and return its output."""
         result = self.run(*argv, stdin=stdin)
         assert result.good, f"{' '.join(argv)} on {self.name}: {result.output[-2000:]}"
         return result.output.strip()
@@ -75,7 +73,6 @@ class Node:
         return self.ok("sh", "-c", script)
 
     def write(self, path: str, text: str) -> None:
-        """Put a file on it."""
         self.ok("sh", "-c", f"mkdir -p $(dirname {path}) && cat > {path}", stdin=text)
 
     def configure(self, **settings: object) -> None:
@@ -85,36 +82,32 @@ class Node:
         self.write(CONFIG, json.dumps({"node-ip": self.address, **named}, indent=1))
 
     def start(self, unit: str = "k3s") -> None:
-        """Let k3s run, now and after each start of the machine."""
+        """Enable and start k3s without waiting."""
         self.ok("systemctl", "enable", "--quiet", unit)
         self.ok("systemctl", "start", "--no-block", unit)
 
     def stop(self, unit: str = "k3s") -> None:
-        """Stop k3s."""
         self.ok("systemctl", "stop", unit)
 
     def log(self, unit: str = "k3s") -> str:
-        """What k3s has logged."""
         return self.ok("journalctl", "--unit", unit, "--no-pager", "--output=cat")
 
     def kubectl(self, *arguments: str, stdin: str = "") -> Result:
-        """Run kubectl on it."""
         return self.run("k3s", "kubectl", "--request-timeout=10s", *arguments, stdin=stdin)
 
     def get(self, *arguments: str) -> dict[str, Any]:
-        """Objects of the API, which must answer."""
+        """Return the parsed output of ``kubectl get``, which must succeed."""
         result = self.kubectl("get", *arguments, "--output=json")
         assert result.good, result.output
         found: dict[str, Any] = json.loads(result.output)
         return found
 
     def apply(self, *objects: dict[str, Any]) -> None:
-        """Create objects or change them."""
         listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
         self.ok("k3s", "kubectl", "apply", "--filename=-", stdin=json.dumps(listed))
 
     def ready_nodes(self) -> set[str]:
-        """The names of the nodes that are ready; none while the API does not answer."""
+        """Return the names of the ready nodes, or an empty set while the API is down."""
         result = self.kubectl("get", "nodes", "--output=json")
         if not result.good:
             return set()
@@ -134,7 +127,6 @@ class Node:
         self.sh("rm -f /usr/local/bin/k3s /etc/systemd/system/k3s*.service* && systemctl daemon-reload")
 
     def power_off(self) -> None:
-        """Take its power away."""
         docker("kill", self.container)
 
     def wait_for_boot(self) -> None:
@@ -142,29 +134,28 @@ class Node:
         until(lambda: self.run("systemctl", "is-system-running").output.strip() in {"running", "degraded"}, 60.0)
 
     def join(self, server: Node, token: str, **settings: object) -> None:
-        """Let it be an agent of ``server`` from now on."""
+        """Join ``server`` as an agent."""
         self.configure(server=f"https://{server.address}:6443", token=token, **settings)
         self.start("k3s-agent")
 
 
 def at_once(action: Callable[[Node], object], nodes: Sequence[Node]) -> None:
-    """Do the same on several machines side by side."""
     with ThreadPoolExecutor(len(nodes)) as pool:
         list(pool.map(action, nodes))
 
 
 @contextmanager
 def standing_still(*nodes: Node) -> Iterator[None]:
-    """Let machines stand still, as good as lost, and go on at the end."""
+    """Pause machines to simulate their loss, and resume them on exit."""
     containers = [node.container for node in nodes]
 
-    def still() -> bool:
-        # The kernel gives up where a process of a busy machine waits for its disk ("unable to freeze"): ask again.
+    def try_pause() -> bool:
+        # Pausing fails with "unable to freeze" while a process waits for the disk, so it is retried.
         docker("pause", *containers, check=False)
         return set(docker("inspect", "--format={{.State.Paused}}", *containers).split()) == {"true"}
 
     try:
-        until(still, 60.0, "the machines' standing still")
+        until(try_pause, 60.0, "the machines' standing still")
         yield
     finally:
         for container in containers:
@@ -172,7 +163,7 @@ def standing_still(*nodes: Node) -> Iterator[None]:
 
 
 def power_on(*nodes: Node) -> None:
-    """Give machines their power back, and wait until they have booted."""
+    """Start machines and wait until they have booted."""
     for node in nodes:
         docker("start", node.container)
     at_once(Node.wait_for_boot, nodes)

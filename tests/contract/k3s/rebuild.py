@@ -1,6 +1,6 @@
-"""A cluster of the suite's machines backed up through drkit's own sources, and brought back step by step.
+"""Back up a test cluster with drkit's sources, and restore it step by step.
 
-Each step runs in a process of its own (``python -m tests.contract.k3s.rebuild FILE STEP``), so that it can be killed.
+A step can run in its own process (``python -m tests.contract.k3s.rebuild FILE STEP``), so that it can be killed.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
 DATABASE = "db.example"
-"""A database that the suite's cluster says it uses, and that is none of CloudNativePG's."""
+"""The host of an external database that the test workload refers to."""
 INSTALLER = Path(__file__).with_name("install.sh")
 _READY_SECONDS = 240.0
 _HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key"
@@ -48,17 +48,16 @@ _HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key"
 
 @dataclass(frozen=True)
 class Login:
-    """How the suite's machines are logged in to: a key of its own, and their pinned keys, below a directory."""
+    """A directory with the SSH key and known_hosts file for the test machines."""
 
     directory: Path
 
     @property
     def ssh(self) -> Ssh:
-        """As drkit is told."""
         return Ssh(user="root", key=self.directory / "key", known_hosts=self.directory / "known_hosts")
 
     def prepare(self, node: Node) -> None:
-        """Let this key in, and pin the machine's."""
+        """Authorize the key on a node, and pin the node's host key."""
         key = self.directory / "key"
         if not key.exists():
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)], check=True)
@@ -70,28 +69,27 @@ class Login:
 
     @contextmanager
     def host(self, name: str, address: str) -> Iterator[SshNode]:
-        """A machine as drkit reaches it."""
-        made = SshNode(name, address, self.ssh)
+        """Connect to a machine over SSH."""
+        node = SshNode(name, address, self.ssh)
         try:
-            yield made
+            yield node
         finally:
-            made.close()
+            node.close()
 
 
 class Files:
-    """A vault as far as a restore reads it: a directory with a file for each archive."""
+    """A minimal vault that stores each archive as a file."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     @contextmanager
     def open(self, archive: str) -> Iterator[Any]:
-        """An archive's bytes."""
         with (self.directory / archive).open("rb") as file:
             yield file
 
     def store(self, source: Source) -> SourceEntry:
-        """Keep a source, as a run does."""
+        """Store a source and return its descriptor entry."""
         archive = source.name.replace("/", "-")
         digest, size = hashlib.sha256(), 0
         with source.open() as stream, (self.directory / archive).open("wb") as file:
@@ -118,10 +116,10 @@ class Files:
 def back_up(
     directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node], programs: tuple[Path, ...] = ()
 ) -> None:
-    """Keep all that a restore needs below ``directory``."""
+    """Store every source that a restore needs in ``directory``."""
     vault = Files(directory)
     entries: dict[str, Any] = {}
-    hosts = [SshNode(each.name, each.address, login.ssh) for each in (*servers, *agents)]
+    hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
     try:
         access = machine.access(hosts[0], "/etc/rancher/k3s/k3s.yaml", f"https://{servers[0].address}:6443")
         sources: list[Source] = [
@@ -139,17 +137,17 @@ def back_up(
 
 @dataclass(frozen=True)
 class Rebuilding:
-    """What is brought back, and onto which machines.
+    """A restore of a backup onto new machines.
 
-    Args:
-        restore: the restore's id.
-        backup: what ``back_up`` wrote.
+    Attributes:
+        restore: the restore ID.
+        backup: the directory that ``back_up`` wrote.
         login: the directory of ``Login``.
-        machines: for each old node's name its machine: name, role, address, and the address that it joins.
-        endpoint: of an external datastore that takes the place of the old one.
-        programs: where PostgreSQL's programs are, beside the usual places.
-        binary: the k3s that is uploaded to machines without one.
-        fresh_token: of a cluster with a new identity, as in mode manifests; empty in mode etcd.
+        machines: name, role, address and join address of each new machine, by old node name.
+        endpoint: the external datastore that replaces the old one.
+        programs: an additional directory with PostgreSQL binaries.
+        binary: the k3s binary to upload to machines without one.
+        fresh_token: the token of the new cluster in mode manifests; empty in mode etcd.
     """
 
     restore: str
@@ -172,77 +170,75 @@ class Rebuilding:
 
     @cached_property
     def archive(self) -> datastores.Archive:
-        """The datastore's."""
+        """The datastore archive."""
         return datastores.Archive(cast("Vault", self._vault), self._entries["datastore"])
 
     @cached_property
     def machine_of(self) -> dict[str, Machine]:
-        """The machine of each old node."""
+        """The new machines by old node name."""
         return {
-            old: Machine(each["name"], each["role"], (each["address"],), join=each["join"])  # type: ignore[arg-type]
-            for old, each in self.machines.items()
+            old: Machine(spec["name"], spec["role"], (spec["address"],), join=spec["join"])  # type: ignore[arg-type]
+            for old, spec in self.machines.items()
         }
 
     @cached_property
     def rebuild(self) -> Rebuild:
-        """What is the same for all machines."""
+        """The values that all machines share."""
         topology = json.loads((self._vault.directory / self._entries["topology"].archive).read_text())
         olds = {}
         for name in self.machines:
             with self._vault.open(self._entries[f"server-files/{name}"].archive) as reader:
                 olds[name] = old_node(topology, name, read_files(reader))
-        servers = [olds[name] for name, each in self.machine_of.items() if each.role == "server"]
+        servers = [olds[name] for name, replacement in self.machine_of.items() if replacement.role == "server"]
         details = self.archive.source.details
         token = self.fresh_token or kept.cluster_token(servers, details["bootstrap"])
-        pairs = tuple((olds[name], each) for name, each in self.machine_of.items())
+        pairs = tuple((olds[name], replacement) for name, replacement in self.machine_of.items())
         return Rebuild(
             pairs, details["datastore"] == "embedded-etcd", token, self.endpoint, fresh=bool(self.fresh_token)
         )
 
     @cached_property
     def files(self) -> dict[str, Rewritten]:
-        """What each machine gets, by its name."""
-        return {each.name: rewrite(old, each, self.rebuild) for old, each in self.rebuild.pairs}
+        """The rewritten files by machine name."""
+        return {replacement.name: rewrite(old, replacement, self.rebuild) for old, replacement in self.rebuild.pairs}
 
     @property
     def installation(self) -> K3sInstallation:
-        """Where k3s comes from."""
         return K3sInstallation(installer=INSTALLER, binary=Path(self.binary) if self.binary else None)
 
     @property
     def first(self) -> Machine:
         """The first server."""
-        return next(each for each in self.machine_of.values() if not each.join)
+        return next(replacement for replacement in self.machine_of.values() if not replacement.join)
 
     @property
     def others(self) -> list[Machine]:
-        """All others, servers first."""
-        joining = [each for each in self.machine_of.values() if each.join]
+        """The joining machines, servers first."""
+        joining = [replacement for replacement in self.machine_of.values() if replacement.join]
         return sorted(joining, key=lambda each: each.role != "server")
 
     @property
     def steps(self) -> list[str]:
-        """All steps in their order."""
-        names = [each.name for each in self.machine_of.values()]
-        each_of = [f"{step} {name}" for step in ("mark", "k3s", "files") for name in names]
-        last = [f"join {each.name}" for each in self.others]
-        datastore = [] if self.fresh_token else ["datastore", "wake", "scrub"]
-        return [*each_of, *datastore, "start", *last, "ready", "release"]
+        """The step names in execution order."""
+        names = [replacement.name for replacement in self.machine_of.values()]
+        per_machine = [f"{step} {name}" for step in ("mark", "k3s", "files") for name in names]
+        last = [f"join {replacement.name}" for replacement in self.others]
+        datastore = [] if self.fresh_token else ["datastore", "first-start", "remove-stale-objects"]
+        return [*per_machine, *datastore, "start", *last, "ready", "resume-workloads"]
 
     def run(self, step: str) -> None:
-        """Do one step."""
         verb, _, name = step.partition(" ")
-        chosen = next((each for each in self.machine_of.values() if each.name == name), self.first)
+        chosen = next((replacement for replacement in self.machine_of.values() if replacement.name == name), self.first)
         with Login(Path(self.login)).host(chosen.name, chosen.internal[0]) as host:
             _STEPS[verb](self, chosen, host)
 
     def access(self, host: Host) -> Any:
-        """The API of the cluster that is brought back."""
+        """Connect to the API of the restored cluster."""
         found = self.files[self.first.name]
         return connect(machine.access(host, found.kubeconfig, f"https://{self.first.internal[0]}:6443"))
 
     def load(self, host: Host) -> None:
-        """The datastore, by its kind."""
+        """Restore the datastore."""
         settings = self.files[self.first.name].settings
         match self.archive.source.details["datastore"]:
             case "sqlite":
@@ -255,25 +251,24 @@ class Rebuilding:
         machine.put_own_credentials(host, self.files[self.first.name])
 
     def ready(self, host: Host) -> None:
-        """Wait for all nodes, and give them the labels that only the API can."""
+        """Wait for all nodes, and set the labels that can only be set through the API."""
         api = self.access(host)
-        cluster.wait_ready(api, [each.name for each in self.machine_of.values()], _READY_SECONDS)
+        cluster.wait_ready(api, [replacement.name for replacement in self.machine_of.values()], _READY_SECONDS)
         for name, found in self.files.items():
             cluster.set_labels(api, name, found.labels)
 
     def release(self, host: Host) -> None:
-        """Wake what was held."""
+        """Resume the suspended workloads and manifests."""
         cluster.release(self.access(host))
         machine.unhold(host, self.files[self.first.name].settings, kept.HELD)
 
     @property
     def asked(self) -> Asked:
-        """What the scrub is asked for."""
         return Asked(self.restore, datetime.fromisoformat(self.archive.source.ended), hosts=(DATABASE,))
 
     @property
     def version(self) -> str:
-        """The old cluster's."""
+        """The k3s version of the old cluster."""
         return str(self.archive.source.details["k3s"])
 
 
@@ -282,17 +277,17 @@ _STEPS: dict[str, Callable[[Rebuilding, Machine, Host], object]] = {
     "k3s": lambda work, chosen, host: program.install(host, chosen.role, work.version, work.installation),
     "files": lambda work, chosen, host: machine.put_files(host, work.files[chosen.name]),
     "datastore": lambda work, _, host: work.load(host),
-    "wake": lambda work, chosen, host: datastores.wake(host, work.files[chosen.name].settings),
-    "scrub": lambda work, _, host: cluster.scrub(work.access(host), work.asked),
+    "first-start": lambda work, chosen, host: datastores.wake(host, work.files[chosen.name].settings),
+    "remove-stale-objects": lambda work, _, host: cluster.scrub(work.access(host), work.asked),
     "start": lambda work, chosen, host: datastores.start_whole(host, work.files[chosen.name].settings),
     "join": lambda _, chosen, host: machine.enable(host, chosen.role),
     "ready": lambda work, _, host: work.ready(host),
-    "release": lambda work, _, host: work.release(host),
+    "resume-workloads": lambda work, _, host: work.release(host),
 }
 
 
 def killed(file: Path, step: str, seconds: float) -> None:
-    """Begin a step in a process of its own, and kill it after so many seconds from when it has read all."""
+    """Run a step in a child process, and kill it ``seconds`` after it has loaded the backup."""
     argv = [sys.executable, "-m", "tests.contract.k3s.rebuild", str(file), step]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
@@ -304,7 +299,7 @@ def killed(file: Path, step: str, seconds: float) -> None:
 
 
 def main() -> None:
-    """Do one step of what a file describes."""
+    """Run one step of the restore described in a JSON file."""
     work = Rebuilding(**json.loads(Path(sys.argv[1]).read_text()))
     _ = work.files
     sys.stdout.write("begun\n")

@@ -29,7 +29,7 @@ URL = "http://127.0.0.1:8000"
 
 @dataclass(frozen=True)
 class Server:
-    """A machine with a mirror on its loopback, and the k3s that the mirror has."""
+    """A machine that serves a k3s mirror on loopback."""
 
     node: Node
     host: SshNode
@@ -39,7 +39,7 @@ class Server:
 
 @pytest.fixture(scope="module")
 def mirrored(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """The machine that the tests share."""
+    """Boot the machine that the tests share."""
     login = Login(tmp_path_factory.mktemp("install"))
     (node,) = machines.add("empty")
     login.prepare(node)
@@ -60,7 +60,7 @@ def mirrored(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> It
 
 @pytest.fixture
 def empty(mirrored: Server) -> Server:
-    """The machine without k3s."""
+    """Return the machine with k3s uninstalled."""
     mirrored.node.uninstall()
     return mirrored
 

@@ -1,4 +1,4 @@
-"""A server whose objects are in an external PostgreSQL: what is on the server's disk is then of little worth."""
+"""A k3s server with an external PostgreSQL datastore."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 PASSWORD = "of-the-database"
@@ -30,27 +30,26 @@ DATABASE = "/var/lib/rancher/k3s/server/db"
 
 @pytest.fixture(scope="module")
 def database(machines: Machines, docker_engine: DockerClient) -> str:
-    """The address of a PostgreSQL with nothing in it, as k3s's configuration names it."""
+    """Start an empty PostgreSQL server and return its datastore endpoint."""
     address = machines.add_database(ensure(docker_engine, read("database"), PlainReporter()), PASSWORD)
     return f"postgres://postgres:{PASSWORD}@{address}:{DATABASE_PORT}/k3s"
 
 
 @pytest.fixture(scope="module")
 def pair(machines: Machines, database: str) -> Iterator[list[Node]]:
-    """A server that was told of the database, and a machine that knows the same and does not run yet."""
-    made = machines.add("srv1", "srv2")
-    for node in made:
+    """Configure two servers for the database, and start only the first."""
+    nodes = machines.add("srv1", "srv2")
+    for node in nodes:
         node.configure(datastore_endpoint=database, token=SECRET)
-    first = made[0]
+    first = nodes[0]
     first.start()
     until(lambda: first.ready_nodes() == {"srv1"}, what="a ready node")
     first.ok("k3s", "kubectl", "create", "configmap", "kept")
-    yield made
-    machines.remove(*made)
+    yield nodes
+    machines.remove(*nodes)
 
 
 def psql(server: Node, database: str, statement: str) -> str:
-    """What the database answers."""
     return server.ok("psql", "-XqtA", database, "-c", statement)
 
 
@@ -65,14 +64,13 @@ def test_the_state_is_in_the_database(pair: list[Node], database: str) -> None:
 
 
 def test_there_are_no_snapshots(pair: list[Node]) -> None:
-    """An etcd snapshot of an external datastore is refused: its own backup is what there is."""
     refused = pair[0].run("k3s", "etcd-snapshot", "save")
     assert not refused.good
     assert "etcd datastore disabled" in refused.output
 
 
 def test_another_token_does_not_open_it(pair: list[Node], database: str) -> None:
-    """The identity in the database is encrypted with the token: a machine with another one does not become a server."""
+    """The bootstrap data in the database is encrypted with the token."""
     second = pair[1]
     second.configure(datastore_endpoint=database, token="another-token")
     second.start()
@@ -82,7 +80,6 @@ def test_another_token_does_not_open_it(pair: list[Node], database: str) -> None
 
 
 def test_objects_survive_the_server(pair: list[Node]) -> None:
-    """After a restart they are there; a blank machine with the same endpoint and token has them, and the same CA."""
     first, second = pair
     first.stop()
     first.start()

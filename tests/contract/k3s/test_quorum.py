@@ -1,4 +1,4 @@
-"""Three servers and an agent: a quorum, the loss of one, and a reset that the others must follow."""
+"""Three servers and an agent: quorum, server loss, and rejoining after a cluster reset."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from tests.contract.k3s.machines import Machines
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 NAMES = ("srv1", "srv2", "srv3")
@@ -25,53 +25,49 @@ KNOWN_SERVERS = "cat /var/lib/rancher/k3s/agent/etc/*.json"
 
 @pytest.fixture(scope="module")
 def members(machines: Machines) -> Iterator[list[Node]]:
-    """Three running servers, and an agent that has joined the first."""
-    *made, agent = machines.add(*NAMES, AGENT)
-    first, *others = made
+    """Run three servers and an agent that joined through the first."""
+    *nodes, agent = machines.add(*NAMES, AGENT)
+    first, *others = nodes
     first.configure(cluster_init=True, token=SECRET)
     for other in others:
         other.configure(server=f"https://{first.address}:6443", token=SECRET)
-    for each in made:
-        each.start()
+    for node in nodes:
+        node.start()
     agent.join(first, SECRET)
-    all_ready(made)
-    yield [*made, agent]
-    machines.remove(*made, agent)
+    all_ready(nodes)
+    yield [*nodes, agent]
+    machines.remove(*nodes, agent)
 
 
 @pytest.fixture
 def servers(members: list[Node]) -> list[Node]:
-    """The three servers."""
     return members[:3]
 
 
 def all_ready(servers: list[Node]) -> None:
-    """Wait until each server sees all as ready, with a role in etcd."""
+    """Wait until every server sees all nodes as ready, and all servers have the etcd role."""
     until(
-        lambda: all(each.ready_nodes() == {*NAMES, AGENT} for each in servers),
+        lambda: all(node.ready_nodes() == {*NAMES, AGENT} for node in servers),
         what="all nodes ready, seen by each server",
     )
     until(lambda: etcd_nodes(servers[0]) == set(NAMES), what="three nodes with a role in etcd")
 
 
 def etcd_nodes(server: Node) -> set[str]:
-    """The nodes that carry etcd's role."""
     found = server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")
     return {item["metadata"]["name"] for item in found["items"]}
 
 
 def remember(server: Node, name: str) -> bool:
-    """Whether a write is acknowledged."""
+    """Create a ConfigMap and return whether the write was acknowledged."""
     return server.kubectl("create", "configmap", name).good
 
 
 def knows(server: Node, name: str) -> bool:
-    """Whether an earlier write is there."""
     return server.kubectl("get", f"configmap/{name}").good
 
 
 def test_two_of_three_go_on(servers: list[Node]) -> None:
-    """With one server's power cut the others go on writing, and it catches up when its power is back."""
     first, second, third = servers
     assert remember(first, "before")
     third.power_off()
@@ -83,7 +79,6 @@ def test_two_of_three_go_on(servers: list[Node]) -> None:
 
 
 def test_the_first_server_is_not_special(members: list[Node]) -> None:
-    """With the first server's power cut, which all joined through, the others and the agent go on and may restart."""
     first, second, third, agent = members
     until(lambda: second.address in agent.sh(KNOWN_SERVERS), what="the agent's knowing of the other servers")
     first.power_off()
@@ -99,7 +94,6 @@ def test_the_first_server_is_not_special(members: list[Node]) -> None:
 
 
 def test_others_drop_their_database_after_a_reset(servers: list[Node]) -> None:
-    """After a restore on one server the others do not start with their old database; without it they join again."""
     first, second, third = servers
     assert remember(first, "in-the-snapshot")
     first.ok("k3s", "etcd-snapshot", "save", "--name", "point")
@@ -113,18 +107,17 @@ def test_others_drop_their_database_after_a_reset(servers: list[Node]) -> None:
     assert not knows(first, "after-the-snapshot")
     second.start()
     until(lambda: "not a member of the etcd cluster" in second.log(), what="the second server's refusal")
-    for each in (second, third):
-        each.stop()
-        each.sh("rm -rf /var/lib/rancher/k3s/server/db")
-        each.start()
-    for each in (second, third):
-        until(partial(knows, each, "in-the-snapshot"), what=f"{each.name} joining again")
+    for node in (second, third):
+        node.stop()
+        node.sh("rm -rf /var/lib/rancher/k3s/server/db")
+        node.start()
+    for node in (second, third):
+        until(partial(knows, node, "in-the-snapshot"), what=f"{node.name} joining again")
     all_ready(servers)
     assert not knows(second, "after-the-snapshot")
 
 
 def test_a_server_that_joined_is_not_reset_as_it_is(servers: list[Node]) -> None:
-    """A reset is refused while the configuration names a server to join."""
     second = servers[1]
     second.stop()
     refused = second.run("k3s", "server", "--cluster-reset")

@@ -1,4 +1,4 @@
-"""A cluster whose machines are all gone, on other machines under other names and addresses: its own self again."""
+"""Restoring a lost cluster with its identity onto machines with new names and addresses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from tests.contract.k3s.machines import Machines
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [
     pytest.mark.lab,
     pytest.mark.disaster,
@@ -35,12 +35,12 @@ pytestmark = [
     pytest.mark.xdist_group("k3s"),
 ]
 
-KILLS = {"datastore": (0.3, 1.5, 4.0), "wake": (1.0,), "scrub": (0.2, 0.4), "start": (0.5, 3.0), "release": (0.2,)}
-"""Seconds after which steps are killed; the others after a moment."""
+KILLS = {"datastore": (0.3, 1.5, 4.0), "first-start": (1.0,), "remove-stale-objects": (0.2, 0.4), "start": (0.5, 3.0), "resume-workloads": (0.2,)}
+"""Seconds after which each step is killed. Unlisted steps are killed after 0.3 s."""
 
 
 def workload() -> list[dict[str, Any]]:
-    """An application with a database, one with a disk, one with neither, and a CronJob that is always due."""
+    """Return Deployments with a database, with a volume and with neither, and a frequent CronJob."""
 
     def deployment(name: str, replicas: int, **spec: Any) -> dict[str, Any]:
         labels = {"app": name}
@@ -72,25 +72,23 @@ def workload() -> list[dict[str, Any]]:
 
 
 def running(server: Node, app: str) -> int:
-    """How many of an application's pods are ready."""
     return sum(name.startswith(f"{app}-") for name in pods_running(server))
 
 
 @pytest.fixture
 def login(tmp_path: Path) -> Login:
-    """How all of a test's machines are logged in to."""
     return Login(tmp_path)
 
 
 def described(work: Rebuilding, directory: Path) -> Path:
-    """The file that a process of its own reads it from."""
+    """Write the restore to a JSON file for a child process, and return the path."""
     file = directory / "rebuilding.json"
     file.write_text(json.dumps(asdict(work)))
     return file
 
 
 def planned(tmp_path: Path, old: list[Node], new: list[Node], servers: int) -> Rebuilding:
-    """Each old node's machine is the new one at its place."""
+    """Return a restore that pairs old and new nodes by position."""
     machines = {
         before.name: {
             "name": now.name,
@@ -104,15 +102,15 @@ def planned(tmp_path: Path, old: list[Node], new: list[Node], servers: int) -> R
 
 
 def booted(machines: Machines, login: Login, *names: str) -> list[Node]:
-    """Machines that drkit can log in to."""
-    made = machines.add(*names)
-    for node in made:
+    """Boot machines and set up SSH access for drkit."""
+    nodes = machines.add(*names)
+    for node in nodes:
         login.prepare(node)
-    return made
+    return nodes
 
 
 def test_a_cluster_comes_back_on_other_machines(machines: Machines, login: Login, tmp_path: Path) -> None:
-    """Killed in every step and called again, it ends whole: pods, labels, taints; no old node; nothing woke early."""
+    """Pods, labels and taints are restored, old nodes are removed, and no workload resumes early."""
     old = booted(machines, login, "srv1", "w1")
     server, agent = old
     server.configure(cluster_init=True, token=SECRET, node_taint=[TAINT], tls_san=[server.address])
@@ -123,9 +121,9 @@ def test_a_cluster_comes_back_on_other_machines(machines: Machines, login: Login
     server.ok("k3s", "kubectl", "taint", "node", "w1", "kept=yes:PreferNoSchedule")
     server.write("/var/lib/rancher/k3s/server/manifests/mine.yaml", json.dumps(config_map("from-file")))
     server.apply(*workload())
-    until(lambda: [running(server, each) for each in ("with-database", "static", "with-disk")] == [2, 1, 1])
+    until(lambda: [running(server, app) for app in ("with-database", "static", "with-disk")] == [2, 1, 1])
     until(lambda: server.kubectl("get", "configmap/from-file").good, what="the deployed manifest")
-    # It never ends: the snapshot finds it in the middle of its work.
+    # The Job never finishes, so the snapshot captures it while it runs.
     until(lambda: running(server, "nightly"), what="the CronJob's first run")
     (tmp_path / "backup").mkdir()
     back_up(tmp_path / "backup", login, [server], [agent])
@@ -135,7 +133,7 @@ def test_a_cluster_comes_back_on_other_machines(machines: Machines, login: Login
     file = described(work, tmp_path)
     first = new[0]
     for step in work.steps:
-        if step == "release":
+        if step == "resume-workloads":
             asleep(first)
         for seconds in KILLS.get(step.partition(" ")[0], (0.3,)):
             killed(file, step, seconds)
@@ -146,20 +144,19 @@ def test_a_cluster_comes_back_on_other_machines(machines: Machines, login: Login
 
 
 def config_map(name: str) -> dict[str, Any]:
-    """A small object."""
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}, "data": {}}
 
 
 def asleep(first: Node) -> None:
-    """Nothing that uses a database, and no CronJob, has run; all else has come back by itself."""
-    until(lambda: [running(first, each) for each in ("static", "with-disk")] == [1, 1], what="what uses no database")
-    users = [each for each in first.get("pods")["items"] if each["metadata"]["name"].startswith(("with-", "nightly"))]
-    assert [each["metadata"] for each in users if "with-disk" not in each["metadata"]["name"]] == []
-    assert [each["spec"]["suspend"] for each in first.get("jobs")["items"]] == [True]
+    """Assert that database clients and Jobs are suspended while other workloads run."""
+    until(lambda: [running(first, app) for app in ("static", "with-disk")] == [1, 1], what="what uses no database")
+    users = [pod for pod in first.get("pods")["items"] if pod["metadata"]["name"].startswith(("with-", "nightly"))]
+    assert [pod["metadata"] for pod in users if "with-disk" not in pod["metadata"]["name"]] == []
+    assert [job["spec"]["suspend"] for job in first.get("jobs")["items"]] == [True]
 
 
 def awake(first: Node) -> None:
-    """The cluster is what it was, on its new machines."""
+    """Assert that the cluster is fully restored on its new machines."""
     until(lambda: running(first, "with-database") == 2, what="the application")
     until(lambda: running(first, "nightly"), what="the CronJob's run")
     nodes = {item["metadata"]["name"]: item for item in first.get("nodes")["items"]}
@@ -169,29 +166,28 @@ def awake(first: Node) -> None:
     assert {"key": "kept", "value": "yes", "effect": "PreferNoSchedule"} in nodes["new2"]["spec"]["taints"]
     assert nodes["new1"]["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
     found = first.kubectl("get", "--all-namespaces", "deployments,cronjobs", "--output=json").output
-    assert "drkit.dev/held" not in found
+    assert "drkit.dev/suspended" not in found
     directory = "/var/lib/rancher/k3s/server/manifests"
     assert not first.run("sh", "-c", f"ls {directory}/*.skip /etc/rancher/k3s/config.yaml.d/zzzzzzzz*").good
     assert first.sh("cat /var/lib/rancher/k3s/server/token").endswith(f"::server:{SECRET}")
-    # Deployed again when it changes: k3s has its eye on it.
+    # k3s watches the manifest again and deploys changes.
     first.write(f"{directory}/mine.yaml", json.dumps({**config_map("from-file"), "data": {"changed": "yes"}}))
     until(lambda: "changed" in first.get("configmap", "from-file").get("data", {}), what="the changed manifest")
 
 
 def test_three_servers_come_back(machines: Machines, login: Login, tmp_path: Path) -> None:
-    """The first server is reset to the snapshot, the others join it, and they are a quorum of three again."""
     old = booted(machines, login, "srv1", "srv2", "srv3")
     server, *others = old
     server.configure(cluster_init=True, token=SECRET)
     for other in others:
         other.configure(server=f"https://{server.address}:6443", token=SECRET)
-    for each in old:
-        each.start()
-    until(lambda: server.ready_nodes() == {each.name for each in old}, what="the cluster")
+    for node in old:
+        node.start()
+    until(lambda: server.ready_nodes() == {node.name for node in old}, what="the cluster")
     until(lambda: len(server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")["items"]) == 3)
     server.apply(config_map("kept"))
     (tmp_path / "backup").mkdir()
-    # What was the second server is the first now: it had joined.
+    # A server that had joined the old cluster becomes the first server of the new one.
     ordered = [others[0], server, others[1]]
     back_up(tmp_path / "backup", login, ordered, [])
     at_once(Node.power_off, old)
@@ -200,7 +196,7 @@ def test_three_servers_come_back(machines: Machines, login: Login, tmp_path: Pat
     for step in work.steps:
         work.run(step)
     assert new[0].kubectl("get", "configmap/kept").good
-    # The loss of one is survived: all three vote.
+    # With three voting members, the cluster survives the loss of one.
     until(lambda: members(new[0]) == 3, what="three members that vote")
     new[0].power_off()
     until(lambda: new[1].kubectl("create", "configmap", "without-the-first").good, what="a write without the first")
@@ -208,13 +204,11 @@ def test_three_servers_come_back(machines: Machines, login: Login, tmp_path: Pat
 
 
 def members(server: Node) -> int:
-    """How many members of etcd vote."""
     found = json.loads(server.ok("k3s", "etcdctl", "member", "list", "--write-out=json"))["members"]
-    return sum(not each.get("isLearner") for each in found)
+    return sum(not member.get("isLearner") for member in found)
 
 
 def test_sqlite_comes_back(machines: Machines, login: Login, tmp_path: Path) -> None:
-    """A server's SQLite database is put in place on another machine, with the same cut in its middle and no trace."""
     (old,) = booted(machines, login, "srv1")
     old.configure()
     old.start()
@@ -237,14 +231,14 @@ def test_sqlite_comes_back(machines: Machines, login: Login, tmp_path: Path) -> 
 
 
 def refusals(work: Rebuilding, login: Login, alive: Node) -> None:
-    """A machine that is of a restore, or on which k3s has run, is not taken by another one."""
+    """Assert that a restore refuses a machine that belongs to another restore or has run k3s."""
     with login.host(alive.name, alive.address) as host:
-        with pytest.raises(TargetNotEmpty, match="it is of the restore restore-1"):
+        with pytest.raises(TargetNotEmpty, match="belongs to restore restore-1"):
             machine.mark(host, "restore-2")
-        with pytest.raises(TargetNotEmpty, match="not of the restore"):
+        with pytest.raises(TargetNotEmpty, match="does not belong to restore"):
             datastores.restore_sqlite(host, work.files["srv1"].settings, work.archive, "restore-2")
         alive.ok("rm", machine.MARK)
-        with pytest.raises(TargetNotEmpty, match="k3s has run there before"):
+        with pytest.raises(TargetNotEmpty, match="k3s has run on this machine before"):
             machine.mark(host, "restore-2")
         assert not alive.run("test", "-e", machine.MARK).good
 
@@ -252,7 +246,7 @@ def refusals(work: Rebuilding, login: Login, alive: Node) -> None:
 def test_an_external_postgresql_comes_back(
     machines: Machines, login: Login, tmp_path: Path, docker_engine: DockerClient
 ) -> None:
-    """The objects are loaded into another PostgreSQL once, however often that is cut short, never into a full one."""
+    """The objects are loaded exactly once, and never into a database that already has some."""
     image = ensure(docker_engine, read("database"), PlainReporter())
     endpoints = [
         f"postgres://postgres:of-the-database@{machines.add_database(image, 'of-the-database')}:{DATABASE_PORT}/k3s"
@@ -263,8 +257,8 @@ def test_an_external_postgresql_comes_back(
     old.start()
     until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
     old.apply(config_map("kept"))
-    for each in ("backup", "clients"):
-        (tmp_path / each).mkdir()
+    for subdirectory in ("backup", "clients"):
+        (tmp_path / subdirectory).mkdir()
     programs = postgres_clients.unpack(old.container, tmp_path / "clients")
     back_up(tmp_path / "backup", login, [old], [], (programs,))
     old.power_off()
@@ -286,7 +280,6 @@ def test_an_external_postgresql_comes_back(
 
 
 def test_another_token_is_refused(machines: Machines, login: Login, tmp_path: Path) -> None:
-    """A snapshot that the token does not open is not restored, and that is said; with the right one it then is."""
     (old,) = booted(machines, login, "srv1")
     old.configure(cluster_init=True, token=SECRET)
     old.start()
@@ -303,7 +296,7 @@ def test_another_token_is_refused(machines: Machines, login: Login, tmp_path: Pa
     with login.host(new.name, new.address) as host:
         machine.put_files(host, found)
         began = time.monotonic()
-        with pytest.raises(WrongKey, match="the token does not open the snapshot's identity"):
+        with pytest.raises(WrongKey, match="the token does not decrypt the snapshot"):
             datastores.restore_etcd(host, found.settings, work.archive, work.restore, token="another-token")
         assert time.monotonic() - began < 120
         assert host.read(datastores.NOTE) is None

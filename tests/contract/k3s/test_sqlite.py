@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 _HEARTBEAT_SECONDS = 15.0
@@ -24,31 +24,28 @@ _HEARTBEAT_SECONDS = 15.0
 
 @pytest.fixture(scope="module")
 def single(machines: Machines) -> Iterator[Node]:
-    """A running server that was told nothing about its datastore."""
-    (made,) = machines.add("srv1")
-    made.configure()
-    made.start()
-    until(lambda: made.ready_nodes() == {"srv1"}, what="a ready node")
-    yield made
-    machines.remove(made)
+    """Run a server with the default datastore."""
+    (server,) = machines.add("srv1")
+    server.configure()
+    server.start()
+    until(lambda: server.ready_nodes() == {"srv1"}, what="a ready node")
+    yield server
+    machines.remove(server)
 
 
 def test_the_state_is_in_sqlite(single: Node) -> None:
-    """The default datastore is db/state.db; there is no etcd beside it, and the node has no role in one."""
     assert single.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
     assert not single.run("test", "-e", "/var/lib/rancher/k3s/server/db/etcd").good
     assert "node-role.kubernetes.io/etcd" not in single.get("node", "srv1")["metadata"]["labels"]
 
 
 def test_there_are_no_snapshots(single: Node) -> None:
-    """An etcd snapshot of SQLite is refused."""
     refused = single.run("k3s", "etcd-snapshot", "save")
     assert not refused.good
     assert "etcd datastore disabled" in refused.output
 
 
 def test_a_copy_is_worth_nothing_without_its_token(single: Node) -> None:
-    """With another token the server does not start; with its own, which it had made itself, it does."""
     single.ok("k3s", "kubectl", "create", "configmap", "kept")
     single.stop()
     single.configure(token="another-token")
@@ -61,7 +58,6 @@ def test_a_copy_is_worth_nothing_without_its_token(single: Node) -> None:
 
 
 def test_a_disabled_part_is_removed(single: Node) -> None:
-    """A packaged part that is disabled goes, with its manifest; the others stay."""
 
     def has(kind: str) -> bool:
         return single.kubectl("get", "--namespace=kube-system", kind).good
@@ -78,7 +74,6 @@ def test_a_disabled_part_is_removed(single: Node) -> None:
 
 
 def test_an_api_alone(single: Node) -> None:
-    """Told so, a server starts its API and nothing that acts on objects; told nothing, it acts on what is there."""
     single.stop()
     single.configure(disable_scheduler=True, disable_controller_manager=True, disable_agent=True)
     single.ok("systemctl", "start", "k3s")
@@ -87,7 +82,7 @@ def test_an_api_alone(single: Node) -> None:
     spec = {"replicas": 1, "selector": {"matchLabels": {"app": "later"}}, "template": template}
     single.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "later"}, "spec": spec})
     single.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "alone"}, "spec": template["spec"]})
-    # A kubelet would have said something by then, and a controller or scheduler something at once.
+    # By then a kubelet would have renewed its lease, and a controller or scheduler would have acted.
     until(lambda: seconds_since(single) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
     assert heartbeat(single, "srv1") == before
     assert not single.get("replicasets")["items"]
@@ -100,6 +95,6 @@ def test_an_api_alone(single: Node) -> None:
 
 
 def seconds_since(server: Node) -> float:
-    """How long k3s has been running there."""
+    """Return the seconds since k3s started."""
     started = server.sh("systemctl show --property=ActiveEnterTimestampMonotonic --value k3s")
     return float(server.sh("cut -d ' ' -f 1 /proc/uptime")) - int(started) / 1e6

@@ -1,1 +1,1 @@
-"""Drills: what needs no cluster."""
+"""Drill tests that need no cluster."""

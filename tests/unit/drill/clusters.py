@@ -1,4 +1,4 @@
-"""Clusters that scenarios are tried on: the reference cluster, and one of three servers, each with main-db."""
+"""Cluster snapshots for scenario tests. Each includes the PostgreSQL cluster main-db."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SERVER_ROLES = ("control-plane", "etcd")
 
 
 def reference() -> Snapshot:
-    """One server and two workers; the primary is on k3s-w1, behind a load balancer that knows both workers."""
+    """Return one server and two load-balanced workers, with the primary on k3s-w1."""
     nodes = (
         Node("k3s-mgr", SERVER_ROLES, ("10.0.0.2",), pod_ranges=("10.42.0.0/24",)),
         Node("k3s-w1", (), ("10.0.0.3",), pod_ranges=("10.42.1.0/24",)),
@@ -18,7 +18,7 @@ def reference() -> Snapshot:
 
 
 def three_servers(*workers: Node) -> Snapshot:
-    """Three servers, each with a member of etcd, which carry the work as well."""
+    """Return three etcd servers that also run the workload."""
     nodes = tuple(
         Node(f"s{number}", SERVER_ROLES, (f"10.0.0.{number + 1}",), pod_ranges=(f"10.42.{number}.0/24",))
         for number in (1, 2, 3)
@@ -27,16 +27,16 @@ def three_servers(*workers: Node) -> Snapshot:
 
 
 def _with_workload(nodes: tuple[Node, ...], one: str, other: str, *, targets: tuple[str, ...]) -> Snapshot:
-    api = tuple(f"{each.addresses[0]}:6443" for each in nodes if each.is_server)
+    api = tuple(f"{node.addresses[0]}:6443" for node in nodes if node.is_server)
     return Snapshot(
         nodes,
         pods=(
-            *(Pod("kube-system", f"coredns-{at}", at, labels={"k8s-app": "kube-dns"}) for at in (one, other)),
+            *(Pod("kube-system", f"coredns-{node_name}", node_name, labels={"k8s-app": "kube-dns"}) for node_name in (one, other)),
             Pod("postgres", "main-db-1", one, labels={"cnpg.io/cluster": "main-db"}),
             Pod("postgres", "main-db-2", other, labels={"cnpg.io/cluster": "main-db"}),
             *(
-                Pod("postgres", f"pooler-{at}", at, labels={"cnpg.io/poolerName": "main-db-pooler"})
-                for at in (one, other)
+                Pod("postgres", f"pooler-{node_name}", node_name, labels={"cnpg.io/poolerName": "main-db-pooler"})
+                for node_name in (one, other)
             ),
         ),
         postgres=(Postgres("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2")),),

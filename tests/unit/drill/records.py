@@ -1,15 +1,15 @@
-"""Records of drills as they could have gone, written by hand: what the judge, the reports and their tests read.
+"""Synthetic drill records for tests of the judge and the reports.
 
-A story has a control probe, one fault on one node, and an end; the rest is added to it::
+A record starts out with a control probe, one fault on one node, and an end. Tests add the rest::
 
     entries = (
-        Story()
-        .probe("page/docfast.example", HTTP, every=0.1, window=15, out=[(0.2, 14.2)])
-        .probe("write/main-db", SQL_WRITE, every=0.2, window=30, out=[(0.3, 18.1)])
+        RecordBuilder()
+        .probe("page/docfast.example", HTTP, every=0.1, window=15, outages=[(0.2, 14.2)])
+        .probe("write/main-db", SQL_WRITE, every=0.2, window=30, outages=[(0.3, 18.1)])
         .event(12.0, NODE_NOT_READY, "k3s-w1")
-        .promotion(wanted=12.5, done=17.9)
+        .promotion(started=12.5, done=17.9)
         .expecting(PROMOTED)
-        .holding(NOTHING_LOST, ONE_PRIMARY)
+        .requiring(NOTHING_LOST, ONE_PRIMARY)
         .entries()
     )
 
@@ -35,7 +35,7 @@ OLD_PRIMARY, NEW_PRIMARY = "postgres/main-db-1", "postgres/main-db-2"
 OLD_SERVER, NEW_SERVER = "10.42.1.5", "10.42.2.7"
 WORKER = "k3s-w1"
 LATENCY = 0.02
-"""Seconds until a question that succeeds has its answer."""
+"""The response time of a successful request, in seconds."""
 _APP, _DNS, _DATABASE = ("docfast/docfast",), ("kube-system/coredns",), ("postgres/main-db",)
 _SQL = RequestPath(
     services=("postgres/main-db-pooler", "postgres/main-db-rw"),
@@ -56,12 +56,12 @@ PATHS = {
 
 @dataclass
 class Story:
-    """A drill that went well, but for what is added.
+    """A builder for the record of a drill that passes unless failures are added.
 
     Attributes:
-        fault_at: seconds from the record's begin to the fault; everything succeeds before.
-        lasts: from the fault to its undo.
-        after: from its undo until the probes stop.
+        fault_at: seconds from the start of the record to the fault.
+        lasts: seconds from the fault to its revert.
+        after: seconds from the revert until the probes stop.
     """
 
     scenario: str = "worker-down"
@@ -86,12 +86,10 @@ class Story:
 
     @property
     def undone_at(self) -> float:
-        """When the fault was gone."""
         return self.fault_at + self.lasts
 
     @property
     def stopped_at(self) -> float:
-        """When the probes stopped."""
         return self.undone_at + self.after
 
     def probe(
@@ -105,9 +103,9 @@ class Story:
         session: bool = False,
         timeout: float = 1.0,
     ) -> Self:
-        """Add a probe that fails in each of ``out``: seconds after the fault, and for how many seconds.
+        """Add a probe that fails during ``outages``, given as (seconds after the fault, duration).
 
-        Writes have rows 0, 1, 2 and so on; those of an outage's last tenth have an unknown outcome.
+        Writes use rows 0, 1, 2 and so on. Writes in the last tenth of an outage have an unknown outcome.
         """
         self.probes.append(Probe(name, kind, f"{kind}://{name}", every, timeout, window, session))
         for long_lived in (False, True) if session else (False,):
@@ -119,67 +117,69 @@ class Story:
         due = round(number * probe.every, 6)
         sent = round(due + 0.0004, 6)
         since = round(due - self.fault_at, 6)
-        inside = next(((start, seconds) for start, seconds in out if start <= since < start + seconds), None)
+        outage = next(((start, seconds) for start, seconds in out if start <= since < start + seconds), None)
         row = 2 * number + session if probe.kind == SQL_WRITE and probe.session else number
-        if inside is not None:
-            unknown = probe.kind == SQL_WRITE and since >= inside[0] + 0.9 * inside[1]
+        if outage is not None:
+            unknown = probe.kind == SQL_WRITE and since >= outage[0] + 0.9 * outage[1]
             outcome = record.UNKNOWN if unknown else record.FAILED
-            found = Asked(due + probe.timeout, probe.name, number, due, sent, outcome, session, "timeout")
+            result = Asked(due + probe.timeout, probe.name, number, due, sent, outcome, session, "timeout")
         else:
-            found = Asked(round(due + LATENCY, 6), probe.name, number, due, sent, record.OK, session)
+            result = Asked(round(due + LATENCY, 6), probe.name, number, due, sent, record.OK, session)
         if probe.kind == SQL_WRITE:
-            found = replace(found, row=row)
-        if probe.kind in {SQL_READ, SQL_WRITE} and found.outcome == record.OK:
-            after = since >= self.promoted_at
-            found = replace(found, server=NEW_SERVER if after else OLD_SERVER, timeline=2 if after else 1)
-        return found
+            result = replace(result, row=row)
+        if probe.kind in {SQL_READ, SQL_WRITE} and result.outcome == record.OK:
+            promoted = since >= self.promoted_at
+            result = replace(result, server=NEW_SERVER if promoted else OLD_SERVER, timeline=2 if promoted else 1)
+        return result
 
     def promotion(self, wanted: float, done: float) -> Self:
-        """Another primary: wanted and there. Probes of PostgreSQL that are added later are answered by it from then."""
-        more = {"from": OLD_PRIMARY.split("/")[1], "to": NEW_PRIMARY.split("/")[1]}
+        """Add a failover. SQL probes that are added later reach the new primary from ``done`` on."""
+        details = {"from": OLD_PRIMARY.split("/")[1], "to": NEW_PRIMARY.split("/")[1]}
         self.promoted_at = done
-        return self.event(wanted, record.FAILING_OVER, "postgres/main-db", **more).event(
-            done, record.NEW_PRIMARY, "postgres/main-db", **more
+        return self.event(wanted, record.FAILING_OVER, "postgres/main-db", **details).event(
+            done, record.NEW_PRIMARY, "postgres/main-db", **details
         )
 
     def event(self, after: float, what: str, who: str, *, stamp: str = "", **more: str) -> Self:
-        """Something that was seen so many seconds after the fault."""
+        """Add a cluster event, observed ``after`` seconds after the fault."""
         self.events.append(Event(round(self.fault_at + after, 6), what, who, more, stamp))
         return self
 
     def expecting(self, *what: str) -> Self:
-        """What has to happen."""
+        """Add events that the drill must observe."""
         self.expect += what
         return self
 
     def holding(self, *what: str) -> Self:
-        """What has to hold."""
+        """Add invariants that must hold."""
         self.hold += what
         return self
 
     def predicting(self, probe: str, seconds: float, error: float, *parts: tuple[str, float]) -> Self:
-        """What was predicted from the settings."""
-        shown = [list(each) for each in parts]
-        self.predicted[probe] = {"seconds": seconds, "error": error, "parts": shown}
+        """Add the predicted outage of a probe."""
+        encoded = [list(part) for part in parts]
+        self.predicted[probe] = {"seconds": seconds, "error": error, "parts": encoded}
         return self
 
     def instance(self, name: str, role: str, *, lacking: Sequence[int] = (), probe: str = "", said: str = "") -> Self:
-        """An instance with all rows that were acknowledged but ``lacking``; without it both instances have all rows."""
-        named = probe or next(each.name for each in self.probes if each.kind == SQL_WRITE)
-        there = sorted(set(self.acknowledged(named)) - set(lacking))
-        self.rows.append(Rows(self.stopped_at + 1, named, name, role, () if said else ranges(there), {}, said))
+        """Add an instance that has all acknowledged rows except ``missing``.
+
+        If no instance is added, the record has two instances with all rows.
+        """
+        probe_name = probe or next(probe.name for probe in self.probes if probe.kind == SQL_WRITE)
+        stored = sorted(set(self.acknowledged(probe_name)) - set(lacking))
+        self.rows.append(Rows(self.stopped_at + 1, probe_name, name, role, () if said else ranges(stored), {}, said))
         return self
 
     def acknowledged(self, probe: str) -> list[int]:
-        """The rows that a probe knows to be written."""
+        """Return the numbers of a probe's acknowledged rows."""
         return [
-            each.row
-            for each in self.asked
-            if each.probe == probe and each.outcome == record.OK and each.row is not None
+            request.row
+            for request in self.asked
+            if request.probe == probe and request.outcome == record.OK and request.row is not None
         ]
 
     def drill(self) -> Drill:
-        """What was to be done."""
         injection = Injection("power-off", self.target, self.fault_at - self.steady, self.lasts)
         return Drill(
             self.scenario,
@@ -195,7 +195,7 @@ class Story:
         )
 
     def entries(self) -> list[Entry]:
-        """The record, in the order in which its lines were written."""
+        """Return the entries in the order in which a drill would write them."""
         drill = self.drill()
         begin = Begin(
             at=0.0,
@@ -214,12 +214,11 @@ class Story:
             for number in range(round(self.stopped_at / CONTROL_PROBE.every))
         ]
         between = [*self.asked, *control, *self.events, *self._phases(), *self._steady()]
-        written = [*between, *(self.rows or self._all_rows()), Used(self.stopped_at, 3.1, self.stopped_at)]
-        return [begin, *sorted(written, key=lambda each: each.at), End(self.stopped_at + 2, record.DONE)]
+        body = [*between, *(self.rows or self._all_rows()), Used(self.stopped_at, 3.1, self.stopped_at)]
+        return [begin, *sorted(body, key=lambda entry: entry.at), End(self.stopped_at + 2, record.DONE)]
 
     def write(self, path: Path) -> Path:
-        """The record as a file."""
-        path.write_bytes(b"".join(record.to_line(each) for each in self.entries()))
+        path.write_bytes(b"".join(record.to_line(entry) for entry in self.entries()))
         return path
 
     def _phases(self) -> list[Phase]:
@@ -240,29 +239,29 @@ class Story:
         ]
 
     def _all_rows(self) -> list[Rows]:
-        found = []
+        entries = []
         for probe in self.probes:
             if probe.kind == SQL_WRITE:
-                there = ranges(sorted(self.acknowledged(probe.name)))
+                stored = ranges(sorted(self.acknowledged(probe.name)))
                 roles = ("primary", "replica") if math.isinf(self.promoted_at) else ("replica", "primary")
                 for name, role in zip((OLD_PRIMARY, NEW_PRIMARY), roles, strict=True):
-                    found.append(Rows(self.stopped_at + 1, probe.name, name, role, there))
-        return found
+                    entries.append(Rows(self.stopped_at + 1, probe.name, name, role, stored))
+        return entries
 
 
 def ranges(rows: Sequence[int]) -> tuple[tuple[int, int], ...]:
-    """Numbers in order, as closed ranges."""
-    found: list[tuple[int, int]] = []
+    """Compact sorted numbers into closed ranges."""
+    spans: list[tuple[int, int]] = []
     for row in rows:
-        if found and row == found[-1][1] + 1:
-            found[-1] = (found[-1][0], row)
+        if spans and row == spans[-1][1] + 1:
+            spans[-1] = (spans[-1][0], row)
         else:
-            found.append((row, row))
-    return tuple(found)
+            spans.append((row, row))
+    return tuple(spans)
 
 
 def typical() -> Story:
-    """A worker with the primary loses its power: a page is out for 14.2 s, writes for 18.1 s; nothing is lost."""
+    """Return a passing drill in which the primary's worker loses power and a replica is promoted."""
     return (
         Story()
         .promotion(wanted=12.5, done=17.9)

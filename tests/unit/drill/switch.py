@@ -1,4 +1,4 @@
-"""The fault of the tests: a value of this process, on or off."""
+"""An in-process fault for tests."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from drkit.errors import NodeUnreachable, PreflightFailed
 
 @dataclass
 class Switch:
-    """A fault that is a value of this process: on, or off.
+    """A fault that only sets a flag.
 
     Attributes:
-        fails: the call that fails: ``arm``, ``inject`` (after it came about), ``undo``; or ``no-op``: nothing happens.
-        seen: set when somebody looked whether it is on.
+        fails: the step that fails: ``arm``, ``inject`` (after taking effect) or ``undo``. With ``no-op``, injection
+            succeeds but has no effect.
+        checked: set by the first attempt to confirm the fault.
     """
 
     on: bool = False
@@ -24,18 +25,15 @@ class Switch:
     seen: threading.Event = field(default_factory=threading.Event)
 
     def prepare(self) -> Prepared:
-        """It hits one node."""
         return Prepared(hits=("w1",))
 
     def arm(self, seconds: float) -> str:
-        """Nothing waits anywhere; it is remembered."""
         if self.fails == "arm":
             raise PreflightFailed("no watchdog")
         self.armed = seconds > 0
         return "here"
 
     def inject(self) -> str:
-        """Turn it on."""
         assert self.armed
         self.on = self.fails != "no-op"
         if self.fails == "inject":
@@ -43,12 +41,10 @@ class Switch:
         return "done"
 
     def confirm(self) -> str:
-        """Whether it is on."""
         self.seen.set()
         return "it is on" if self.on else ""
 
     def undo(self) -> str:
-        """Turn it off."""
         if self.fails == "undo":
             raise NodeUnreachable("gone")
         self.on = self.armed = False

@@ -1,4 +1,4 @@
-"""``drkit drill list``: what scripts and people are shown."""
+"""Output of ``drkit drill list``."""
 
 from __future__ import annotations
 
@@ -33,21 +33,19 @@ def _shown(*words: str, status: int = 0) -> str:
 
 
 def _listed(*words: str) -> dict[str, dict[str, Any]]:
-    return {each["name"]: each for each in json.loads(_shown("--json", *words))["scenarios"]}
+    return {entry["name"]: entry for entry in json.loads(_shown("--json", *words))["scenarios"]}
 
 
 def test_the_shipped_ones_are_listed_without_a_configuration() -> None:
-    """Whoever has installed drkit, and nothing else, sees what drills there are."""
-    found = _listed()
-    shown = found["worker-with-primary-down"]
-    assert shown["title"] == "The worker with the PostgreSQL primary loses its power"
-    assert Path(shown["file"]).is_file()
-    assert {each["last_verdict"] for each in found.values()} == {None}
-    assert list(found) == sorted(found)
+    scenarios = _listed()
+    entry = scenarios["worker-with-primary-down"]
+    assert entry["title"] == "The worker with the PostgreSQL primary loses power"
+    assert Path(entry["file"]).is_file()
+    assert {entry["last_verdict"] for entry in scenarios.values()} == {None}
+    assert list(scenarios) == sorted(scenarios)
 
 
 def test_the_last_verdict_is_shown() -> None:
-    """A scenario that was run shows how that ended, and when."""
     run = history.run_name("worker-down", datetime(2026, 11, 22, 2, 45, tzinfo=UTC))
     document = {"outcome": "exceeded", "started": "2026-11-22T02:45:00.000Z", "cluster": "docfast"}
     write_durably(history.directory() / f"{run}.verdict.json", json.dumps(document))
@@ -57,21 +55,19 @@ def test_the_last_verdict_is_shown() -> None:
 
 
 def test_own_scenarios_take_the_place_of_shipped_ones(tmp_path: Path) -> None:
-    """Those beside drkit.yaml are listed too, even if that is not finished, and what they replace is said."""
     (tmp_path / "site/chaos").mkdir(parents=True)
     config = tmp_path / "site/drkit.yaml"
     config.write_text("cluster: {name: unfinished}\n", encoding="utf-8")
     for name in ("mine", "worker-down"):
         (tmp_path / "site/chaos" / f"{name}.yaml").write_text(MINE, encoding="utf-8")
-    found = _listed("--config", str(config))
-    assert found["mine"]["file"] == str(tmp_path / "site/chaos/mine.yaml")
-    assert [name for name, each in found.items() if each["replaces_shipped"]] == ["worker-down"]
-    replaced = f"worker-down is {tmp_path}/site/chaos/worker-down.yaml, in place of the one that ships"
+    scenarios = _listed("--config", str(config))
+    assert scenarios["mine"]["file"] == str(tmp_path / "site/chaos/mine.yaml")
+    assert [name for name, entry in scenarios.items() if entry["replaces_shipped"]] == ["worker-down"]
+    replaced = f"worker-down: {tmp_path}/site/chaos/worker-down.yaml overrides the built-in scenario"
     assert replaced in _shown("--config", str(config)).splitlines()
 
 
 def test_a_broken_scenario_ends_with_4(tmp_path: Path) -> None:
-    """What is wrong in a user's own file is told with its place."""
     (tmp_path / "chaos").mkdir()
     (tmp_path / "chaos/mine.yaml").write_text(MINE + "titel: x\n", encoding="utf-8")
     (tmp_path / "drkit.yaml").write_text("{}\n", encoding="utf-8")
@@ -80,17 +76,14 @@ def test_a_broken_scenario_ends_with_4(tmp_path: Path) -> None:
 
 
 def test_a_configuration_that_was_named_has_to_be_there() -> None:
-    """A mistyped --config is not passed over."""
     assert "no such file" in _shown("--config", "none.yaml", status=4)
 
 
 def test_the_schema_is_printed() -> None:
-    """Editors can be fed from any installation."""
     assert _shown("--schema") == schema.text()
 
 
 def test_a_wheel_has_the_scenarios(tmp_path: Path) -> None:
-    """Installed from a wheel, drkit finds the same scenarios as in its repository."""
     root = Path(drkit.__file__).parents[1]
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path / "dist")]
     subprocess.run(build, cwd=root, check=True, capture_output=True, timeout=120)

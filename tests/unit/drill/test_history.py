@@ -1,4 +1,4 @@
-"""What this machine remembers of drills: the newest verdict on each scenario."""
+"""Local drill history: run names, pruning and the newest verdict per scenario."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ def _state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _judged(scenario: str, hour: int, outcome: str) -> Path:
-    begun = datetime(2026, 11, 22, hour, 45, tzinfo=UTC)
-    run = history.run_name(scenario, begun)
+    started = datetime(2026, 11, 22, hour, 45, tzinfo=UTC)
+    run = history.run_name(scenario, started)
     path = history.record_path(run).with_name(f"{run}.verdict.json")
-    write_durably(path, json.dumps({"outcome": outcome, "started": begun.isoformat(), "cluster": "docfast"}))
+    write_durably(path, json.dumps({"outcome": outcome, "started": started.isoformat(), "cluster": "docfast"}))
     return path
 
 
 def test_drills_that_begin_at_once_have_names_of_their_own() -> None:
-    """Two clusters that are drilled by the same minute's cron jobs share neither record nor notes of what to undo."""
+    """Cron jobs for two clusters must not share a record or revert notes."""
     with ThreadPoolExecutor(3) as pool:
         names = set(pool.map(lambda _: history.new_run("worker-down", SystemClock()), range(3)))
     assert len(names) == 3
@@ -40,7 +40,6 @@ def test_drills_that_begin_at_once_have_names_of_their_own() -> None:
 
 
 def test_records_of_old_runs_make_room() -> None:
-    """A suite every night does not fill the disk; verdicts stay, and so do records of other scenarios."""
     _judged("worker-down", 2, "kept")
     for day in range(1, history.KEPT + 3):
         path = history.record_path(history.run_name("worker-down", datetime(2026, 1, 1, tzinfo=UTC) + timedelta(day)))
@@ -49,39 +48,36 @@ def test_records_of_old_runs_make_room() -> None:
     other = history.record_path("20250101T000000Z-coredns-gone")
     other.touch()
     history.new_run("worker-down", SystemClock())
-    left = sorted(each.name for each in history.directory().glob("2026*"))
-    assert len([each for each in left if each.endswith(".jsonl")]) == history.KEPT - 1
-    assert len([each for each in left if each.endswith(".html")]) == history.KEPT - 1
-    assert left[-1] == "20261122T024500Z-worker-down.verdict.json"
+    names = sorted(file.name for file in history.directory().glob("2026*"))
+    assert len([name for name in names if name.endswith(".jsonl")]) == history.KEPT - 1
+    assert len([name for name in names if name.endswith(".html")]) == history.KEPT - 1
+    assert names[-1] == "20261122T024500Z-worker-down.verdict.json"
     assert other.exists()
 
 
 def test_the_newest_verdict_counts() -> None:
-    """Of several runs of a scenario the last one is shown, whatever order they were judged in."""
     _judged("worker-down", 4, "exceeded")
     _judged("worker-down", 2, "kept")
     _judged("coredns-gone", 3, "lost")
     began = "2026-11-22T04:45:00+00:00"
-    found = history.newest()
-    assert found["worker-down"] == Past("20261122T044500Z-worker-down", "docfast", began, "exceeded", proves=True)
-    assert {name: each.outcome for name, each in found.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
+    latest = history.newest()
+    assert latest["worker-down"] == Past("20261122T044500Z-worker-down", "docfast", began, "exceeded", proves=True)
+    assert {name: run.outcome for name, run in latest.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
 
 
 def test_what_proves_nothing_hides_no_run_that_does() -> None:
-    """An invalid run, and one whose lost writes outweigh that it is invalid, say nothing of the cluster's windows."""
     _judged("worker-down", 2, "exceeded")
     _judged("worker-down", 3, "invalid")
     unsound = _judged("worker-down", 4, "lost")
     unsound.write_text(json.dumps({**json.loads(unsound.read_text()), "unsound": True}))
     assert history.newest()["worker-down"].outcome == "lost"
-    assert [each["outcome"] for each in history.proving_verdicts("docfast")] == ["exceeded"]
+    assert [verdict["outcome"] for verdict in history.proving_verdicts("docfast")] == ["exceeded"]
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "5", '{"outcome": 5}', "\udcff", "[" * 100_000])
 def test_what_is_no_verdict_is_passed_over(text: str) -> None:
-    """A file that was cut short, or that somebody else put there, hides no other run."""
     broken = _judged("worker-down", 4, "kept")
     broken.write_text(text, encoding="utf-8", errors="surrogateescape")
     (broken.parent / "notes.verdict.json").write_text('{"outcome": "kept"}', encoding="utf-8")
     _judged("worker-down", 2, "kept")
-    assert [each.run for each in history.newest().values()] == ["20261122T024500Z-worker-down"]
+    assert [past.run for past in history.newest().values()] == ["20261122T024500Z-worker-down"]

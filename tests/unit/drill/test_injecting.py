@@ -1,4 +1,4 @@
-"""Faults at their times."""
+"""Scheduling, confirming and reverting the faults of a drill."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ if TYPE_CHECKING:
 
 @pytest.fixture(autouse=True)
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Machines of the tests answer at once, or never."""
+    """Shorten the retry delay, because fake nodes answer at once or never."""
     monkeypatch.setattr("drkit.drill.injecting._AGAIN_SECONDS", 0.2)
 
 
 def well() -> list[str]:
-    """Of a cluster whose nodes are."""
     return []
 
 
@@ -37,7 +36,7 @@ INJECTION = Injection("power-off", "w1", after=0.0, lasts=0.1)
 
 
 def phases(path: Path) -> list[tuple[int, str]]:
-    """What was recorded: of which fault, and what."""
+    """Return the recorded (fault index, phase) pairs."""
     return [(entry.injection, entry.phase) for entry in read(path) if isinstance(entry, Phase)]
 
 
@@ -45,150 +44,142 @@ WHOLE = ["armed", "sent", "acknowledged", "confirmed", "undoing", "undone"]
 
 
 def test_a_fault_is_armed_sent_confirmed_held_and_undone(tmp_path: Path) -> None:
-    """Each phase is in the record, in its order, and the fault lasts for as long as it should."""
     fault = Switch()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([fault], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([fault], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert [phase for _, phase in phases(tmp_path / "record")] == WHOLE
-    seen = {entry.phase: entry.at for entry in read(tmp_path / "record") if isinstance(entry, Phase)}
-    assert seen["undoing"] - seen["sent"] >= INJECTION.lasts
+    times = {entry.phase: entry.at for entry in read(tmp_path / "record") if isinstance(entry, Phase)}
+    assert times["undoing"] - times["sent"] >= INJECTION.lasts
     assert not fault.on
-    assert not injecting.errors
+    assert not injector.errors
 
 
 def wait_until_done(injecting: Injecting) -> None:
-    """All faults have come and gone."""
     while not injecting.done:
         threading.Event().wait(0.01)
 
 
 def test_the_second_fault_counts_from_the_first_one(tmp_path: Path) -> None:
-    """Two faults may overlap; the later one is sent its time after the earlier one was sent."""
     second = Injection("drain", "w2", after=0.15, lasts=0.05)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(), Switch()], [Injection("power-off", "w1", 0, 0.3), second], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(), Switch()], [Injection("power-off", "w1", 0, 0.3), second], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     sent = [entry.at for entry in read(tmp_path / "record") if isinstance(entry, Phase) and entry.phase == "sent"]
     assert sent[1] - sent[0] >= second.after
     assert [phase for number, phase in phases(tmp_path / "record") if number == 1] == WHOLE
 
 
 def test_no_fault_comes_while_one_before_it_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two servers at a time were never judged: the second one stays as it is where the first one's undo fails."""
+    """The safety checks did not approve two servers being down at once."""
     monkeypatch.setattr("drkit.drill.injecting._ROOM_SECONDS", 0.2)
     second = Injection("power-off", "w2", after=0.3, lasts=0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(fails="undo"), Switch()], [INJECTION, second], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(fails="undo"), Switch()], [INJECTION, second], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
-    assert any("power-off of w2 was not begun" in str(error) for error in injecting.errors)
+    assert any("power-off of w2 was not injected" in str(error) for error in injector.errors)
 
 
 def test_no_fault_comes_while_the_node_of_one_before_is_not_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Server after server: one that did not come back may be the second that etcd can do without."""
+    """Losing a second server could cost etcd its quorum."""
     monkeypatch.setattr("drkit.drill.injecting._ROOM_SECONDS", 0.5)
-    away = ["node w1 is no voting member of etcd"]
+    problems = ["node w1 is not a voting member of etcd"]
     second = Injection("power-off", "w2", 0.3, 0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(), Switch()], [INJECTION, second], recorder, lambda: away)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(), Switch()], [INJECTION, second], recorder, lambda: problems)
+        injector.begin()
+        wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
-    assert "power-off of w2 was not begun: node w1 is no voting member of etcd" in str(injecting.errors[0])
+    assert "power-off of w2 was not injected: node w1 is not a voting member of etcd" in str(injector.errors[0])
 
 
 def test_a_node_that_is_not_back_is_seen_beside_a_fault_that_lasts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One long fault does not hide what shorter ones leave; its own node is not asked for."""
     monkeypatch.setattr("drkit.drill.injecting._ROOM_SECONDS", 0.5)
-    away = ["node w0 is not ready", "node w1 is no voting member of etcd"]
+    problems = ["node w0 is not ready", "node w1 is not a voting member of etcd"]
     injections = [Injection("k3s-stop", "w0", 0, 3), Injection("power-off", "w1", 0.1, 0.2)]
     injections.append(Injection("power-off", "w2", 0.5, 0.1))
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(), Switch(), Switch()], injections, recorder, lambda: away)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(), Switch(), Switch()], injections, recorder, lambda: problems)
+        injector.begin()
+        wait_until_done(injector)
     assert (1, "confirmed") in phases(tmp_path / "record")
     assert (2, "sent") not in phases(tmp_path / "record")
-    assert "power-off of w2 was not begun: node w1 is no voting member of etcd" in str(injecting.errors[0])
+    assert "power-off of w2 was not injected: node w1 is not a voting member of etcd" in str(injector.errors[0])
 
 
 def test_a_node_that_a_fault_still_holds_is_not_asked_for(tmp_path: Path) -> None:
-    """Faults that overlap hit one node: what the lasting one does to it is no remainder of the short one."""
     injections = [Injection("cordon", "w1", 0, 2), Injection("k3s-restart", "w1", 0.1, 0.1)]
     injections.append(Injection("slow-network", "w1", 0.5, 0.1))
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(), Switch(), Switch()], injections, recorder, lambda: ["node w1 is cordoned"])
-        injecting.begin()
-        wait_until_done(injecting)
-    assert not injecting.errors
+        injector = Injecting([Switch(), Switch(), Switch()], injections, recorder, lambda: ["node w1 is cordoned"])
+        injector.begin()
+        wait_until_done(injector)
+    assert not injector.errors
     assert (2, "confirmed") in phases(tmp_path / "record")
 
 
 def test_a_fault_waits_until_the_node_of_one_before_is_back(tmp_path: Path) -> None:
-    """A machine takes its time to boot; the fault after it comes a little later then."""
-    said = [["node w1 is not ready"], ["node w1 is not ready"], []]
+    polls = [["node w1 is not ready"], ["node w1 is not ready"], []]
     second = Injection("power-off", "w2", 0.3, 0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(), Switch()], [INJECTION, second], recorder, lambda: said.pop(0) if said else [])
-        injecting.begin()
-        wait_until_done(injecting)
-    assert not injecting.errors
-    assert not said
+        injector = Injecting([Switch(), Switch()], [INJECTION, second], recorder, lambda: polls.pop(0) if polls else [])
+        injector.begin()
+        wait_until_done(injector)
+    assert not injector.errors
+    assert not polls
     assert (1, "confirmed") in phases(tmp_path / "record")
 
 
 def test_after_a_fault_that_nobody_saw_no_other_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The run proves nothing any more: nobody else is hurt for it."""
+    """The run is already invalid, so further faults would only do harm."""
     monkeypatch.setattr("drkit.drill.injecting.CONFIRM_SECONDS", 0.3)
     second = Injection("power-off", "w2", 0.5, 0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(fails="no-op"), Switch()], [INJECTION, second], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(fails="no-op"), Switch()], [INJECTION, second], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
 
 
 def test_a_stop_undoes_at_once_and_injects_nothing_more(tmp_path: Path) -> None:
-    """After Ctrl-C nothing is left: the fault that was there, and the armed one that never came, are both undone."""
     faults = [Switch(), Switch()]
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
-        injecting = Injecting(faults, injections, recorder, well)
-        injecting.begin()
+        injector = Injecting(faults, injections, recorder, well)
+        injector.begin()
         assert faults[0].seen.wait(10)
-        injecting.stop()
+        injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
     assert (1, "sent") not in phases(tmp_path / "record")
     assert {(0, "undone"), (1, "undone")} <= set(phases(tmp_path / "record"))
 
 
 def test_a_fault_whose_word_was_lost_is_undone_all_the_same(tmp_path: Path) -> None:
-    """An injection that fails may have come about: it is undone, told, and those after it do not come."""
+    """The fault may have taken effect before the error."""
     fault, next_one = Switch(fails="inject"), Switch()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([fault, next_one], [INJECTION, INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([fault, next_one], [INJECTION, INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert not fault.on
-    assert [str(error) for error in injecting.errors] == ["gone"]
+    assert [str(error) for error in injector.errors] == ["gone"]
     assert (1, "sent") not in phases(tmp_path / "record")
 
 
 def test_a_fault_without_effect_is_unconfirmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What nobody saw is never taken for done."""
     monkeypatch.setattr("drkit.drill.injecting.CONFIRM_SECONDS", 0.3)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(fails="no-op")], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Switch(fails="no-op")], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert (0, "unconfirmed") in phases(tmp_path / "record")
     assert (0, "confirmed") not in phases(tmp_path / "record")
 
@@ -197,7 +188,7 @@ def test_a_fault_without_effect_is_unconfirmed(tmp_path: Path, monkeypatch: pyte
 def test_a_machine_that_cannot_be_asked_is_asked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looks: int, last: str
 ) -> None:
-    """One whose memory is taken may let nobody in for a moment: the fault stays, and its drill goes on."""
+    """A node under memory pressure may refuse logins briefly."""
     monkeypatch.setattr("drkit.drill.injecting.CONFIRM_SECONDS", 1.0)
 
     class Busy(Switch):
@@ -210,16 +201,16 @@ def test_a_machine_that_cannot_be_asked_is_asked_again(
             return super().confirm()
 
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Busy()], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
-    assert not injecting.errors
-    (said,) = (each for each in read(tmp_path / "record") if isinstance(each, Phase) and each.phase.endswith("firmed"))
-    assert (said.phase, "no way in" in said.said) == (last, last == "unconfirmed")
+        injector = Injecting([Busy()], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
+    assert not injector.errors
+    (confirmation,) = (entry for entry in read(tmp_path / "record") if isinstance(entry, Phase) and entry.phase.endswith("firmed"))
+    assert (confirmation.phase, "no way in" in confirmation.said) == (last, last == "unconfirmed")
 
 
 def test_a_fault_that_takes_long_is_looked_for_when_it_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A drain that disruption budgets hold up for a minute has happened all the same."""
+    """Disruption budgets can delay a drain for a minute."""
     monkeypatch.setattr("drkit.drill.injecting.CONFIRM_SECONDS", 0.1)
 
     class Slow(Switch):
@@ -228,14 +219,14 @@ def test_a_fault_that_takes_long_is_looked_for_when_it_is_done(tmp_path: Path, m
             return super().inject()
 
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Slow()], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([Slow()], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert [phase for _, phase in phases(tmp_path / "record")] == WHOLE
 
 
 def test_an_undo_waits_for_a_machine_that_does_not_answer_at_once(tmp_path: Path) -> None:
-    """Whose memory or disk was full a moment ago may let nobody in yet: that is no reason to leave it to the timer."""
+    """A node whose memory or disk was just full may refuse logins briefly."""
 
     class Busy(Switch):
         since = 0.0
@@ -248,17 +239,16 @@ def test_an_undo_waits_for_a_machine_that_does_not_answer_at_once(tmp_path: Path
 
     fault = Busy()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([fault], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
-    assert not injecting.errors
+        injector = Injecting([fault], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
+    assert not injector.errors
     assert not fault.on
 
 
 def test_an_undo_whose_word_was_lost_has_ended_nothing_early(tmp_path: Path) -> None:
-    """The next try finds nothing left, and the fault had its time all the same."""
 
-    class Cut(Switch):
+    class Disconnecting(Switch):
         def undo(self) -> str:
             if self.on:
                 super().undo()
@@ -266,25 +256,23 @@ def test_an_undo_whose_word_was_lost_has_ended_nothing_early(tmp_path: Path) -> 
             return NOTHING_LEFT
 
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Cut()], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
-    said = [each.said for each in read(tmp_path / "record") if isinstance(each, Phase) and each.phase == "undone"]
-    assert said == ["undone by an earlier try, whose word was lost"]
+        injector = Injecting([Disconnecting()], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
+    messages = [entry.said for entry in read(tmp_path / "record") if isinstance(entry, Phase) and entry.phase == "undone"]
+    assert messages == ["reverted by an earlier attempt whose response was lost"]
 
 
 def test_an_undo_that_fails_is_told(tmp_path: Path) -> None:
-    """The timer will do it; who asked has to know that drkit could not."""
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([Switch(fails="undo")], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
-    assert [str(error) for error in injecting.errors] == ["gone"]
+        injector = Injecting([Switch(fails="undo")], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
+    assert [str(error) for error in injector.errors] == ["gone"]
     assert (0, "undone") not in phases(tmp_path / "record")
 
 
 def test_a_signal_while_it_is_undone_does_not_cut_that_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C while whoever stops waits for the undo ends the waiting only when all is undone."""
     undoing, interrupted = threading.Event(), threading.Event()
 
     class Slow(Switch):
@@ -306,17 +294,16 @@ def test_a_signal_while_it_is_undone_does_not_cut_that_off(tmp_path: Path, monke
     faults = [Slow(), Switch()]
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
-        injecting = Injecting(faults, injections, recorder, well)
-        injecting.begin()
+        injector = Injecting(faults, injections, recorder, well)
+        injector.begin()
         assert faults[0].seen.wait(10)
         with pytest.raises(KeyboardInterrupt):
-            injecting.stop()
+            injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
 
 
 @pytest.mark.parametrize("lost", ["armed", "sent", "acknowledged", "undoing"])
 def test_a_fault_is_undone_where_nothing_can_be_written(tmp_path: Path, lost: str) -> None:
-    """A disk of this machine that is full from some moment on costs the record, and not the cluster."""
     faults = [Switch(), Switch()]
 
     class Full(Recorder):
@@ -329,18 +316,17 @@ def test_a_fault_is_undone_where_nothing_can_be_written(tmp_path: Path, lost: st
             super().write(entry, durably=durably)
 
     with Full(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting(faults, [INJECTION, INJECTION], recorder, well)
+        injector = Injecting(faults, [INJECTION, INJECTION], recorder, well)
         with nullcontext() if lost != "armed" else pytest.raises(ProberFailed, match="No space left"):
-            injecting.begin()
-            wait_until_done(injecting)
-        injecting.stop()
+            injector.begin()
+            wait_until_done(injector)
+        injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
-    assert lost in {"armed", "undoing"} or "No space left" in str(injecting.errors[0])
+    assert lost in {"armed", "undoing"} or "No space left" in str(injector.errors[0])
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_an_injection_that_a_signal_ends_is_undone(tmp_path: Path) -> None:
-    """A drain that looks for signals itself ends by one, without a word of its own to the terminal."""
 
     class Drained(Switch):
         def inject(self) -> str:
@@ -349,19 +335,18 @@ def test_an_injection_that_a_signal_ends_is_undone(tmp_path: Path) -> None:
 
     fault = Drained()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([fault], [INJECTION], recorder, well)
-        injecting.begin()
-        wait_until_done(injecting)
+        injector = Injecting([fault], [INJECTION], recorder, well)
+        injector.begin()
+        wait_until_done(injector)
     assert not fault.on
 
 
 def test_nothing_is_injected_where_one_cannot_be_armed(tmp_path: Path) -> None:
-    """All undos stand before the first fault comes; those that were armed are taken back."""
     first = Switch()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injecting = Injecting([first, Switch(fails="arm")], [INJECTION, INJECTION], recorder, well)
+        injector = Injecting([first, Switch(fails="arm")], [INJECTION, INJECTION], recorder, well)
         with pytest.raises(PreflightFailed):
-            injecting.begin()
-        injecting.stop()
+            injector.begin()
+        injector.stop()
     assert not first.armed
     assert (0, "sent") not in phases(tmp_path / "record")

@@ -1,4 +1,4 @@
-"""Whether PostgreSQL and DNS answer on the way of their probes, before anything is hurt."""
+"""The preflight check that probes can reach PostgreSQL and DNS through their tunnels."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ NAMES = {"service": "kube-system/kube-dns", "address": "10.43.0.10:53", "host": 
 
 
 class Behind(socketserver.ThreadingTCPServer):
-    """What is at the end of a way.
+    """The server at the far end of a tunnel.
 
     Args:
-        turns: of connections in turn: ``+`` is answered, ``-`` is ended, as ssh does where it leads nowhere.
+        turns: a repeating pattern with one character per connection. ``+`` responds. ``-`` closes the connection, as
+            ssh does when the destination is unreachable.
     """
 
     daemon_threads = True
@@ -48,14 +49,14 @@ class Behind(socketserver.ThreadingTCPServer):
 
 class _Handler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
-        behind = cast("Behind", self.server)
-        behind.taken += 1
-        if behind.turns[behind.taken % len(behind.turns)] == "+" and self.request.recv(64):
+        backend = cast("Behind", self.server)
+        backend.taken += 1
+        if backend.turns[backend.taken % len(backend.turns)] == "+" and self.request.recv(64):
             self.request.sendall(b"S")
 
 
 class Gate:
-    """A node that leads there."""
+    """A node that forwards every connection to the backend."""
 
     name = "k3s-mgr"
 
@@ -63,28 +64,27 @@ class Gate:
         self._behind = behind
 
     @contextmanager
-    def forward(self, host: str, port: int) -> Iterator[tuple[str, int]]:  # noqa: ARG002 - there is one place
-        """A way."""
+    def forward(self, host: str, port: int) -> Iterator[tuple[str, int]]:  # noqa: ARG002 - there is only one backend
         yield "127.0.0.1", self._behind.server_address[1]
 
 
 def silent(kind: str, options: dict[str, str], turns: str, *policies: dict[str, Any]) -> str:
-    """What is said of one probe through the control plane."""
+    """Check one probe through the control plane node, and return the joined error messages."""
     probe = Probe(f"{kind}/x", kind, "somewhere", 0.2, 2.0, 10.0, options=options)
-    with memory_api() as api, Behind(turns) as behind:
+    with memory_api() as api, Behind(turns) as backend:
         api.resources = [POLICIES]
         api.add(POLICIES, *policies)
-        thread = threading.Thread(target=behind.serve_forever, kwargs={"poll_interval": 0.01})
+        thread = threading.Thread(target=backend.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        through = [cast("Node", Gate(behind))]
-        said = reached.silent(connect(api.access), FOUND, reference(), [probe], through, ())
-        behind.shutdown()
+        nodes = [cast("Node", Gate(backend))]
+        errors = reached.silent(connect(api.access), FOUND, reference(), [probe], nodes, ())
+        backend.shutdown()
         thread.join()
-    return " ".join(said)
+    return " ".join(errors)
 
 
 def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
-    """One that admits an application's pods."""
+    """Return a NetworkPolicy in the postgres namespace."""
     return {
         "metadata": {"namespace": "postgres", "name": name},
         "spec": {"podSelector": selector, "policyTypes": [*types]},
@@ -93,32 +93,29 @@ def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give up soon."""
+    """Shorten the timeout of the check."""
     monkeypatch.setattr(reached, "_PATIENCE_SECONDS", 0.5)
     monkeypatch.setattr(reached, "_PAUSE_SECONDS", 0.01)
 
 
 def test_what_answers_is_not_spoken_of() -> None:
-    """Whoever answers each time, PostgreSQL or DNS, is asked by the drill's probes."""
     assert silent("sql-write", WRITE, "+") == silent("dns", NAMES, "+") == ""
 
 
 @pytest.mark.parametrize("turns", ["-", "-+"])
 def test_a_network_policy_that_keeps_probes_out_is_named(turns: str) -> None:
-    """A node is no pod that a policy admits, but where the pod runs on it: the sentence says what lets it in."""
-    guards = policy("allow-docfast", {"matchLabels": LABELS}, "Ingress")
+    """The policy lets a node reach only its local pods, so some connections may succeed."""
+    blocking = policy("allow-docfast", {"matchLabels": LABELS}, "Ingress")
     others = policy("of-others", {"matchLabels": {"app": "x"}}), policy("out", {}, "Egress")
-    said = silent("sql-write", WRITE, turns, guards, *others)
-    assert "postgres/main-db-pooler does not answer k3s-mgr" in said
-    assert "NetworkPolicy postgres/allow-docfast admits" in said
-    assert "ipBlock 10.42.0.0/32, 10.0.0.2/32 lets" in said
+    message = silent("sql-write", WRITE, turns, blocking, *others)
+    assert "postgres/main-db-pooler is unreachable from k3s-mgr" in message
+    assert "NetworkPolicy postgres/allow-docfast admits" in message
+    assert "ipBlock 10.42.0.0/32, 10.0.0.2/32 lets" in message
 
 
 def test_without_a_policy_other_causes_are_named() -> None:
-    """An sshd that forwards nothing looks the same."""
     assert "AllowTcpForwarding" in silent("sql-write", WRITE, "-")
 
 
 def test_probes_of_pages_need_no_node() -> None:
-    """What the outside reaches is not asked through a node."""
     assert silent("http", {"url": "http://docfast.example"}, "-") == ""

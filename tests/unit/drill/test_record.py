@@ -1,6 +1,8 @@
-"""The entries of a record, as lines and back."""
+"""Serialization of drill record entries."""
 
 from __future__ import annotations
+
+import pytest
 
 import pytest
 
@@ -24,13 +26,11 @@ ENTRIES: tuple[Entry, ...] = (
 
 @pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: type(entry).__name__)
 def test_a_line_gives_its_entry_back(entry: Entry) -> None:
-    """Nothing of an entry is lost on its way through the file, zeros and empty text included."""
     assert from_line(to_line(entry)) == entry
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b"[]", b"null", b'{"entry":"new"}', b'{"entry":"asked"}', b"\xff\n"])
 def test_what_is_no_entry_is_none(line: bytes) -> None:
-    """A line that a crash cut short, and what a later version may write, is passed over."""
     assert from_line(line) is None
 
 

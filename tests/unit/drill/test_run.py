@@ -1,4 +1,4 @@
-"""One drill, on a value of this process: what asks it is a thread."""
+"""The phases of a drill, tested with a fake fault and a thread as the prober."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ DRILL = Drill(
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give up soon on a steady state that does not come, and late on a machine that is busy."""
+    """Shorten the steady-state timeout, and tolerate stale results on a busy test host."""
     monkeypatch.setattr("drkit.drill.run._STEADY_MORE_SECONDS", 0.5)
     monkeypatch.setattr("drkit.drill.run._STALE_SECONDS", 20.0)
     monkeypatch.setattr("drkit.drill.injecting._AGAIN_SECONDS", 0.1)
@@ -47,7 +47,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class World:
-    """What is drilled: a page that answers while the switch is off, and a cluster that is whole or not."""
+    """A fake cluster and prober, with a page that responds while the fault is inactive."""
 
     switch: Switch = field(default_factory=Switch)
     broken: bool = False
@@ -56,38 +56,36 @@ class World:
     asking: Callable[[], object] = lambda: None
 
     def see(self) -> None:
-        """The prober's word."""
+        """Raise if the prober has died."""
         if self.dead:
             raise SourceFailed("the prober has died")
 
     def asked(self) -> Sequence[str]:
-        """The cluster's word, for which it takes its time."""
         self.asking()
         return self.problems
 
     @contextmanager
     def measuring(self, recorder: Recorder) -> Iterator[World]:
-        """Ask every now and then whether the page answers."""
-        over = threading.Event()
+        """Probe the page from a thread for the duration of the block."""
+        stop = threading.Event()
 
-        def ask() -> None:
+        def probe_loop() -> None:
             start, number = recorder.at(), 0
-            while not over.wait(EVERY):
+            while not stop.wait(EVERY):
                 due = start + number * EVERY
                 outcome = FAILED if self.broken or self.switch.on else OK
                 recorder.write(Asked(recorder.at(), "page", number, due, recorder.at(), outcome))
                 number += 1
 
-        thread = threading.Thread(target=ask)
+        thread = threading.Thread(target=probe_loop)
         thread.start()
         try:
             yield self
         finally:
-            over.set()
+            stop.set()
             thread.join()
 
     def parts(self) -> Parts:
-        """As a drill wants them."""
         return Parts(
             [self.switch],
             self.measuring,
@@ -99,112 +97,104 @@ class World:
 
 
 def drilled(path: Path, world: World, drill: Drill = DRILL) -> list[Entry]:
-    """Run it, and return what the record says."""
+    """Run the drill and return the entries of its record."""
     run(path, lambda at: Begin(at, "run", "", drill.as_json(), "0", "test"), drill, world.parts(), PlainReporter())
     return list(read(path))
 
 
 def of(kind: type, entries: list[Entry]) -> list[str]:
-    """What the entries of a kind say, in their order."""
+    """Return the identifying field of each entry of one type, in order."""
     names = {Phase: "phase", End: "how", Steady: "when"}
     return [str(getattr(entry, names[kind])) for entry in entries if isinstance(entry, kind)]
 
 
 def test_a_drill_goes_from_steady_state_to_steady_state(tmp_path: Path) -> None:
-    """Steady before, the fault and its undo, steady after, every instance's rows, and the end."""
-    world = World()
-    entries = drilled(tmp_path / "record", world)
+    cluster = World()
+    entries = drilled(tmp_path / "record", cluster)
     assert isinstance(entries[0], Begin)
     assert of(Steady, entries) == [BEFORE, AFTER]
     assert all(entry.holds for entry in entries if isinstance(entry, Steady))
     assert of(Phase, entries) == ["armed", "sent", "acknowledged", "confirmed", "undoing", "undone"]
     assert isinstance(entries[-2], Rows)
     assert of(End, entries) == ["done"]
-    asked = [entry for entry in entries if isinstance(entry, Asked)]
-    assert {OK, FAILED} == {entry.outcome for entry in asked}
+    requests = [entry for entry in entries if isinstance(entry, Asked)]
+    assert {OK, FAILED} == {entry.outcome for entry in requests}
 
 
 @pytest.mark.parametrize("fails", ["no-op", ""])
 def test_a_fault_that_did_nothing_makes_the_drill_invalid(tmp_path: Path, fails: str) -> None:
-    """Whatever the probes saw, the verdict is 22: what was to be survived never happened."""
     path = tmp_path / "record"
     drilled(path, World(Switch(fails=fails)))
     verdict = rejudge.read(path)
     assert verdict.exit_code == 22, "nobody asked the control probe, either"
-    assert any("switch of w1 was not confirmed" in each for each in verdict.reasons) == bool(fails)
+    assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(fails)
 
 
 def test_nothing_is_hurt_that_is_not_well(tmp_path: Path) -> None:
-    """Without a steady state before it, no fault is sent, and the record says what was not well."""
     entries = drilled(tmp_path / "record", World(broken=True))
     assert of(Phase, entries) == []
-    assert [(each.when, each.holds) for each in entries if isinstance(each, Steady)] == [(BEFORE, False)]
+    assert [(entry.when, entry.holds) for entry in entries if isinstance(entry, Steady)] == [(BEFORE, False)]
     assert of(End, entries) == ["done"]
 
 
 def test_a_cluster_with_problems_is_not_hurt(tmp_path: Path) -> None:
-    """Probes that succeed are not enough: the cluster has to be whole."""
     entries = drilled(tmp_path / "record", World(problems=["node w2 is not ready"]))
     assert of(Phase, entries) == []
-    assert [each.said for each in entries if isinstance(each, Steady)] == ["node w2 is not ready"]
+    assert [entry.said for entry in entries if isinstance(entry, Steady)] == ["node w2 is not ready"]
 
 
 def test_probes_that_fail_while_the_cluster_is_asked(tmp_path: Path) -> None:
-    """The cluster's answer may take seconds: it is steady only if the probes still succeed after it."""
-    world = World()
+    cluster = World()
 
     def broken_meanwhile() -> None:
-        world.broken = True
+        cluster.broken = True
         time.sleep(5 * EVERY)
 
-    world.asking = broken_meanwhile
-    assert of(Phase, drilled(tmp_path / "record", world)) == []
+    cluster.asking = broken_meanwhile
+    assert of(Phase, drilled(tmp_path / "record", cluster)) == []
 
 
 def test_a_cluster_that_stays_broken_is_recorded_as_that(tmp_path: Path) -> None:
-    """The wait for the cluster to be whole ends, and its last word is in the record."""
-    world = World()
+    cluster = World()
 
     class Breaks(Switch):
         def undo(self) -> str:
-            world.problems = ["node w1 is not ready"]
+            cluster.problems = ["node w1 is not ready"]
             return super().undo()
 
-    world.switch = Breaks()
-    entries = drilled(tmp_path / "record", world)
-    after = [each for each in entries if isinstance(each, Steady)][-1]
+    cluster.switch = Breaks()
+    entries = drilled(tmp_path / "record", cluster)
+    after = [entry for entry in entries if isinstance(entry, Steady)][-1]
     assert (after.when, after.holds, after.said) == (AFTER, False, "node w1 is not ready")
 
 
 @pytest.mark.usefixtures("own_programs")
-@pytest.mark.parametrize(("fails", "says"), [("", "the faults are undone"), ("undo", "NOT undone: gone")])
+@pytest.mark.parametrize(("fails", "says"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
 def test_an_interrupted_drill_leaves_nothing(tmp_path: Path, fails: str, says: str) -> None:
-    """Ctrl-C while the fault is there: it is undone, the record ends, and the command says so; or what is left."""
-    world = World(Switch(fails=fails))
+    cluster = World(Switch(fails=fails))
     drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
 
     def interrupt() -> None:
-        assert world.switch.seen.wait(20)
+        assert cluster.switch.seen.wait(20)
         process.note_interrupt()
 
     threading.Thread(target=interrupt).start()
     with pytest.raises(Interrupted, match=says):
-        drilled(tmp_path / "record", world, drill)
-    assert world.switch.on == bool(fails)
+        drilled(tmp_path / "record", cluster, drill)
+    assert cluster.switch.on == bool(fails)
     assert of(End, list(read(tmp_path / "record"))) == ["interrupted"]
 
 
 def test_a_prober_that_dies_ends_the_drill_and_the_fault(tmp_path: Path) -> None:
-    """Without anybody who measures, nothing is hurt any longer."""
-    world = World()
+    cluster = World()
     drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
 
     def die() -> None:
-        assert world.switch.seen.wait(20)
-        world.dead = True
+        assert cluster.switch.seen.wait(20)
+        cluster.dead = True
 
     threading.Thread(target=die).start()
     with pytest.raises(SourceFailed, match="died"):
-        drilled(tmp_path / "record", world, drill)
-    assert not world.switch.on
+        drilled(tmp_path / "record", cluster, drill)
+    assert not cluster.switch.on
     assert of(End, list(read(tmp_path / "record"))) == ["failed"]

@@ -1,4 +1,4 @@
-"""A scenario's file: what is understood, what is wrong by file, line and column, and the schema for editors."""
+"""Scenario files: parsing, error positions, discovery and the JSON schema for editors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ def _complaint(directory: Path, text: str) -> str:
 
 
 def test_what_is_left_out_has_a_default(tmp_path: Path) -> None:
-    """A scenario of three lines is one, with the times that fit most."""
     scenario = load(_write(tmp_path, MINIMAL))
     (probe,), (fault,) = scenario.probes, scenario.faults
     assert isinstance(probe, SqlWriteProbe)
@@ -54,7 +53,6 @@ def test_what_is_left_out_has_a_default(tmp_path: Path) -> None:
 
 
 def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
-    """Times and sizes come out in seconds and bytes, whatever they were written in."""
     text = PROBES + (
         "faults:\n"
         "  - {fault: slow-network, on: {node: worker}, options: {delay: 200ms, jitter: 0.05}}\n"
@@ -85,10 +83,10 @@ def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
         (FAULT + "title: t\nprobes: [{kind: http, window: 2 weeks}]\n", "3:23: probes.0.window", "15s, 200ms, 2m"),
         (FAULT + "title: t\nprobes: [{kind: http, window: .nan}]\n", "3:23: probes.0.window", "15s, 200ms, 2m"),
         (FAULT + "title: t\nprobes: [{kind: http, window: true}]\n", "3:23: probes.0.window", "15s, 200ms, 2m"),
-        # The drill's database is made anew and removed: it is never one that a file can name.
+        # The probe database is recreated and dropped, so a scenario must not be able to choose it.
         (FAULT + "title: t\nprobes: [{kind: sql-write, database: d}]\n", "3:28: probes.0.database", "unknown key"),
         (FAULT + "title: t\nprobes: [{kind: sql-read, database: d}]\n", "3:27: probes.0.database", "unknown key"),
-        (FAULT + "title: t\nprobes: [{kind: http, name: a}, {kind: dns, name: a}]\n", "3:1: probes", "a stands there"),
+        (FAULT + "title: t\nprobes: [{kind: http, name: a}, {kind: dns, name: a}]\n", "3:1: probes", "a appears"),
         (FAULT + "title: t\nprobes: [{kind: http}]\nhold: [one primary]\n", "4:1: hold", "sql-write"),
         (MINIMAL + "hold: [no write lost]\n", "5:8: hold.0", "no acknowledged write lost"),
         (MINIMAL + "expect: promoted\n", "5:1: expect", "expected"),
@@ -97,7 +95,7 @@ def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
         (MINIMAL + "suite: [Nightly]\n", "5:9: suite.0", "pattern"),
         (PROBES + "faults: [{fault: explode, on: {node: worker}}]\n", "4:11: faults.0.fault", "one of power-off"),
         (PROBES + "faults: [{fault: reset, on: {pod: primary}}]\n", "4:30: faults.0.on.pod", "unknown key"),
-        (PROBES + "faults: [{fault: delete-pod, on: {pod: any}}]\n", "4:30: faults.0.on.labels", "too many"),
+        (PROBES + "faults: [{fault: delete-pod, on: {pod: any}}]\n", "4:30: faults.0.on.labels", "every pod"),
         (PROBES + "faults: [{fault: drain, on: {node: wrker}}]\n", "4:30: faults.0.on.node", "'worker'"),
         (PROBES + "faults: [{fault: slow-network, on: {node: any}}]\n", "4:10: faults.0.options", "missing"),
         (
@@ -115,26 +113,24 @@ def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_wrong_is_named_with_its_place(tmp_path: Path, text: str, place: str, says: str) -> None:
-    """Whoever writes a scenario is told the line, the column, and what was expected there."""
-    complaint = _complaint(tmp_path, text)
-    assert complaint.startswith(f"mine.yaml:{place}")
-    assert says in complaint
+    message = _complaint(tmp_path, text)
+    assert message.startswith(f"mine.yaml:{place}")
+    assert says in message
 
 
 def test_everything_wrong_is_told_at_once(tmp_path: Path) -> None:
-    """Four mistakes in four parts of the file are four lines, not four attempts."""
     text = (
         "titel: t\nprobes: [{kind: http, windw: 3}]\nhold: [one primary]\n"
         "faults: [{fault: delete-pod, on: {pod: primary}, options: {grace: -1}}]\n"
     )
-    places = [line.split(" ")[0] for line in _complaint(tmp_path, text).splitlines()]
-    assert places == [f"mine.yaml:{place}:" for place in ("2:23", "1:1", "1:1", "4:60")]
+    positions = [line.split(" ")[0] for line in _complaint(tmp_path, text).splitlines()]
+    assert positions == [f"mine.yaml:{position}:" for position in ("2:23", "1:1", "1:1", "4:60")]
 
 
 @pytest.mark.parametrize("name", ["Mine.yaml", "my_own.yaml", "-x.yaml", f"{'a' * 64}.yaml", "a b.yaml"])
 def test_a_name_that_is_none_is_refused(tmp_path: Path, name: str) -> None:
-    """A scenario's name stands in commands, file names and Kubernetes: it is of letters, digits and hyphens."""
-    with pytest.raises(ConfigurationError, match="small letters"):
+    """The name is used in commands, file names and Kubernetes objects."""
+    with pytest.raises(ConfigurationError, match="lowercase letters"):
         load(_write(tmp_path, MINIMAL, name))
 
 
@@ -142,7 +138,6 @@ def test_a_name_that_is_none_is_refused(tmp_path: Path, name: str) -> None:
     ("written", "meant"), [(15, 15.0), (0.2, 0.2), ("15s", 15.0), ("200ms", 0.2), ("1.5 m", 90.0), ("24h", 86400.0)]
 )
 def test_times_are_seconds_or_text(written: Any, meant: float) -> None:
-    """A time is a number of seconds, or a number with its unit."""
     assert seconds(written) == meant
 
 
@@ -150,20 +145,17 @@ def test_times_are_seconds_or_text(written: Any, meant: float) -> None:
     "written", ["", "s", "-1s", "2d", "25h", -1, math.inf, math.nan, True, None, [1], "1e3s", "\u0661s"]
 )
 def test_what_is_no_time_is_refused(written: Any) -> None:
-    """Nonsense, and more than a day, is no time."""
     with pytest.raises(ValueError, match="expected a time"):
         seconds(written)
 
 
 @pytest.mark.parametrize(("written", "meant"), [(5, 5), ("5", 5), ("64Mi", 64 * 2**20), ("1 Gi", 2**30)])
 def test_sizes_are_bytes_or_text(written: Any, meant: int) -> None:
-    """A size is a number of bytes, or a number with its unit."""
     assert whole_bytes(written) == meant
 
 
 @pytest.mark.parametrize("written", ["", "Mi", "-1", "1MB", 1.5, True, None, 2**51])
 def test_what_is_no_size_is_refused(written: Any) -> None:
-    """Nonsense, and what no disk has, is no size."""
     with pytest.raises(ValueError, match="expected a number of bytes"):
         whole_bytes(written)
 
@@ -178,7 +170,6 @@ _VALUES: st.SearchStrategy[Any] = st.recursive(
 
 @given(st.dictionaries(st.sampled_from(_KEYS), _VALUES, max_size=5))
 def test_no_file_is_a_surprise(written: dict[str, Any]) -> None:
-    """Whatever stands in the file ends in a configuration error with a place; JSON is YAML."""
     with (
         tempfile.TemporaryDirectory() as directory,
         pytest.raises(ConfigurationError, match=r"mine\.yaml:\d+:\d+: "),
@@ -187,7 +178,6 @@ def test_no_file_is_a_surprise(written: dict[str, Any]) -> None:
 
 
 def test_the_words_are_those_of_a_drill() -> None:
-    """A scenario can ask for every probe, expectation and promise that a drill knows, and for nothing else."""
     fields = Scenario.model_fields
     assert get_args(get_args(fields["expect"].annotation)[0]) == EXPECTATIONS
     assert get_args(get_args(fields["hold"].annotation)[0]) == HOLDS
@@ -197,68 +187,61 @@ def test_the_words_are_those_of_a_drill() -> None:
 
 
 def test_the_schema_that_is_kept_is_the_models() -> None:
-    """Editors complete and check what drkit understands now."""
     assert (shipped() / schema.FILE_NAME).read_text(encoding="utf-8") == schema.text()
 
 
 def _at_fault(written: object) -> list[str]:
-    """Where an editor that has the schema would say that something is wrong."""
     checker = Draft202012Validator(schema.schema())
-    return sorted(".".join(map(str, each.absolute_path)) for each in checker.iter_errors(written))
+    return sorted(".".join(map(str, error.absolute_path)) for error in checker.iter_errors(written))
 
 
 def test_an_editor_accepts_what_ships_and_marks_what_is_wrong() -> None:
-    """The schema is one by its own standard, takes every scenario that ships, and finds a slip where it is."""
     Draft202012Validator.check_schema(schema.schema())
-    for each in listed(None):
-        written = YAML(typ="safe").load(each.file.read_text(encoding="utf-8"))
-        assert _at_fault(json.loads(json.dumps(written))) == [], each.name
-        assert _at_fault({**written, "titel": "x"}) == [""], each.name
-        assert _at_fault({**written, "probes": []}) == ["probes"], each.name
-        assert _at_fault({**written, "hold": ["luck"]}) == ["hold.0"], each.name
-        assert _at_fault({**written, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]}), each.name
+    for entry in listed(None):
+        document = YAML(typ="safe").load(entry.file.read_text(encoding="utf-8"))
+        assert _at_fault(json.loads(json.dumps(document))) == [], entry.name
+        assert _at_fault({**document, "titel": "x"}) == [""], entry.name
+        assert _at_fault({**document, "probes": []}) == ["probes"], entry.name
+        assert _at_fault({**document, "hold": ["luck"]}) == ["hold.0"], entry.name
+        assert _at_fault({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]}), entry.name
 
 
-@pytest.mark.parametrize("name", [each.name for each in listed(None)])
+@pytest.mark.parametrize("name", [entry.name for entry in listed(None)])
 def test_each_shipped_scenario_loads(name: str) -> None:
-    """What ships is right, says what claim it tests, judges something, belongs to a suite, and names its schema."""
-    found = named(name, None)
-    scenario = load(found.file)
+    entry = named(name, None)
+    scenario = load(entry.file)
     assert scenario.why
     assert scenario.suite
     assert any(probe.window is not None for probe in scenario.probes)
-    first = found.file.read_text(encoding="utf-8").partition("\n")[0]
+    first = entry.file.read_text(encoding="utf-8").partition("\n")[0]
     assert first == f"# yaml-language-server: $schema={schema.FILE_NAME}"
 
 
 def test_every_kind_of_fault_and_probe_has_a_scenario() -> None:
-    """What drkit can do is shown by a scenario that ships: all but three, which need a user's own reason."""
+    """The three exceptions are useful only in custom scenarios."""
     scenarios = [scenario for _, scenario in loaded(listed(None))]
-    assert {fault.fault for each in scenarios for fault in each.faults} == set(KINDS) - {"cordon", "reset"}
-    assert {probe.kind for each in scenarios for probe in each.probes} == set(PROBE_KINDS) - {"tcp"}
+    assert {fault.fault for scenario in scenarios for fault in scenario.faults} == set(KINDS) - {"cordon", "reset"}
+    assert {probe.kind for scenario in scenarios for probe in scenario.probes} == set(PROBE_KINDS) - {"tcp"}
 
 
 def test_own_scenarios_come_on_top(tmp_path: Path) -> None:
-    """One beside drkit.yaml is found, and takes the place of a shipped one of its name; a hidden file is none."""
     own = tmp_path / "chaos"
     own.mkdir()
     for name in ("worker-down", "mine", ".hidden"):
         _write(own, MINIMAL + "suite: [own]\n", f"{name}.yaml")
-    found = {each.name: each for each in listed(tmp_path / "drkit.yaml")}
-    assert (found["worker-down"].file, found["worker-down"].replaces) == (own / "worker-down.yaml", True)
-    assert (found["mine"].file, found["mine"].replaces) == (own / "mine.yaml", False)
-    assert found["control-plane-down"].file == shipped() / "control-plane-down.yaml"
-    assert ".hidden" not in found
-    assert [each.name for each, _ in suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
+    by_name = {entry.name: entry for entry in listed(tmp_path / "drkit.yaml")}
+    assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (own / "worker-down.yaml", True)
+    assert (by_name["mine"].file, by_name["mine"].replaces) == (own / "mine.yaml", False)
+    assert by_name["control-plane-down"].file == shipped() / "control-plane-down.yaml"
+    assert ".hidden" not in by_name
+    assert [entry.name for entry, _ in suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
 
 
 def test_drkits_own_directory_replaces_nothing() -> None:
-    """Beside a drkit.yaml in drkit's repository are the shipped scenarios themselves."""
-    assert not any(each.replaces for each in listed(shipped().parent / "drkit.yaml"))
+    assert not any(entry.replaces for entry in listed(shipped().parent / "drkit.yaml"))
 
 
 def test_what_there_is_not_is_told_with_what_there_is() -> None:
-    """A mistyped scenario or suite ends with those to choose from."""
     with pytest.raises(UsageError) as refused:
         named("worker-dwn", None)
     assert "worker-down" in refused.value.hint
@@ -268,7 +251,6 @@ def test_what_there_is_not_is_told_with_what_there_is() -> None:
 
 
 def test_all_broken_files_are_told(tmp_path: Path) -> None:
-    """Two broken scenarios are mended in one go."""
     own = tmp_path / "chaos"
     own.mkdir()
     for name in ("a", "b"):

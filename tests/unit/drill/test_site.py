@@ -1,4 +1,4 @@
-"""The cluster that is drilled."""
+"""The check that a cluster configured as a lab really is one."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ if TYPE_CHECKING:
 
 
 class Containers:
-    """Who has the power of a lab of two."""
+    """The power control of a lab with two nodes."""
 
     def has(self, server: str) -> bool:
-        """Whether it is one of them."""
         return server in {"server-1", "agent-1"}
 
 
 def test_a_cluster_is_a_lab_by_its_machines() -> None:
-    """A lab's drkit.yaml that was copied for a real cluster does not make it one that takes every scenario."""
+    """Copying a lab's drkit.yaml must not unlock every scenario on a real cluster."""
     power = cast("Power", Containers())
     see_lab("lab", ["server-1", "agent-1"], power)
-    with pytest.raises(ConfigurationError, match="k3s-w1 is no machine of the lab lab"):
+    with pytest.raises(ConfigurationError, match="k3s-w1 is not part of the lab lab"):
         see_lab("lab", ["server-1", "k3s-w1"], power)

@@ -1,4 +1,4 @@
-"""A cluster as its API lists it, seen as a drill sees it."""
+"""Building a drill's cluster snapshot from Kubernetes objects."""
 
 from __future__ import annotations
 
@@ -36,27 +36,25 @@ def _pod(name: str, node: str, labels: dict[str, str], **metadata: Any) -> dict[
 
 
 def test_nodes_are_seen_with_roles_and_addresses() -> None:
-    """Internal addresses come first, cordoned and unready nodes are told, and the API is where the servers are."""
     worker = _node("w1", "10.0.0.3", unschedulable=True, podCIDR="10.42.1.0/24")
     worker["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
     server = _node("mgr", "10.0.0.2", "control-plane", "etcd", podCIDRs=["10.42.0.0/24"])
-    found = from_objects([worker, server], [])
-    assert found.nodes == (
+    snapshot = from_objects([worker, server], [])
+    assert snapshot.nodes == (
         Node("mgr", ("control-plane", "etcd"), ("10.0.0.2", "198.51.100.7"), pod_ranges=("10.42.0.0/24",)),
         Node("w1", (), ("10.0.0.3", "198.51.100.7"), ready=False, schedulable=False, pod_ranges=("10.42.1.0/24",)),
     )
-    assert [each.is_server for each in found.nodes] == [True, False]
-    assert found.api == ("10.0.0.2:6443",)
+    assert [node.is_server for node in snapshot.nodes] == [True, False]
+    assert snapshot.api == ("10.0.0.2:6443",)
 
 
 def test_postgresql_is_seen_with_its_primary_and_pooler() -> None:
-    """A cluster's own pods are told from those of its pooler and of the job that made it, and from those that go."""
-    mine = {"cnpg.io/cluster": "main-db"}
+    labels = {"cnpg.io/cluster": "main-db"}
     pods = [
-        _pod("main-db-2", "w2", mine),
-        _pod("main-db-1", "w1", mine),
-        _pod("main-db-1-initdb", "w1", mine, ownerReferences=[{"kind": "Job"}]),
-        _pod("main-db-pooler-a", "w1", {**mine, "cnpg.io/poolerName": "main-db-pooler"}),
+        _pod("main-db-2", "w2", labels),
+        _pod("main-db-1", "w1", labels),
+        _pod("main-db-1-initdb", "w1", labels, ownerReferences=[{"kind": "Job"}]),
+        _pod("main-db-pooler-a", "w1", {**labels, "cnpg.io/poolerName": "main-db-pooler"}),
         _pod(
             "main-db-pooler-b", "w2", {"cnpg.io/poolerName": "main-db-pooler"}, deletionTimestamp="2026-11-22T00:00:00Z"
         ),
@@ -72,24 +70,22 @@ def test_postgresql_is_seen_with_its_primary_and_pooler() -> None:
         "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 5432}]},
     }
     headless = {"metadata": {"namespace": "postgres", "name": "headless"}, "spec": {"clusterIP": "None"}}
-    found = from_objects([], pods, [cluster], [pooler], [service, headless])
-    seen = Postgres("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
-    assert found.postgres == (seen,)
-    assert found.poolers == (Pooler("postgres", "main-db-pooler", "main-db", "rw"),)
-    assert found.services == (Service("postgres", "main-db-rw", "10.43.0.9", (5432,)),)
-    assert [each.name for each in found.pods_of_pooler(found.poolers_of(seen)[0])] == ["main-db-pooler-a"]
-    assert found.pod("postgres", "main-db-1") == Pod("postgres", "main-db-1", "w1", labels=mine)
+    snapshot = from_objects([], pods, [cluster], [pooler], [service, headless])
+    expected = Postgres("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
+    assert snapshot.postgres == (expected,)
+    assert snapshot.poolers == (Pooler("postgres", "main-db-pooler", "main-db", "rw"),)
+    assert snapshot.services == (Service("postgres", "main-db-rw", "10.43.0.9", (5432,)),)
+    assert [pod.name for pod in snapshot.pods_of_pooler(snapshot.poolers_of(expected)[0])] == ["main-db-pooler-a"]
+    assert snapshot.pod("postgres", "main-db-1") == Pod("postgres", "main-db-1", "w1", labels=labels)
 
 
 def test_a_cluster_that_is_failing_over_has_no_primary() -> None:
-    """While the operator wants another primary than the one there is, nobody is hit as the primary."""
     status = {"currentPrimary": "main-db-1", "targetPrimary": "pending"}
     cluster = {"metadata": {"namespace": "postgres", "name": "main-db"}, "status": status}
     assert from_objects([], [], [cluster]).postgres[0].primary == ""
 
 
 def test_the_api_is_where_its_service_leads_to() -> None:
-    """An API on another port, or at addresses that are no node's, is seen as the cluster has it."""
     slices = [
         {
             "metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "kubernetes"}},
@@ -123,6 +119,5 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "status", "ports", "endpoints"]), _JSON))
 def test_no_object_is_a_surprise(strange: dict[str, Any]) -> None:
-    """Whatever shape an API's answer has, it is seen as far as it can be."""
-    every = [strange]
-    from_objects(every, every, every, every, every, every)
+    objects = [strange]
+    from_objects(objects, objects, objects, objects, objects, objects)

@@ -1,4 +1,3 @@
-"""drkit's stand-in for the CloudNativePG operator. It runs in the lab's pods, with what Debian's Python brings."""
+"""A stand-in for the CloudNativePG operator. It runs in the lab's pods and does not import drkit."""
 
 SAID = "drkit's stand-in for the CloudNativePG operator: not the real one"
-"""What it says of itself, first of all."""

@@ -23,7 +23,10 @@ _SECONDS = 60.0
 
 
 def authority(spec: ClusterSpec) -> Object:
-    """Return the Secret of a new CA."""
+    """Return the Secret of a new CA, like CloudNativePG's (internal/controller/cluster_pki.go).
+
+    The stand-in does not renew certificates, so they last ten years instead of 90 days.
+    """
     data = _generate("ca", {}, "-subj", f"/OU={spec.namespace}/CN={spec.name}")
     return _secret(spec, spec.ca_secret, "Opaque", data)
 

@@ -22,7 +22,11 @@ NAME = "cnpg-stand-in"
 
 
 class Election:
-    """Whether this pod is the one that works."""
+    """Lease-based leader election with the real operator's timing.
+
+    A leader that cannot renew its lease for ``RENEW_SECONDS`` stops before another pod may take over. See
+    https://pkg.go.dev/k8s.io/client-go/tools/leaderelection.
+    """
 
     def __init__(self, kube: Kube, namespace: str, identity: str) -> None:
         self._kube = kube
@@ -33,29 +37,29 @@ class Election:
         self._seen_at = 0.0
 
     def won(self) -> bool:
-        """Take or renew the lease where that is due, and say whether this pod holds it."""
+        """Acquire or renew the lease if that is due, and return whether this pod is the leader."""
         now = time.monotonic()
         if self._renewed is not None and now - self._renewed < RETRY_SECONDS:
             return True
         try:
-            held = self._try(now)
+            acquired = self._try(now)
         except ApiError:
             return self._renewed is not None and now - self._renewed < RENEW_SECONDS
-        self._renewed = now if held else None
-        return held
+        self._renewed = now if acquired else None
+        return acquired
 
     def _try(self, now: float) -> bool:
-        found = self._kube.get(f"{self._leases}/{NAME}")
-        if found is None:
+        lease = self._kube.get(f"{self._leases}/{NAME}")
+        if lease is None:
             return self._kube.create(self._leases, self._lease({}))
-        spec = found.get("spec", {})
+        spec = lease.get("spec", {})
         holder, renewed = spec.get("holderIdentity") or "", spec.get("renewTime") or ""
-        # Judged by this pod's own clock: how long nothing has changed, not what the holder's clock says.
+        # Measure expiry on this pod's clock, because the holder's clock may differ.
         if renewed != self._seen:
             self._seen, self._seen_at = renewed, now
         if holder and holder != self._identity and now - self._seen_at < LEASE_SECONDS:
             return False
-        return self._kube.replace(f"{self._leases}/{NAME}", self._lease(found["metadata"]))
+        return self._kube.replace(f"{self._leases}/{NAME}", self._lease(lease["metadata"]))
 
     def _lease(self, metadata: dict[str, Any]) -> dict[str, Any]:
         return {

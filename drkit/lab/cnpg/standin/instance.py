@@ -1,6 +1,6 @@
-"""The program of an instance's pod: runs Patroni, sets a new cluster up, keeps passwords equal to their secrets.
+"""The instance manager: runs Patroni, bootstraps a new cluster and syncs passwords from Secrets.
 
-It is copied into the pod alone, so it imports nothing of the stand-in's.
+This file is copied into the instance's pod on its own, so it must not import the rest of the package.
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ select to_regproc('public.user_search') is not null;
 
 
 def say(text: str) -> None:
-    """A line in the pod's log."""
+    """Write a line to the pod's log."""
     print(f"cnpg-stand-in: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a pod's log is its standard error
 
 
 def identifier(name: str) -> str:
-    """A name in SQL."""
+    """Quote a name for SQL."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def literal(value: str) -> str:
-    """A text in SQL."""
+    """Quote a string for SQL."""
     return "'" + value.replace("'", "''") + "'"
 
 
 def matches(verifier: str, password: str) -> bool:
-    """Whether PostgreSQL's stored verifier is one of ``password`` (RFC 5803, RFC 7677)."""
+    """Return whether a stored SCRAM verifier matches ``password`` (RFC 5803, RFC 7677)."""
     if not verifier.startswith("SCRAM-SHA-256$"):
         return False
     _, parameters, keys = verifier.split("$")
@@ -68,34 +68,34 @@ def matches(verifier: str, password: str) -> bool:
 
 
 def psql(script: str, database: str = "postgres") -> str | None:
-    """What psql prints for a script; None where it failed, which is in the log."""
+    """Run a script and return psql's output, or None on failure. Errors go to the pod's log."""
     argv = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-h", str(SOCKETS), "-U", "postgres", "-d", database]
     try:
-        done = subprocess.run(argv, input=script, text=True, stdout=subprocess.PIPE, timeout=_PSQL_SECONDS, check=False)
+        result = subprocess.run(argv, input=script, text=True, stdout=subprocess.PIPE, timeout=_PSQL_SECONDS, check=False)
     except subprocess.TimeoutExpired:
         return None
-    return done.stdout.strip() if done.returncode == 0 else None
+    return result.stdout.strip() if result.returncode == 0 else None
 
 
 def credentials(purpose: str) -> tuple[str, str] | None:
-    """User and password of a mounted secret."""
-    place = SECRETS / purpose
+    """Return the user and password of a Secret, or None if it is not mounted."""
+    directory = SECRETS / purpose
     try:
-        return (place / "username").read_text(), (place / "password").read_text()
+        return (directory / "username").read_text(), (directory / "password").read_text()
     except OSError:
         return None
 
 
 def keep_passwords(known: dict[str, str]) -> None:
-    """Where this is the primary, set the passwords that differ from the secrets; ``known`` is what has been set."""
-    found = [pair for purpose in ("app", "superuser") if (pair := credentials(purpose))]
-    if all(known.get(user) == password for user, password in found):
+    """Set the passwords that differ from the Secrets, on the primary only. Record them in ``applied``."""
+    logins = [pair for purpose in ("app", "superuser") if (pair := credentials(purpose))]
+    if all(known.get(user) == password for user, password in logins):
         return
     if not any(SOCKETS.glob(".s.PGSQL.*")) or psql("select pg_is_in_recovery()") != "f":
         return
-    for user, password in found:
-        ask = f"select rolpassword from pg_authid where rolname = {literal(user)}"  # noqa: S608 - quoted
-        verifier = psql(ask)
+    for user, password in logins:
+        query = f"select rolpassword from pg_authid where rolname = {literal(user)}"  # noqa: S608 - quoted
+        verifier = psql(query)
         if verifier is None:
             return
         # Unchanged passwords keep their salt: PgBouncer's clients then need not log in again.
@@ -118,28 +118,28 @@ def has_integrated_pooler() -> bool:
 
 
 def keep() -> int:
-    """Keep the passwords, and set up the pooler's login once the operator asks for it, until this process is ended."""
-    known: dict[str, str] = {}
+    """Sync passwords in a loop, and set up the pooler's login once the operator requests it."""
+    applied: dict[str, str] = {}
     integrated = False
     while True:
-        keep_passwords(known)
+        keep_passwords(applied)
         if not integrated and any(SOCKETS.glob(".s.PGSQL.*")) and has_integrated_pooler():
             integrated = psql(POOLER_LOGIN) == "t"
         time.sleep(CHECK_SECONDS)
 
 
 def run() -> int:
-    """Run Patroni to its end, as the first process of a container: what loses its parent becomes this one's child.
+    """Run Patroni until it exits, reaping orphaned processes as PID 1 of the container.
 
-    A postmaster among them: Patroni believes that it runs for as long as nobody has waited for it.
+    Patroni considers a dead postmaster to be running until it has been reaped.
     """
-    say("an instance of drkit's stand-in for CloudNativePG; Patroni runs it")
+    say("starting Patroni for drkit's stand-in for CloudNativePG")
     SOCKETS.mkdir(exist_ok=True)
     for old in SOCKETS.glob(".s.PGSQL.*"):
-        old.unlink()  # left by a container that was killed: its number may be another process's in this one
+        old.unlink()  # left by a killed container; the PID in the lock file may have been reused
     data = Path(os.environ["PGDATA"])
     if data.exists():
-        # The kubelet gives a volume's files to the pod's group, at each start; PostgreSQL then refuses them.
+        # The kubelet makes the volume group-writable at each start, which PostgreSQL rejects.
         data.chmod(0o700)
     patroni = subprocess.Popen(["patroni", str(SETTINGS / "patroni.yml")])
     subprocess.Popen([sys.executable, __file__, "keep"])
@@ -151,20 +151,20 @@ def run() -> int:
 
 
 def bootstrap() -> int:
-    """Make what ``bootstrap.initdb`` asks for, in CloudNativePG's order. Patroni starts again where this fails."""
-    asked = json.loads((SETTINGS / "bootstrap.json").read_text())
+    """Apply ``bootstrap.initdb`` in CloudNativePG's order. Patroni retries if this fails."""
+    initdb = json.loads((SETTINGS / "bootstrap.json").read_text())
     app = credentials("app")
     if app is None:
         say("the cluster's secrets are not mounted")
         return 1
-    owner, database = identifier(asked["owner"]), identifier(asked["database"])
+    owner, database = identifier(initdb["owner"]), identifier(initdb["database"])
     steps = [
         (f"create role {owner} login password {literal(app[1])};", "postgres"),
-        *((statement, "postgres") for statement in asked["post_init"]),
+        *((statement, "postgres") for statement in initdb["post_init"]),
         (f"create database {database} owner {owner};", "postgres"),
-        *((statement, asked["database"]) for statement in asked["post_init_application"]),
+        *((statement, initdb["database"]) for statement in initdb["post_init_application"]),
     ]
-    return 0 if all(psql(statement, where) is not None for statement, where in steps) else 1
+    return 0 if all(psql(statement, target) is not None for statement, target in steps) else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A client for the API calls that the stand-in makes, with the pod's service account."""
+"""The operator's Kubernetes API client and its leader election."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ _NOT_FOUND = 404
 _CONFLICT = 409
 _FAILED = 400
 MANAGER = "cnpg-stand-in"
-"""As whom it owns the fields that it sets."""
 
 Object = dict[str, Any]
 
 
 class ApiError(Exception):
-    """The API server refused, or could not be reached; ``status`` is 0 for the latter."""
+    """A failed API request. ``status`` is 0 if the API server was unreachable."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -32,7 +31,7 @@ class ApiError(Exception):
 
 
 class Kube:
-    """The API server of the cluster that this pod runs in."""
+    """An API client that uses the pod's service account. Failed requests raise ``OperatorApiError``."""
 
     def __init__(self) -> None:
         self._host = os.environ["KUBERNETES_SERVICE_HOST"]
@@ -41,44 +40,39 @@ class Kube:
         self._connection: http.client.HTTPSConnection | None = None
 
     def get(self, path: str) -> Object | None:
-        """The object at ``path``, None where there is none.
-
-        Raises:
-            ApiError: likewise below.
-        """
+        """Return the object at ``path``, or None if it does not exist."""
         try:
             return self._send("GET", path)
-        except ApiError as problem:
-            if problem.status == _NOT_FOUND:
+        except ApiError as error:
+            if error.status == _NOT_FOUND:
                 return None
             raise
 
     def list(self, path: str) -> list[Object]:
-        """The objects of a collection."""
         return self._send("GET", path).get("items") or []
 
     def create(self, path: str, body: Object) -> bool:
-        """Create an object; False where it is there already."""
+        """Create an object. Return False if it already exists."""
         try:
             self._send("POST", path, body)
-        except ApiError as problem:
-            if problem.status == _CONFLICT:
+        except ApiError as error:
+            if error.status == _CONFLICT:
                 return False
             raise
         return True
 
     def replace(self, path: str, body: Object) -> bool:
-        """Replace an object; False where somebody else has changed it in between."""
+        """Replace an object. Return False if its resource version is out of date."""
         try:
             self._send("PUT", path, body)
-        except ApiError as problem:
-            if problem.status == _CONFLICT:
+        except ApiError as error:
+            if error.status == _CONFLICT:
                 return False
             raise
         return True
 
     def apply(self, path: str, body: Object) -> None:
-        """Make an object's fields what ``body`` says, whoever set them before (server-side apply)."""
+        """Apply an object server-side, forcing conflicts."""
         self._send("PATCH", f"{path}?fieldManager={MANAGER}&force=true", body, _APPLY)
 
     def patch(self, path: str, body: Object) -> None:
@@ -86,11 +80,11 @@ class Kube:
         self._send("PATCH", path, body, _MERGE)
 
     def delete(self, path: str) -> None:
-        """Delete an object, which need not be there."""
+        """Delete an object if it exists."""
         try:
             self._send("DELETE", path)
-        except ApiError as problem:
-            if problem.status != _NOT_FOUND:
+        except ApiError as error:
+            if error.status != _NOT_FOUND:
                 raise
 
     def _send(self, method: str, path: str, body: Object | None = None, kind: str = _JSON) -> Object:
@@ -102,14 +96,14 @@ class Kube:
                     self._host, self._port, timeout=_SECONDS, context=self._context
                 )
             self._connection.request(method, path, data, {**headers, "Accept": _JSON})
-            answer = self._connection.getresponse()
-            content = answer.read()
-        except (OSError, http.client.HTTPException) as problem:
+            response = self._connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
             if self._connection is not None:
                 self._connection.close()
             self._connection = None
-            raise ApiError(f"the API server at {self._host}:{self._port} does not answer: {problem!r}") from problem
-        if answer.status >= _FAILED:
-            raise ApiError(f"{method} {path}: {answer.status} {content.decode(errors='replace')[:400]}", answer.status)
-        found: Object = json.loads(content)
-        return found
+            raise ApiError(f"the API server at {self._host}:{self._port} is unreachable: {error!r}") from error
+        if response.status >= _FAILED:
+            raise ApiError(f"{method} {path}: {response.status} {content.decode(errors='replace')[:400]}", response.status)
+        document: Object = json.loads(content)
+        return document

@@ -6,5 +6,5 @@ import sys
 
 
 def say(text: str) -> None:
-    """One line; the kubelet adds the time."""
+    """Write a line to the pod's log. The kubelet adds the timestamp."""
     print(f"cnpg-stand-in: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a pod's log is its standard error

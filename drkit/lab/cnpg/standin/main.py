@@ -1,4 +1,4 @@
-"""The operator's pod."""
+"""The operator's entry point and reconcile loop."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ _LOOK_SECONDS = 1.5
 
 
 def main() -> None:
-    """Work for as long as this pod holds the lease."""
+    """Reconcile in a loop while this pod is the leader."""
     log.say(SAID)
     kube = Kube()
     election = Election(kube, os.environ["POD_NAMESPACE"], os.environ["POD_NAME"])
     reconciler = Reconciler(kube, os.environ["OPERATOR_IMAGE_NAME"])
-    leading = False
+    was_leader = False
     while True:
-        won = election.won()
-        if won != leading:
-            log.say("holds the lease: it works" if won else "does not hold the lease any more: it waits")
-            leading = won
-        if won:
+        is_leader = election.won()
+        if is_leader != was_leader:
+            log.say("acquired the leader lease" if is_leader else "lost the leader lease")
+            was_leader = is_leader
+        if is_leader:
             try:
                 reconciler.all()
-            except ApiError as problem:
-                log.say(str(problem))
+            except ApiError as error:
+                log.say(str(error))
         time.sleep(_LOOK_SECONDS)
 
 

@@ -1,4 +1,4 @@
-"""What belongs to a cluster of PostgreSQL instances: the objects that CloudNativePG would make. Pure."""
+"""Builders for the Kubernetes objects that CloudNativePG would create for a Cluster."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _SECRETS = "/etc/cnpg-stand-in-secrets"
 
 
 def shared(spec: ClusterSpec) -> dict[str, Object]:
-    """The objects that all instances of the cluster share, by the path of each in the API."""
+    """Return the objects that all instances share, by API path."""
     core, namespace = "/api/v1", f"namespaces/{spec.namespace}"
     rbac = f"/apis/rbac.authorization.k8s.io/v1/{namespace}"
-    found = {
+    by_path = {
         f"{core}/{namespace}/serviceaccounts/{spec.name}": {
             "apiVersion": "v1",
             "kind": "ServiceAccount",
@@ -44,8 +44,8 @@ def shared(spec: ClusterSpec) -> dict[str, Object]:
         f"{core}/{namespace}/configmaps/{spec.settings}": _settings(spec),
     }
     for suffix, role in (("rw", PRIMARY), ("ro", REPLICA), ("r", None)):
-        found[f"{core}/{namespace}/services/{spec.name}-{suffix}"] = _service(spec, suffix, role)
-    return found
+        by_path[f"{core}/{namespace}/services/{spec.name}-{suffix}"] = _service(spec, suffix, role)
+    return by_path
 
 
 def _role(spec: ClusterSpec) -> Object:
@@ -53,7 +53,7 @@ def _role(spec: ClusterSpec) -> Object:
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "Role",
         "metadata": metadata(spec, spec.name),
-        # What Patroni asks for with config maps as its store.
+        # Patroni needs these to keep its state in ConfigMaps.
         "rules": [
             {
                 "apiGroups": [""],
@@ -117,7 +117,7 @@ def _service(spec: ClusterSpec, suffix: str, role: str | None) -> Object:
 
 
 def secret(spec: ClusterSpec, name: str, user: str, database: str, password: str) -> Object:
-    """A secret as CloudNativePG makes it for a user of the cluster; `*` stands for all databases."""
+    """Return a user's Secret in CloudNativePG's format. The database ``*`` stands for all databases."""
     host = f"{spec.name}-rw"
     address = f"{host}.{spec.namespace}:{PORT}/{database}"
     return {
@@ -140,7 +140,7 @@ def secret(spec: ClusterSpec, name: str, user: str, database: str, password: str
 
 
 def claim(spec: ClusterSpec, number: int) -> Object:
-    """The volume claim of an instance."""
+    """Return the volume claim of an instance."""
     name = spec.instance(number)
     body: Object = {
         "apiVersion": "v1",
@@ -154,12 +154,9 @@ def claim(spec: ClusterSpec, number: int) -> Object:
 
 
 def pod(spec: ClusterSpec, number: int, operator_image: str) -> Object:
-    """The pod of an instance. The stand-in's program comes in from the operator's image, as the real operator's does.
+    """Return the pod of an instance.
 
-    Args:
-        spec: the cluster.
-        number: of the instance.
-        operator_image: where the program is.
+    As in CloudNativePG, an init container copies the instance manager from the operator's image.
     """
     name = spec.instance(number)
     labels = {INSTANCE_LABEL: name, POD_ROLE_LABEL: "instance"}
@@ -211,7 +208,7 @@ def _postgres(spec: ClusterSpec, name: str) -> Object:
             {"name": "controller", "mountPath": "/controller"},
             {"name": "settings", "mountPath": _SETTINGS, "readOnly": True},
             {"name": "certificates", "mountPath": CERTIFICATES, "readOnly": True},
-            *({"name": each, "mountPath": f"{_SECRETS}/{each}", "readOnly": True} for each in _secrets(spec)),
+            *({"name": purpose, "mountPath": f"{_SECRETS}/{purpose}", "readOnly": True} for purpose in _secrets(spec)),
         ],
     }
 
@@ -226,7 +223,7 @@ def _environment(spec: ClusterSpec, name: str) -> list[Object]:
         {"name": "PATRONI_POSTGRESQL_CONNECT_ADDRESS", "value": f"$(POD_IP):{PORT}"},
         {"name": "NAMESPACE", "value": spec.namespace},
         {"name": "CLUSTER_NAME", "value": spec.name},
-        # For whoever executes psql in the container.
+        # Defaults for running psql in the container.
         {"name": "PGHOST", "value": "/controller/run"},
         {"name": "PGPORT", "value": str(PORT)},
         {"name": "PGDATA", "value": DATA},
@@ -234,9 +231,8 @@ def _environment(spec: ClusterSpec, name: str) -> list[Object]:
 
 
 def _secrets(spec: ClusterSpec) -> Mapping[str, str]:
-    """The secrets that an instance keeps PostgreSQL's passwords equal to, by the purpose of each."""
-    found = {"app": spec.app_secret}
-    return {**found, "superuser": spec.superuser_secret} if spec.superuser_access else found
+    names = {"app": spec.app_secret}
+    return {**names, "superuser": spec.superuser_secret} if spec.superuser_access else names
 
 
 def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
@@ -245,7 +241,7 @@ def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
         {"name": "controller", "emptyDir": {}},
         {"name": "settings", "configMap": {"name": spec.settings}},
         {"name": "certificates", "projected": _certificates(spec)},
-        *({"name": each, "secret": {"secretName": secret}} for each, secret in _secrets(spec).items()),
+        *({"name": purpose, "secret": {"secretName": secret}} for purpose, secret in _secrets(spec).items()),
     ]
 
 
@@ -258,7 +254,7 @@ def _certificates(spec: ClusterSpec) -> Object:
 
 
 def _placement(spec: ClusterSpec) -> Object:
-    placed: Object = {
+    placement: Object = {
         key: spec.affinity[key] for key in ("tolerations", "nodeSelector") if spec.affinity.get(key) is not None
     }
     rules: Object = {}
@@ -275,4 +271,4 @@ def _placement(spec: ClusterSpec) -> Object:
             if required
             else {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
         )
-    return {**placed, "affinity": rules} if rules else placed
+    return {**placement, "affinity": rules} if rules else placement

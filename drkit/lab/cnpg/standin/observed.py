@@ -1,4 +1,4 @@
-"""What there is of a cluster, and what is to be done next. Pure: the shell in reconcile.py looks and acts."""
+"""Pure functions that derive a cluster's status and the next actions from its observed state."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from .spec import ClusterSpec, Object
 
 LEADER_ANNOTATION = "leader"
-"""Of Patroni's config map ``<cluster>-leader``: the instance that holds the lease."""
+"""Names the lease holder on Patroni's ConfigMap ``<cluster>-leader``."""
 
 HEALTHY = "Cluster in healthy state"
 SETTING_UP = "Setting up primary"
@@ -21,23 +21,23 @@ FAILING_OVER = "Failing over"
 JOINING = "Creating a new replica"
 WAITING = "Waiting for the instances to become active"
 UNRECOVERABLE = "Cluster is unrecoverable and needs manual intervention"
-"""CloudNativePG's phases, in its words (api/v1/cluster_types.go)."""
+"""CloudNativePG's phase names (api/v1/cluster_types.go)."""
 
 
 @dataclass(frozen=True)
 class Observed:
-    """A cluster's parts that exist, by their names."""
+    """A cluster's existing pods and volume claims, by instance name."""
 
     pods: Mapping[str, Object] = field(default_factory=dict)
     claims: Mapping[str, Object] = field(default_factory=dict)
     leader: str | None = None
     last_number: int = 0
-    """The highest number that an instance ever had: a new one gets the next."""
+    """The highest instance number ever used."""
 
 
 @dataclass(frozen=True)
 class Actions:
-    """What is to be done now; names of instances."""
+    """The changes of one reconcile pass, as instance numbers or names."""
 
     new_claims: tuple[int, ...] = ()
     new_pods: tuple[int, ...] = ()
@@ -48,39 +48,39 @@ class Actions:
 
 
 def is_leaving(thing: Object) -> bool:
-    """Whether it has been deleted, and waits for its end."""
+    """Return whether an object is marked for deletion."""
     return "deletionTimestamp" in thing["metadata"]
 
 
 def is_ready(pod: Object) -> bool:
-    """Whether a pod serves."""
+    """Return whether a pod is Ready and not terminating."""
     conditions = pod.get("status", {}).get("conditions", [])
-    return not is_leaving(pod) and any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
+    return not is_leaving(pod) and any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
 def primary(seen: Observed) -> str | None:
-    """The instance that leads, as Patroni's lease says and its pod confirms."""
+    """Return the holder of Patroni's lease, if its pod is also labeled as the primary."""
     pod = seen.pods.get(seen.leader or "")
-    labelled = pod is not None and pod["metadata"].get("labels", {}).get(INSTANCE_ROLE_LABEL) == PRIMARY
-    return seen.leader if labelled else None
+    has_label = pod is not None and pod["metadata"].get("labels", {}).get(INSTANCE_ROLE_LABEL) == PRIMARY
+    return seen.leader if has_label else None
 
 
 def actions(spec: ClusterSpec, seen: Observed, operator_image: str) -> Actions:
-    """What is to be done next.
+    """Return the next changes that bring a cluster closer to its spec.
 
-    An instance is its volume claim. One whose pod is gone gets a pod again, which waits for the volume's node where
-    that is lost; only when the claim is gone is there a new instance, with a new number, as with CloudNativePG. A
-    primary's pod waits until a ready replica has succeeded it.
-    Replicas are added one by one, when there is a primary to copy. A cluster that had instances and has no claims has
-    lost its data: an empty instance in its place would look as if it had not.
+    - As in CloudNativePG, the volume claim identifies an instance. A missing pod is recreated and waits for the
+      volume's node. Only a missing claim leads to a new instance with a new number.
+    - The primary's pod is recreated only after a ready replica has taken over.
+    - Replicas are added one at a time, and only if there is a primary to clone.
+    - A cluster that has lost all its claims is left alone, because an empty instance would hide the data loss.
     """
     claims = {name: claim for name, claim in seen.claims.items() if not is_leaving(claim)}
-    ended = tuple(
+    exited = tuple(
         name
         for name, pod in seen.pods.items()
         if pod.get("status", {}).get("phase") in {"Failed", "Succeeded"} and not is_leaving(pod)
     )
-    lost = tuple(
+    without_pod = tuple(
         spec.number(name) for name in sorted(claims) if name not in seen.pods and not _is_being_succeeded(seen, name)
     )
     new: tuple[int, ...] = ()
@@ -88,8 +88,8 @@ def actions(spec: ClusterSpec, seen: Observed, operator_image: str) -> Actions:
         new = (seen.last_number + 1,)
     return Actions(
         new_claims=new,
-        new_pods=(*lost, *new),
-        failed_pods=ended,
+        new_pods=(*without_pod, *new),
+        failed_pods=exited,
         removed=_surplus(spec, seen, claims),
         relabelled=_mislabelled(seen),
         replaced=_outdated(spec, seen, operator_image),
@@ -101,7 +101,7 @@ def _is_lost(seen: Observed) -> bool:
 
 
 def _is_being_succeeded(seen: Observed, name: str) -> bool:
-    """Whether the lost primary's lease is about to pass on: made again at once, it would take its own lease back."""
+    """Return whether a replica is about to take over. A pod recreated now would reclaim the lease."""
     return name == seen.leader and any(is_ready(pod) for pod in seen.pods.values())
 
 
@@ -118,7 +118,7 @@ def _surplus(spec: ClusterSpec, seen: Observed, claims: Mapping[str, Object]) ->
 
 
 def _outdated(spec: ClusterSpec, seen: Observed, operator_image: str) -> tuple[str, ...]:
-    """The next pod to be made again because its images have changed: one at a time, the primary last."""
+    """Return the next pod to recreate after an image change: one at a time, the primary last."""
     leader = primary(seen)
     if leader is None or len(seen.pods) < spec.instances or not all(is_ready(pod) for pod in seen.pods.values()):
         return ()
@@ -127,12 +127,12 @@ def _outdated(spec: ClusterSpec, seen: Observed, operator_image: str) -> tuple[s
 
 
 def _images(pod: Object) -> tuple[str, ...]:
-    parts = (*pod["spec"].get("initContainers", []), *pod["spec"]["containers"])
-    return tuple(part["image"] for part in parts)
+    containers = (*pod["spec"].get("initContainers", []), *pod["spec"]["containers"])
+    return tuple(container["image"] for container in containers)
 
 
 def _mislabelled(seen: Observed) -> tuple[str, ...]:
-    """Pods that say primary and are not: a lost node cannot take its pod's label back."""
+    """Return the pods with a stale primary label. A pod on a failed node cannot relabel itself."""
     leader = primary(seen)
     return tuple(
         name
@@ -142,18 +142,12 @@ def _mislabelled(seen: Observed) -> tuple[str, ...]:
 
 
 def status(spec: ClusterSpec, seen: Observed, before: Object) -> Object:
-    """The cluster's status.
-
-    Args:
-        spec: the cluster.
-        seen: what there is.
-        before: its status until now: the primary is remembered while there is none.
-    """
+    """Return the Cluster's status. During a failover it keeps the primary of the ``previous`` status."""
     leader = primary(seen)
     ready = sorted(name for name, pod in seen.pods.items() if is_ready(pod))
     current = leader or before.get("currentPrimary")
     healthy = leader in ready and len(ready) == spec.instances == len(seen.claims)
-    found: Object = {
+    fields: Object = {
         "instances": len(seen.claims),
         "readyInstances": len(ready),
         "instanceNames": sorted(seen.claims),
@@ -164,7 +158,7 @@ def status(spec: ClusterSpec, seen: Observed, before: Object) -> Object:
         "phase": _phase(spec, seen, leader, before, healthy=healthy),
         "phaseReason": "drkit's stand-in for CloudNativePG",
     }
-    return {**found, "currentPrimary": current, "targetPrimary": current} if current else found
+    return {**fields, "currentPrimary": current, "targetPrimary": current} if current else fields
 
 
 def _phase(spec: ClusterSpec, seen: Observed, leader: str | None, before: Object, *, healthy: bool) -> str:

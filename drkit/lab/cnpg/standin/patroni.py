@@ -26,15 +26,14 @@ _TLS = {
     "ssl_key_file": f"{CERTIFICATES}/server.key",
 }
 SOCKET_DIRECTORY = "/controller/run"
-"""CloudNativePG's; who executes ``psql`` in the container finds the server there."""
+"""The same directory as in CloudNativePG."""
 
 DATA = "/var/lib/postgresql/data/pgdata"
 PORT = 5432
 REST_PORT = 8008
 
 LEASE_SECONDS = 20
-"""The shortest that Patroni takes. A primary whose node is lost is replaced within this time and a loop or two, about
-as fast as the real operator was measured (19 to 29 s)."""
+"""Patroni's minimum. Failover takes this long plus a loop or two; the real operator measured 19 to 29 s."""
 
 LOOP_SECONDS = 5
 RETRY_SECONDS = 5
@@ -55,7 +54,10 @@ PARAMETERS = {
 
 
 def configuration(spec: ClusterSpec) -> dict[str, Any]:
-    """The file that all instances of the cluster share; what differs comes in through the environment."""
+    """Return the Patroni 4.0 configuration that all instances share (https://patroni.readthedocs.io).
+
+    Per-instance settings are passed in the environment.
+    """
     synchronous = spec.synchronous or {}
     strict = synchronous.get("dataDurability", "required") == "required"
     return {
@@ -76,7 +78,7 @@ def configuration(spec: ClusterSpec) -> dict[str, Any]:
                 "ttl": LEASE_SECONDS,
                 "loop_wait": LOOP_SECONDS,
                 "retry_timeout": RETRY_SECONDS,
-                # As with CloudNativePG the primary goes on while the API server is away, if its replicas agree.
+                # As in CloudNativePG, the primary survives an API server outage if it can reach its replicas.
                 "failsafe_mode": True,
                 "synchronous_mode": bool(synchronous),
                 "synchronous_mode_strict": bool(synchronous) and strict,
@@ -100,7 +102,7 @@ def configuration(spec: ClusterSpec) -> dict[str, Any]:
             "data_dir": DATA,
             "pgpass": f"{SOCKET_DIRECTORY}/pgpass",
             "use_unix_socket": True,
-            # A replica is copied at once, and not after a checkpoint that takes its time.
+            # Clone replicas without waiting for a spread checkpoint.
             "basebackup": [{"checkpoint": "fast"}],
             "remove_data_directory_on_rewind_failure": True,
             "remove_data_directory_on_diverged_timelines": True,
@@ -114,7 +116,7 @@ def configuration(spec: ClusterSpec) -> dict[str, Any]:
                 "host all all all scram-sha-256",
             ],
             "authentication": {
-                # No password: over the socket, as the container's own user.
+                # Peer authentication over the socket needs no password.
                 "superuser": {"username": "postgres"},
                 "replication": _REPLICATION_LOGIN,
                 "rewind": _REPLICATION_LOGIN,

@@ -1,4 +1,4 @@
-"""What a ``Pooler`` of postgresql.cnpg.io/v1 becomes: a Deployment of PgBouncer and its Service. Pure."""
+"""Builders for the PgBouncer Deployment, Service and Secret of a CloudNativePG ``Pooler``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def is_integrated(cluster: str, poolers: list[Object], secret: Object | None) ->
 
 
 def configuration(pooler: Object) -> str:
-    """PgBouncer's configuration file."""
+    """Return the content of ``pgbouncer.ini``."""
     spec = pooler["spec"]
     bouncer = spec.get("pgbouncer", {})
     settings = {
@@ -56,11 +56,10 @@ def configuration(pooler: Object) -> str:
 
 
 def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[str, Object]:
-    """The objects of a pooler, by the path of each in the API.
+    """Return the objects of a pooler, by API path.
 
     Args:
-        pooler: the object that asks for it.
-        image: with PgBouncer, for a pooler whose template names none.
+        image: the PgBouncer image to use if the pooler's template names none.
         certificates: ``ca.crt``, and ``tls.crt`` and ``tls.key`` of the role that looks up the clients' passwords.
     """
     name, namespace = pooler["metadata"]["name"], pooler["metadata"]["namespace"]
@@ -82,7 +81,7 @@ def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[st
         },
     }
     core = f"/api/v1/namespaces/{namespace}"
-    # Changed settings replace the pods.
+    # The digest rolls the pods when the settings change.
     digest = hashlib.sha256(json.dumps(files).encode()).hexdigest()[:16]
     return {
         f"{core}/secrets/{name}-stand-in": settings,
@@ -92,11 +91,11 @@ def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[st
 
 
 def _metadata(pooler: Object, name: str) -> Object:
-    mine = pooler["metadata"]
-    reference = {"apiVersion": API_VERSION, "kind": "Pooler", "name": mine["name"], "uid": mine["uid"]}
+    owner = pooler["metadata"]
+    reference = {"apiVersion": API_VERSION, "kind": "Pooler", "name": owner["name"], "uid": owner["uid"]}
     return {
         "name": name,
-        "namespace": mine["namespace"],
+        "namespace": owner["namespace"],
         "labels": _labels(pooler),
         "ownerReferences": [{**reference, "controller": True, "blockOwnerDeletion": True}],
     }
@@ -129,8 +128,7 @@ def _deployment(pooler: Object, image: str, digest: str) -> Object:
 
 
 def _pod(template: dict[str, Any], settings: str, image: str) -> Object:
-    """The user's template, with PgBouncer in it."""
-    asked = {each["name"]: each for each in template.get("containers", [])}
+    containers = {container["name"]: container for container in template.get("containers", [])}
     bouncer: Object = {
         "name": "pgbouncer",
         "image": image,
@@ -138,13 +136,13 @@ def _pod(template: dict[str, Any], settings: str, image: str) -> Object:
         "command": ["pgbouncer", f"{_CONFIG}/pgbouncer.ini"],
         "ports": [{"name": "pgbouncer", "containerPort": PORT}],
         "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 5, "timeoutSeconds": 5},
-        **asked.pop("pgbouncer", {}),
+        **containers.pop("pgbouncer", {}),
         "volumeMounts": [{"name": "settings", "mountPath": _CONFIG, "readOnly": True}],
     }
     return {
         "terminationGracePeriodSeconds": 10,
         "securityContext": {"runAsUser": 26, "runAsGroup": 26},
         **template,
-        "containers": [bouncer, *asked.values()],
+        "containers": [bouncer, *containers.values()],
         "volumes": [*template.get("volumes", []), {"name": "settings", "secret": {"secretName": settings}}],
     }

@@ -1,4 +1,4 @@
-"""Brings what there is to what the objects ask for, one look at a time."""
+"""The operator's reconcile loop and entry point."""
 
 from __future__ import annotations
 
@@ -29,16 +29,11 @@ if TYPE_CHECKING:
 
 _GROUP = f"/apis/{API_VERSION}"
 _REFRESH_SECONDS = 30.0
-"""How long somebody else's change to an object that nobody watches may last."""
+"""Interval for reapplying unchanged objects, which reverts outside changes to them."""
 
 
 class Reconciler:
-    """The operator's work.
-
-    Args:
-        kube: the API server.
-        image: the operator's own, which instances and poolers take programs from.
-    """
+    """The controller for Clusters and Poolers. ``image`` is the operator's own image."""
 
     def __init__(self, kube: Kube, image: str) -> None:
         self._kube = kube
@@ -47,39 +42,39 @@ class Reconciler:
         self._said: dict[str, str] = {}
 
     def all(self) -> None:
-        """Look at every cluster and every pooler once.
+        """Reconcile every Cluster and Pooler once. Log rejected requests and continue.
 
         Raises:
-            ApiError: the API server does not answer; a refusal concerns one object alone, and is logged.
+            OperatorApiError: the API server is unreachable.
         """
-        for kind, work in (("clusters", self._cluster), ("poolers", self._pooler)):
-            for thing in self._kube.list(f"{_GROUP}/{kind}"):
-                name = f"{kind}/{thing['metadata']['namespace']}/{thing['metadata']['name']}"
-                if is_leaving(thing):
+        for kind, reconcile in (("clusters", self._cluster), ("poolers", self._pooler)):
+            for resource in self._kube.list(f"{_GROUP}/{kind}"):
+                name = f"{kind}/{resource['metadata']['namespace']}/{resource['metadata']['name']}"
+                if is_leaving(resource):
                     continue
                 try:
-                    work(thing)
+                    reconcile(resource)
                     self._say(name, "")
-                except ApiError as problem:
-                    if not problem.status:
+                except ApiError as error:
+                    if not error.status:
                         raise
-                    self._say(name, f"{name}: {problem}")
+                    self._say(name, f"{name}: {error}")
 
     def _cluster(self, cluster: Object) -> None:
         spec = parse(cluster)
         if self._leftovers(spec):
-            self._say(spec.name, f"{spec.name}: waiting for the end of an earlier cluster of this name")
+            self._say(spec.name, f"{spec.name}: waiting for an earlier cluster of this name to be deleted")
             return
-        listed = self._kube.list(f"/api/v1/namespaces/{spec.namespace}/secrets")
-        existing = {secret["metadata"]["name"]: secret for secret in listed}
+        secret_list = self._kube.list(f"/api/v1/namespaces/{spec.namespace}/secrets")
+        existing = {secret["metadata"]["name"]: secret for secret in secret_list}
         poolers = self._kube.list(f"{_GROUP}/namespaces/{spec.namespace}/poolers")
         integrated = pooler.is_integrated(spec.name, poolers, existing.get(spec.pooler_secret))
         self._secrets(spec, existing, integrated=integrated)
         self._apply(objects.shared(spec))
         before = cluster.get("status", {})
-        seen = self._look(spec, before)
-        self._act(spec, seen)
-        after = observed.status(spec, seen, before)
+        state = self._look(spec, before)
+        self._act(spec, state)
+        after = observed.status(spec, state, before)
         after["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
         if any(before.get(key) != value for key, value in after.items()):
             path = f"{_GROUP}/namespaces/{spec.namespace}/clusters/{spec.name}/status"
@@ -107,26 +102,25 @@ class Reconciler:
         return self._kube.list(f"/api/v1/namespaces/{spec.namespace}/{kind}?labelSelector={selector}")
 
     def _leftovers(self, spec: ClusterSpec) -> bool:
-        """Whether data or Patroni's notes of an earlier cluster are still there; this one's notes shall go with it."""
-        others = False
+        """Return whether objects of an earlier cluster remain. Adopt Patroni's ownerless ConfigMaps."""
+        has_leftovers = False
         for kind in ("persistentvolumeclaims", "configmaps", "secrets"):
-            for thing in self._list(spec, kind):
-                owners = thing["metadata"].get("ownerReferences", [])
-                clusters = [each["uid"] for each in owners if each["kind"] == "Cluster"]
-                path = f"/api/v1/namespaces/{spec.namespace}/{kind}/{thing['metadata']['name']}"
+            for resource in self._list(spec, kind):
+                owners = resource["metadata"].get("ownerReferences", [])
+                clusters = [reference["uid"] for reference in owners if reference["kind"] == "Cluster"]
+                path = f"/api/v1/namespaces/{spec.namespace}/{kind}/{resource['metadata']['name']}"
                 if not owners and kind == "configmaps":
                     self._kube.patch(path, {"metadata": {"ownerReferences": [owner(spec)]}})
                 elif clusters and spec.uid not in clusters:
-                    others = True
-        return others
+                    has_leftovers = True
+        return has_leftovers
 
     def _secrets(self, spec: ClusterSpec, existing: dict[str, Object], *, integrated: bool) -> None:
-        """Make the secrets that are not there. One that is there is kept, whoever made it."""
-        wanted = [(spec.app_secret, spec.bootstrap.owner, spec.bootstrap.database)]
+        logins = [(spec.app_secret, spec.bootstrap.owner, spec.bootstrap.database)]
         if spec.superuser_access:
-            wanted.append((spec.superuser_secret, "postgres", "*"))
+            logins.append((spec.superuser_secret, "postgres", "*"))
         collection = f"/api/v1/namespaces/{spec.namespace}/secrets"
-        for name, user, database in wanted:
+        for name, user, database in logins:
             if name not in existing:
                 password = secrets.token_urlsafe(48)
                 self._kube.create(collection, objects.secret(spec, name, user, database, password))
@@ -143,8 +137,8 @@ class Reconciler:
         now = time.monotonic()
         for path, body in wanted.items():
             digest = hashlib.sha256(json.dumps(body).encode()).hexdigest()
-            known, at = self._applied.get(path, ("", 0.0))
-            if known != digest or now - at > _REFRESH_SECONDS:
+            applied_digest, applied_at = self._applied.get(path, ("", 0.0))
+            if applied_digest != digest or now - applied_at > _REFRESH_SECONDS:
                 self._kube.apply(path, body)
                 self._applied[path] = (digest, now)
 
@@ -162,29 +156,28 @@ class Reconciler:
 
     def _act(self, spec: ClusterSpec, seen: Observed) -> None:
         core = f"/api/v1/namespaces/{spec.namespace}"
-        todo = observed.actions(spec, seen, self._image)
-        for name in todo.failed_pods:
-            log.say(f"{spec.name}: removing the pod {name}, which has ended")
+        plan = observed.actions(spec, seen, self._image)
+        for name in plan.failed_pods:
+            log.say(f"{spec.name}: removing exited pod {name}")
             self._kube.delete(f"{core}/pods/{name}")
-        for name in todo.removed:
-            log.say(f"{spec.name}: removing the instance {name}, which is one too many")
+        for name in plan.removed:
+            log.say(f"{spec.name}: removing surplus instance {name}")
             self._kube.delete(f"{core}/persistentvolumeclaims/{name}")
             self._kube.delete(f"{core}/pods/{name}")
-        for number in todo.new_claims:
+        for number in plan.new_claims:
             self._kube.create(f"{core}/persistentvolumeclaims", objects.claim(spec, number))
-        for number in todo.new_pods:
-            log.say(f"{spec.name}: making the pod {spec.instance(number)}")
+        for number in plan.new_pods:
+            log.say(f"{spec.name}: creating pod {spec.instance(number)}")
             self._kube.create(f"{core}/pods", objects.pod(spec, number, self._image))
-        for name in todo.replaced:
+        for name in plan.replaced:
             log.say(f"{spec.name}: replacing the pod {name}, whose images have changed")
             self._kube.delete(f"{core}/pods/{name}")
-        for name in todo.relabelled:
+        for name in plan.relabelled:
             log.say(f"{spec.name}: {name} is a replica; the primary is {seen.leader}")
             labels = {INSTANCE_ROLE_LABEL: REPLICA, OLD_ROLE_LABEL: REPLICA}
             self._kube.patch(f"{core}/pods/{name}", {"metadata": {"labels": labels}})
 
     def _say(self, about: str, text: str) -> None:
-        """Say what is new about something, once."""
         if text and self._said.get(about) != text:
             log.say(text)
         self._said[about] = text

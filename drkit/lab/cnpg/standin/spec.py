@@ -1,6 +1,6 @@
-"""What a ``Cluster`` of postgresql.cnpg.io/v1 asks for, of the part that the stand-in knows. Pure.
+"""The supported subset of a CloudNativePG ``Cluster``, and its translation to Patroni's configuration.
 
-The fields and their defaults are CloudNativePG 1.25's (https://cloudnative-pg.io/documentation/1.25/cloudnative-pg.v1/).
+Fields and defaults follow https://cloudnative-pg.io/documentation/1.25/cloudnative-pg.v1/.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ API_VERSION = "postgresql.cnpg.io/v1"
 
 @dataclass(frozen=True)
 class Bootstrap:
-    """``bootstrap.initdb``: what a new cluster begins with."""
+    """The ``bootstrap.initdb`` section of a Cluster."""
 
     database: str
     owner: str
@@ -62,7 +62,7 @@ class ClusterSpec:
 
     @property
     def superuser_secret(self) -> str:
-        """The secret with the superuser's password; there where ``enableSuperuserAccess`` is."""
+        """The Secret with the superuser's password. It exists only with ``enableSuperuserAccess``."""
         return f"{self.name}-superuser"
 
     @property
@@ -82,29 +82,23 @@ class ClusterSpec:
 
     @property
     def pooler_secret(self) -> str:
-        """The secret with which PgBouncer asks for its clients' passwords."""
+        """The Secret with PgBouncer's client certificate."""
         return f"{self.name}-pooler"
 
     @property
     def settings(self) -> str:
-        """The config map with what the instances read."""
         return f"{self.name}-stand-in"
 
     def instance(self, number: int) -> str:
-        """The name of an instance, of its pod and of its volume claim."""
+        """Return the name shared by an instance, its pod and its volume claim."""
         return f"{self.name}-{number}"
 
     def number(self, instance: str) -> int:
-        """The number in an instance's name."""
         return int(instance.removeprefix(f"{self.name}-"))
 
 
 def parse(cluster: Object) -> ClusterSpec:
-    """What the object says.
-
-    Raises:
-        KeyError: it lacks what CloudNativePG requires; the API server refuses such an object already.
-    """
+    """Parse a Cluster object. The API server has already checked the required fields."""
     metadata, spec = cluster["metadata"], cluster["spec"]
     name = metadata["name"]
     initdb = spec.get("bootstrap", {}).get("initdb", {})
@@ -138,7 +132,7 @@ def parse(cluster: Object) -> ClusterSpec:
 
 
 def metadata(spec: ClusterSpec, name: str, labels: Mapping[str, str] | None = None) -> Object:
-    """An object's metadata: the cluster's label, and that it goes when the cluster does."""
+    """Return the metadata of an object that is labeled with the cluster and deleted with it."""
     return {
         "name": name,
         "namespace": spec.namespace,
@@ -148,7 +142,7 @@ def metadata(spec: ClusterSpec, name: str, labels: Mapping[str, str] | None = No
 
 
 def owner(spec: ClusterSpec) -> Object:
-    """The reference to the cluster from what belongs to it."""
+    """Return a controller reference to the cluster."""
     return {
         "apiVersion": API_VERSION,
         "kind": "Cluster",

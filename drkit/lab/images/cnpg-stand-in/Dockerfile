@@ -1,5 +1,5 @@
-# drkit's stand-in for the CloudNativePG operator: drkit/lab/cnpg/standin, over the image of PostgreSQL, whose layers a
-# node has anyway.
+# drkit's stand-in for the CloudNativePG operator (drkit/lab/cnpg/standin). It is based on the PostgreSQL image, whose
+# layers the nodes already have.
 ARG BASE
 FROM ${BASE}
 USER root

@@ -1,4 +1,4 @@
-# A PostgreSQL beside the cluster: the datastore of a k3s that keeps its objects in one.
+# A PostgreSQL server outside the cluster, used as k3s's external datastore.
 ARG BASE
 FROM ${BASE}
 RUN apt-get update \

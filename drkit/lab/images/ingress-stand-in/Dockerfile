@@ -1,4 +1,4 @@
-# The lab's ingress controller: HAProxy, with what drkit/lab/workload/ingress makes of the cluster's Ingress objects.
+# The lab's ingress controller: HAProxy, configured from Ingress objects by drkit/lab/workload/ingress.
 ARG BASE
 FROM ${BASE}
 USER root

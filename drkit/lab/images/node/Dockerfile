@@ -1,5 +1,5 @@
-# A machine for a cluster: systemd, sshd, and what k3s needs of its host. Everything that a power cut takes away is made
-# again by lab-init and lab-boot.service; everything that a disk keeps is below /var, which is a volume.
+# A cluster node: systemd, sshd and k3s's host requirements. lab-init and lab-boot.service recreate volatile state at
+# each boot. Persistent state is below /var, which is a volume.
 ARG BASE
 FROM ${BASE}
 RUN apt-get update \
@@ -17,7 +17,7 @@ COPY sshd.conf /etc/ssh/sshd_config.d/lab.conf
 COPY containerd.toml /etc/containerd/config.toml
 COPY lab-init lab-boot /usr/local/sbin/
 COPY lab-boot.service lab-kmsg.service /etc/systemd/system/
-# Containerd is started by k3s. The rest is for machines with a kernel, a console or a package mirror of their own.
+# k3s starts containerd. The masked units need a real kernel, a console or a package mirror.
 RUN chmod 755 /usr/local/sbin/lab-init /usr/local/sbin/lab-boot \
     && : >/etc/machine-id \
     && systemctl enable lab-boot.service lab-kmsg.service ssh.service \
@@ -26,6 +26,6 @@ RUN chmod 755 /usr/local/sbin/lab-init /usr/local/sbin/lab-boot \
         systemd-modules-load.service systemd-remount-fs.service systemd-journal-catalog-update.service \
         getty.target console-getty.service dev-hugepages.mount sys-kernel-debug.mount sys-kernel-tracing.mount \
         sys-fs-fuse-connections.mount
-# How systemd is asked to halt; a power cut does not ask.
+# The signal that makes systemd halt.
 STOPSIGNAL SIGRTMIN+3
 CMD ["/usr/local/sbin/lab-init"]

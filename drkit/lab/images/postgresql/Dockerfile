@@ -1,9 +1,8 @@
-# PostgreSQL for CloudNativePG, or for the lab's stand-in for it: what the real operator asks of an image (user postgres
-# with uid 26, the programs on PATH, https://cloudnative-pg.io/documentation/1.25/container_images/), PgBouncer, and
-# Patroni, which the stand-in needs.
+# PostgreSQL for CloudNativePG or its stand-in. The image meets the operator's requirements (user postgres with uid 26,
+# programs on PATH: https://cloudnative-pg.io/documentation/1.25/container_images/) and adds PgBouncer and Patroni.
 ARG BASE
 FROM ${BASE} AS installed
-# Group 26 is there already, under another name; the operator gives it to the volumes.
+# Group 26 already exists under another name. The operator uses it as fsGroup.
 RUN useradd --uid 26 --gid 26 --home-dir /var/lib/postgresql --no-create-home --shell /bin/bash postgres \
     && mkdir -p /etc/postgresql-common/createcluster.d \
     && echo 'create_main_cluster = off' >/etc/postgresql-common/createcluster.d/lab.conf \
@@ -11,10 +10,10 @@ RUN useradd --uid 26 --gid 26 --home-dir /var/lib/postgresql --no-create-home --
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
         postgresql-17 pgbouncer patroni python3-psycopg2 python3-psycopg ca-certificates \
     && apt-get clean \
-    # Every node gets a copy: without just-in-time compilation, which PostgreSQL does not miss, it is half as large.
+    # Every node gets a copy. Removing the optional JIT compiler halves the size.
     && rm -rf /usr/lib/*-linux-gnu/libLLVM* /usr/lib/postgresql/17/lib/llvmjit* /usr/lib/postgresql/17/lib/bitcode \
         /usr/share/doc /usr/share/man /usr/share/locale /var/lib/apt/lists/* /var/cache/debconf/* \
-    # Where the real operator looks for it.
+    # The real operator expects this path.
     && ln -s /usr/sbin/pgbouncer /usr/bin/pgbouncer \
     && mkdir -p /controller && chown 26:26 /controller
 RUN rm -rf /usr/lib/*-linux-gnu/libz3.* /usr/lib/*-linux-gnu/perl/*/CORE

@@ -1,22 +1,22 @@
-"""drkit's stand-in for k3s: the part of its interface that drkit uses, over the real upstream components.
+"""A stand-in for k3s: the part of its interface that drkit uses, on top of the upstream components.
 
-It runs on a lab's nodes with the standard library, python3-cryptography and python3-yaml alone, so nothing here imports
-the rest of drkit. It is not k3s, and says so in ``k3s --version`` and in the first line of its log. Where it differs:
+It runs on the lab's nodes with only the standard library, python3-cryptography and python3-yaml, so it must not import
+the rest of drkit. It identifies itself in ``k3s --version`` and in its log. Differences from k3s:
 
-- Joining nodes ask the supervisor on port 9345 beside the API server's 6443, where k3s serves both on the latter.
-- Pods' networks are joined by routes (flannel's host-gw).
-- Network policies are enforced by kube-router's own controller, of which k3s has a fork built in.
-- Of k3s's packaged parts it brings CoreDNS and local-path; no Traefik, ServiceLB, metrics-server, or Helm controller.
-- Snapshots stay on the node: no S3, and no ETCDSnapshotFile objects.
-- The components are processes of their own; as with k3s all end when one does.
-- There are two releases of it, as ``+k3s1`` and ``+k3s2`` are of one Kubernetes. They package CoreDNS differently,
-  and are the same else; the program ``k3s`` alone says which of them it is.
+- The supervisor listens on port 9345. k3s serves it on the API server's port, 6443.
+- Pod networks are connected by routes, like flannel's host-gw backend.
+- Upstream kube-router enforces network policies. k3s embeds a fork.
+- CoreDNS and local-path are packaged; Traefik, ServiceLB, metrics-server and the Helm controller are not.
+- Snapshots stay on the node: there is no S3 upload and there are no ETCDSnapshotFile objects.
+- The components are separate processes. As in k3s, all of them stop when one exits.
+- There are two releases, like ``+k3s1`` and ``+k3s2``. They differ only in the packaged CoreDNS manifest, and the
+  ``k3s`` launcher selects one.
 """
 
 import os
 
 RELEASE = "K3S_STANDIN_RELEASE"
-"""The variable in which the program ``k3s`` of a later release says so."""
+"""Set by the ``k3s`` launcher."""
 KUBERNETES_VERSION = "v1.34.3"
 VERSION = f"{KUBERNETES_VERSION}+standin{os.environ.get(RELEASE, '')}"
-"""What the first release's nodes and API server report. k3s would say ``+k3s1``."""
+"""The real k3s has the suffix ``+k3s1``."""

@@ -1,4 +1,4 @@
-"""What k3s deploys by itself: every file in ``server/manifests``, its own packaged ones among them."""
+"""The deploy controller, which applies every file in ``server/manifests``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from .settings import Settings
 
 PACKAGED = {"rolebindings": "rolebindings.yaml", "coredns": "coredns.yaml", "local-storage": "local-storage.yaml"}
-"""By the name that ``disable:`` takes."""
+"""The packaged manifests, by the name used in ``disable:``."""
 
 _ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
 _SUFFIXES = (".yaml", ".yml", ".json")
@@ -28,15 +28,15 @@ _SUFFIXES = (".yaml", ".yml", ".json")
 
 def render(text: str, settings: Settings, resolvers: Iterable[str]) -> str:
     """Fill in a packaged manifest. Without a name server that pods can reach, CoreDNS forwards nothing."""
-    listed = " ".join(resolvers)
-    forward = f"        forward . {listed}" if listed else ""
-    filled = text.replace("@DOMAIN@", settings.cluster_domain).replace("@CLUSTER_DNS@", settings.cluster_dns)
-    filled = filled.replace("@VERSION@", VERSION)
-    return filled.replace("    @FORWARD@\n", f"{forward}\n" if forward else "")
+    upstreams = " ".join(resolvers)
+    forward = f"        forward . {upstreams}" if upstreams else ""
+    rendered = text.replace("@DOMAIN@", settings.cluster_domain).replace("@CLUSTER_DNS@", settings.cluster_dns)
+    rendered = rendered.replace("@VERSION@", VERSION)
+    return rendered.replace("    @FORWARD@\n", f"{forward}\n" if forward else "")
 
 
 def write_packaged(settings: Settings, resolvers: Iterable[str]) -> list[Path]:
-    """Put the packaged manifests into ``server/manifests``; those disabled are removed, and returned."""
+    """Write the enabled packaged manifests to ``server/manifests``. Return the disabled ones to remove."""
     paths.MANIFESTS.mkdir(mode=0o700, parents=True, exist_ok=True)
     disabled = []
     names = list(resolvers)
@@ -54,7 +54,7 @@ def write_packaged(settings: Settings, resolvers: Iterable[str]) -> list[Path]:
 
 
 def packaged_text(file: str) -> str:
-    """A manifest as it is packaged."""
+    """Return the template of a packaged manifest."""
     return (resources.files(__package__) / "packaged" / file).read_text(encoding="utf-8")
 
 
@@ -66,11 +66,10 @@ def wanted(files: Iterable[str]) -> list[str]:
 
 
 class Deployer:
-    """Deploys everything once, and then what has changed since it was deployed last, by anyone.
+    """A controller that applies all manifests at startup, and afterwards those that change.
 
-    Both as k3s does (pkg/deploy/controller.go): its first round after a start does not ask whether anything has
-    changed, so that a restart is enough to undo what somebody changed in the cluster. The checksum of what was deployed
-    lies in an Addon object.
+    As in k3s (pkg/deploy/controller.go), the first pass ignores checksums, so a restart reverts manual changes in the
+    cluster. An Addon object records the checksum of each applied file.
     """
 
     def __init__(self, kube: Kube) -> None:
@@ -79,43 +78,39 @@ class Deployer:
         self._deployed: set[str] = set()
 
     def prepare(self) -> None:
-        """Make the API server know Addon objects.
-
-        Raises:
-            Fatal: it does not take them; likewise below.
-        """
+        """Install the Addon CRD, or raise ``FatalError``."""
         _kubectl(["apply", "--server-side", "--force-conflicts", "-f", "-"], packaged_text("addon-crd.yaml"))
         _kubectl(["wait", "--for=condition=Established", "--timeout=60s", "crd/addons.k3s.cattle.io"])
 
     def remove(self, path: Path) -> None:
-        """Take back a packaged manifest that is disabled now."""
+        """Delete a disabled manifest and its objects."""
         log.info(f"Removing the disabled {path.name}")
         _kubectl(["delete", "--ignore-not-found", "--wait=false", "-f", str(path)])
         path.unlink()
         _kubectl(["-n", "kube-system", "delete", "--ignore-not-found", "addons.k3s.cattle.io", _addon_name(path)])
 
     def refresh(self) -> None:
-        """Compare every manifest with what was deployed.
+        """Apply the manifests that have changed.
 
         Raises:
-            ApiError: the API server does not answer.
+            NodeApiError: an API request failed.
         """
         for name in wanted(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file()):
             path = paths.MANIFESTS / name
             checksum = hashlib.sha256(path.read_bytes()).hexdigest()
-            known = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
-            if name in self._deployed and known is not None and known["spec"].get("checksum") == checksum:
+            addon = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
+            if name in self._deployed and addon is not None and addon["spec"].get("checksum") == checksum:
                 continue
-            self._deploy(path, checksum, known=known is not None)
+            self._deploy(path, checksum, known=addon is not None)
 
     def _deploy(self, path: Path, checksum: str, *, known: bool) -> None:
         try:
             _kubectl(["apply", "--server-side", "--force-conflicts", "--field-manager=deploy@k3s", "-f", str(path)])
-        except Fatal as problem:
-            # Tried again at each round, as a custom resource whose definition comes later needs; told once.
-            if self._failed.get(str(path)) != str(problem):
-                log.error(f"Failed to process config: failed to process {path}: {problem}")
-                self._failed[str(path)] = str(problem)
+        except Fatal as error:
+            # Retry in every pass, because a missing CRD may arrive later. Log each error once.
+            if self._failed.get(str(path)) != str(error):
+                log.error(f"Failed to process config: failed to process {path}: {error}")
+                self._failed[str(path)] = str(error)
             return
         log.info(f"Applied manifest {path}")
         self._deployed.add(str(path))
@@ -143,7 +138,7 @@ def _kubectl(arguments: list[str], stdin: str | None = None) -> None:
 
 
 def node_hosts(nodes: Iterable[dict[str, Any]]) -> str:
-    """The names of nodes, for CoreDNS, in the form of /etc/hosts."""
+    """Return a hosts file with the nodes' names for CoreDNS."""
     lines = []
     for node in nodes:
         addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
@@ -153,12 +148,12 @@ def node_hosts(nodes: Iterable[dict[str, Any]]) -> str:
 
 
 def wait_for_prepare(deployer: Deployer) -> None:
-    """Prepare, however long the API server takes to accept definitions."""
+    """Install the Addon CRD, retrying until the API server accepts it."""
     while True:
         try:
             deployer.prepare()
-        except (Fatal, ApiError) as problem:
-            log.warning(f"Waiting for the API server to accept addons: {problem}")
+        except (Fatal, ApiError) as error:
+            log.warning(f"Waiting for the API server to accept addons: {error}")
             time.sleep(2.0)
         else:
             return

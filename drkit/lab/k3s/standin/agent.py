@@ -42,7 +42,7 @@ class Node:
 
 
 def node_of(settings: Settings) -> Node:
-    """The node's name and address: the settings', else the host's name and the address of its default route."""
+    """Return the configured name and address, defaulting to the hostname and the default route's source."""
     name = settings.node_name or socket.gethostname()
     if settings.with_node_id:
         name += f"-{nodepassword.own()[:8]}"
@@ -51,8 +51,8 @@ def node_of(settings: Settings) -> Node:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))  # sends nothing: it only asks the kernel for the source address
-        except OSError:
-            raise Fatal("unable to select an IP from the default route; set node-ip") from None
+        except OSError as error:
+            raise Fatal("unable to select an IP from the default route; set node-ip") from error
         return Node(name.lower(), str(probe.getsockname()[0]))
 
 
@@ -60,8 +60,8 @@ def fetch_certificates(client: join.Client, node: Node) -> None:
     """Get this node's certificates from a server.
 
     Raises:
-        Unreachable: the server does not answer, or is not ready.
-        Rejected: it refused the token or the node's password.
+        SupervisorUnavailable: the server is unreachable or not ready.
+        SupervisorRejected: the server rejected the token or the node password.
     """
     paths.AGENT.mkdir(mode=0o755, parents=True, exist_ok=True)
     pki.write_private(paths.AGENT / "server-ca.crt", client.authority)
@@ -73,31 +73,29 @@ def fetch_certificates(client: join.Client, node: Node) -> None:
     }
     for stem in _CERTIFICATES:
         request = pki.make_request(paths.AGENT / stem, node.name)
-        answer = client.ask("POST", f"/v1-k3s/certificates/{stem}.crt", request, headers)
-        pki.write_private(paths.AGENT / f"{stem}.crt", answer)
+        certificate = client.ask("POST", f"/v1-k3s/certificates/{stem}.crt", request, headers)
+        pki.write_private(paths.AGENT / f"{stem}.crt", certificate)
 
 
 def fetch_patiently(client_of: list[tuple[str, str, str]], node: Node, children: Children) -> join.Client:
-    """Get this node's certificates from the first server that gives them, asking again and again.
+    """Try the servers in turn until one issues this node's certificates.
 
     Args:
-        client_of: for each server its URL, the token and the user to act as.
-        node: this node.
-        children: watched meanwhile.
+        servers: the URL, token and user for each server.
 
     Raises:
-        Fatal: the token is malformed or of another cluster, or a component ended.
+        FatalError: the token is malformed or belongs to another cluster, or a component exited.
     """
-    said = ""
+    last_error = ""
     while True:
         for server, token, user in client_of:
             try:
                 client = join.connect(server, token, user)
                 fetch_certificates(client, node)
-            except (join.Unreachable, join.Rejected) as problem:
-                if str(problem) != said:
-                    said = str(problem)
-                    log.error(f"Waiting to retrieve agent configuration; server is not ready: {said}")
+            except (join.Unreachable, join.Rejected) as error:
+                if str(error) != last_error:
+                    last_error = str(error)
+                    log.error(f"Waiting to retrieve agent configuration; server is not ready: {last_error}")
             else:
                 return client
         children.check()
@@ -105,27 +103,27 @@ def fetch_patiently(client_of: list[tuple[str, str, str]], node: Node, children:
 
 
 def resolvers(text: str) -> list[str]:
-    """The name servers of a resolv.conf that a pod can reach: those on loopback it cannot."""
-    listed = [line.split()[1] for line in text.splitlines() if line.startswith("nameserver ")]
-    return [address for address in listed if not address.startswith("127.") and address != "::1"]
+    """Return the name servers in a resolv.conf, except loopback addresses, which pods cannot reach."""
+    addresses = [line.split()[1] for line in text.splitlines() if line.startswith("nameserver ")]
+    return [address for address in addresses if not address.startswith("127.") and address != "::1"]
 
 
 def write_resolv_conf(settings: Settings) -> tuple[str, list[str]]:
     """Write the resolv.conf that pods get, and return its path and name servers, which may be none."""
     if settings.resolv_conf:
         return settings.resolv_conf, resolvers(Path(settings.resolv_conf).read_text())
-    found = resolvers(_MAIN_RESOLV_CONF.read_text()) if _MAIN_RESOLV_CONF.exists() else []
+    nameservers = resolvers(_MAIN_RESOLV_CONF.read_text()) if _MAIN_RESOLV_CONF.exists() else []
     path = paths.AGENT_ETC / "resolv.conf"
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("".join(f"nameserver {address}\n" for address in found))
-    return str(path), found
+    path.write_text("".join(f"nameserver {address}\n" for address in nameservers))
+    return str(path), nameservers
 
 
 def start(settings: Settings, node: Node, api: str, children: Children) -> network.Network:
-    """Start containerd, kubelet, kube-proxy and what enforces network policies; return what keeps the pods' network.
+    """Start containerd, the kubelet, kube-proxy and kube-router, and return the pod network.
 
     Raises:
-        Fatal: one of them does not come up.
+        FatalError: a component did not start.
     """
     network.remove_stale_cni()
     driver = runtime.cgroup_driver(_MOUNTS.read_text())
@@ -140,26 +138,22 @@ def start(settings: Settings, node: Node, api: str, children: Children) -> netwo
     kube = Kube(api, authority, paths.AGENT / "client-k3s-controller")
     pods = network.Network(kube, node.name, settings.cluster_cidr)
     pods.prepare()
-    # Both that follow look for this node: one ends where it finds none, the other asks again later and later.
+    # Without the Node object, kube-router exits and kube-proxy backs off exponentially.
     wait_for("this node's registration", pods.is_known, children)
     children.start("kube-proxy", components.proxy(settings, node.name))
     if not settings.disable_network_policy:
-        # It writes back all of a table that it has read, and would remove the chains that kube-proxy made in between:
-        # that gives up its first rules then, and tries again only when a service changes.
-        wait_for("the first rules for services", network.services_are_routed, children)
+        # kube-router rewrites entire tables and would remove chains that kube-proxy creates at the same time.
+        # kube-proxy then fails its first sync and retries only when a Service changes.
+        wait_for("kube-proxy's first sync", network.services_are_routed, children)
         children.start("kube-router", components.policies(settings, node.name))
     return pods
 
 
 def start_containerd(children: Children, driver: str) -> None:
-    """Start containerd unless the node's own service runs already, and give it the images that lie on this node.
-
-    Args:
-        children: whom it then belongs to.
-        driver: who makes the pods' cgroups.
+    """Start containerd with the given cgroup driver unless it is running, and import local images.
 
     Raises:
-        Fatal: it does not come up.
+        FatalError: containerd did not start.
     """
     if not _containerd_answers():
         path = paths.AGENT_ETC / "containerd/config.toml"
@@ -177,29 +171,29 @@ def _containerd_answers() -> bool:
         try:
             probe.connect(str(paths.CONTAINERD_SOCKET))
         except OSError:
-            return False  # where nobody listens, ctr would wait for somebody
-    done = subprocess.run(
+            return False  # ctr would block until the socket is served
+    result = subprocess.run(
         ["ctr", "--address", str(paths.CONTAINERD_SOCKET), "--connect-timeout", "2s", "version"],
         capture_output=True,
         check=False,
     )
-    return done.returncode == 0
+    return result.returncode == 0
 
 
 def _import_images() -> None:
-    """Import every image file once: which ones were is remembered beside containerd's own state."""
+    """Import new and changed image archives. The record is stored with containerd's own state."""
     record = Path("/var/lib/containerd/imported-by-k3s-standin.json")
-    known: dict[str, str] = memory.recall(record, {})
+    imported: dict[str, str] = memory.recall(record, {})
     for directory in (paths.PACKAGED_IMAGES, paths.AGENT_IMAGES):
         for path in sorted(directory.glob("*.tar*")):
             state = path.stat()
-            mark = f"{state.st_size}:{state.st_mtime_ns}"
-            if known.get(str(path)) == mark:
+            signature = f"{state.st_size}:{state.st_mtime_ns}"
+            if imported.get(str(path)) == signature:
                 continue
             log.info(f"Importing images from {path}")
             run(
                 ["ctr", "--address", str(paths.CONTAINERD_SOCKET), "-n", "k8s.io", "images", "import", str(path)],
                 seconds=600.0,
             )
-            known[str(path)] = mark
-            memory.remember(record, known)
+            imported[str(path)] = signature
+            memory.remember(record, imported)

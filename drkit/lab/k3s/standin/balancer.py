@@ -27,12 +27,16 @@ _CHUNK = 65536
 
 
 def is_dropped(failures: Sequence[float], now: float) -> bool:
-    """Whether a server that failed at these times, by the monotonic clock, is to be left. Pure."""
-    return sum(now - each < _REMEMBERED_SECONDS for each in failures) > _TOLERATED
+    """Return whether a server has failed too often recently. Times are monotonic."""
+    return sum(now - failed_at < _REMEMBERED_SECONDS for failed_at in failures) > _TOLERATED
 
 
 class Balancer:
-    """Listens on loopback and forwards connections to one server, and to another one when that is dropped."""
+    """An agent's TCP proxy from loopback to the API servers (k3s: ``pkg/agent/loadbalancer``).
+
+    Each server is checked every second and dropped after more than one failure within 10 seconds. Its connections are
+    then closed, so that clients reconnect to another server. Dropped servers are still tried as a last resort.
+    """
 
     def __init__(self, servers: Sequence[str], port: int = BALANCER_PORT) -> None:
         self._servers, self._port = list(servers), port
@@ -41,7 +45,7 @@ class Balancer:
         self._through: dict[str, set[asyncio.StreamWriter]] = defaultdict(set)
 
     def start(self) -> None:
-        """Serve, in a thread of its own."""
+        """Start serving in a background thread."""
         ready = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve(ready)), daemon=True).start()
         ready.wait(10.0)
@@ -52,7 +56,7 @@ class Balancer:
         return list(self._servers)
 
     def use(self, servers: Sequence[str]) -> bool:
-        """Forward to these from now on; whether that is a change. An empty list is ignored."""
+        """Replace the servers, and return whether they changed. An empty list is ignored."""
         if not servers or sorted(servers) == sorted(self._servers):
             return False
         self._servers = list(servers)
@@ -63,26 +67,26 @@ class Balancer:
         ready.set()
         async with server:
             while True:
-                await asyncio.gather(*(self._check(each) for each in self._servers), asyncio.sleep(_CHECK_SECONDS))
+                await asyncio.gather(*(self._check(address) for address in self._servers), asyncio.sleep(_CHECK_SECONDS))
 
     async def _check(self, server: str) -> None:
-        reached = await self._connect(server)
-        if reached is not None:
-            reached[1].close()
+        connection = await self._connect(server)
+        if connection is not None:
+            connection[1].close()
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for server in sorted(self._servers, key=lambda each: (self._is_dropped(each), each != self._current)):
-            onward = await self._connect(server)
-            if onward is not None:
+        for server in sorted(self._servers, key=lambda address: (self._is_dropped(address), address != self._current)):
+            upstream = await self._connect(server)
+            if upstream is not None:
                 self._current = server
-                self._through[server].add(onward[1])
-                await _both_ways((reader, writer), onward)
-                self._through[server].discard(onward[1])
+                self._through[server].add(upstream[1])
+                await _both_ways((reader, writer), upstream)
+                self._through[server].discard(upstream[1])
                 return
         writer.close()
 
     async def _connect(self, server: str) -> _Pair | None:
-        """A connection; None where there is none, which counts against the server."""
+        """Connect to a server. On failure, record it and return None."""
         host, _, port = server.rpartition(":")
         try:
             return await asyncio.wait_for(asyncio.open_connection(host, int(port)), _CONNECT_SECONDS)
@@ -92,12 +96,12 @@ class Balancer:
 
     def _failed(self, server: str) -> None:
         was_dropped, now = self._is_dropped(server), time.monotonic()
-        recent = [each for each in self._failures.get(server, ()) if now - each < _REMEMBERED_SECONDS]
+        recent = [failed_at for failed_at in self._failures.get(server, ()) if now - failed_at < _REMEMBERED_SECONDS]
         self._failures[server] = [*recent, now]
         if self._is_dropped(server) and not was_dropped:
-            log.info(f"Server {server} fails: closing {len(self._through[server])} connections that lead to it")
-            for each in self._through[server]:
-                each.transport.abort()
+            log.info(f"Server {server} is unhealthy: closing {len(self._through[server])} connections")
+            for writer in self._through[server]:
+                writer.transport.abort()
 
     def _is_dropped(self, server: str) -> bool:
         return is_dropped(self._failures.get(server, ()), time.monotonic())
@@ -107,10 +111,10 @@ _Pair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def _both_ways(near: _Pair, far: _Pair) -> None:
-    ways = [asyncio.create_task(_copy(near[0], far[1])), asyncio.create_task(_copy(far[0], near[1]))]
-    await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-    for way in ways:
-        way.cancel()
+    tasks = [asyncio.create_task(_copy(near[0], far[1])), asyncio.create_task(_copy(far[0], near[1]))]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()
     for writer in (near[1], far[1]):
         with suppress(OSError, RuntimeError):
             writer.close()

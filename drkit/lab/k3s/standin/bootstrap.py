@@ -1,7 +1,7 @@
-"""The cluster's identity in its datastore: CAs and keys, encrypted with the token.
+"""Bootstrap data: the cluster's CAs and keys, stored in the datastore and encrypted with the token.
 
-The form is k3s's: a salt, then AES-GCM under a key that PBKDF2 makes of the token's password. Whoever has the datastore
-and not the token cannot restore the cluster, which is what makes lost tokens fatal.
+The format is k3s's: a salt, then AES-GCM with a key derived from the token's password by PBKDF2. A datastore cannot be
+restored without its token.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 PREFIX = "/bootstrap/"
 DIFFERENT_TOKEN = "bootstrap data already found and encrypted with different token"  # noqa: S105 - a message
 CLOCK_SKEW = 3
-"""Seconds by which a file may be younger than the datastore's copy, as k3s allows."""
+"""Seconds by which a file may be newer than the datastore's copy, as k3s allows."""
 
 _ITERATIONS = 4096
 _KEY_BYTES = 32
@@ -52,12 +52,12 @@ FILES = {
     "PasswdFile": "cred/passwd",
     "EncryptionConfig": "cred/encryption-config.json",
 }
-"""What the datastore keeps, by the names k3s gives it, and where it is below ``server/``."""
+"""The path below ``server/`` of each bootstrap file, by k3s's name for it."""
 
 
 @dataclass(frozen=True)
 class Kept:
-    """One file of the bundle: its content, and when it was written in whole seconds since 1970."""
+    """A file's content and its modification time in Unix seconds."""
 
     content: bytes
     written: int
@@ -67,30 +67,30 @@ Bundle = dict[str, Kept]
 
 
 def storage_key(password: str) -> str:
-    """Where the bundle of the cluster with this token lies."""
+    """Return the datastore key of the bundle for a token's password."""
     return PREFIX + hashlib.sha256(password.encode()).hexdigest()[:_HASH_DIGITS]
 
 
 def encrypt(password: str, plain: bytes) -> str:
-    """Seal ``plain`` with the token's password."""
+    """Encrypt ``plain`` with the token's password."""
     salt = secrets.token_hex(8)
     nonce = os.urandom(_NONCE_BYTES)
-    sealed = AESGCM(_key(password, salt)).encrypt(nonce, plain, None)
-    return f"{salt}:{base64.b64encode(nonce + sealed).decode()}"
+    ciphertext = AESGCM(_key(password, salt)).encrypt(nonce, plain, None)
+    return f"{salt}:{base64.b64encode(nonce + ciphertext).decode()}"
 
 
 def decrypt(password: str, sealed: str) -> bytes:
-    """Open what ``encrypt`` made.
+    """Decrypt the result of ``encrypt``.
 
     Raises:
-        Fatal: the password is another one, or the data is damaged.
+        FatalError: the password is wrong, or the data is damaged.
     """
     salt, _, body = sealed.partition(":")
     try:
         raw = base64.b64decode(body, validate=True)
         return AESGCM(_key(password, salt)).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None)
-    except (InvalidTag, binascii.Error, ValueError):
-        raise Fatal("failed to decrypt bootstrap data: cipher: message authentication failed") from None
+    except (InvalidTag, binascii.Error, ValueError) as error:
+        raise Fatal("failed to decrypt bootstrap data: cipher: message authentication failed") from error
 
 
 def _key(password: str, salt: str) -> bytes:
@@ -98,34 +98,34 @@ def _key(password: str, salt: str) -> bytes:
 
 
 def choose(found: Sequence[str], password: str) -> str | None:
-    """Of the bootstrap keys in a datastore, the one of this token; None where the datastore is new.
+    """Return the bootstrap key for a password, or None if the datastore has no bootstrap data.
 
     Raises:
-        Fatal: there are only ones of other tokens.
+        FatalError: all keys belong to other tokens.
     """
     if not found:
         return None
-    wanted = storage_key(password)
-    if wanted not in found:
+    expected = storage_key(password)
+    if expected not in found:
         raise Fatal(DIFFERENT_TOKEN)
-    return wanted
+    return expected
 
 
 def dump(bundle: Bundle) -> bytes:
-    """The bundle as the JSON text that is encrypted."""
+    """Serialize a bundle as JSON."""
     return json.dumps(
         {
             name: {
-                "Timestamp": datetime.fromtimestamp(kept.written, UTC).isoformat(),
-                "Content": base64.b64encode(kept.content).decode(),
+                "Timestamp": datetime.fromtimestamp(file.written, UTC).isoformat(),
+                "Content": base64.b64encode(file.content).decode(),
             }
-            for name, kept in bundle.items()
+            for name, file in bundle.items()
         }
     ).encode()
 
 
 def load(text: bytes) -> Bundle:
-    """The bundle of a JSON text that ``dump`` made."""
+    """Parse the result of ``dump``."""
     return {
         name: Kept(
             base64.b64decode(entry["Content"]),
@@ -137,30 +137,30 @@ def load(text: bytes) -> Bundle:
 
 
 def read_from_disk(server: Path) -> Bundle:
-    """The bundle's files below ``server``, those that are there."""
+    """Read the bootstrap files that exist below ``server``."""
     paths = {name: server / relative for name, relative in FILES.items()}
     return {name: Kept(path.read_bytes(), int(path.stat().st_mtime)) for name, path in paths.items() if path.is_file()}
 
 
 def write_to_disk(bundle: Bundle, server: Path) -> None:
-    """Put the bundle's files below ``server``, dated as in the datastore, readable by root alone."""
-    for name, kept in bundle.items():
+    """Write the bootstrap files below ``server`` with mode 0600 and their stored modification times."""
+    for name, file in bundle.items():
         path = server / FILES[name]
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.write_bytes(kept.content)
+        path.write_bytes(file.content)
         path.chmod(0o600)
-        os.utime(path, (kept.written, kept.written))
+        os.utime(path, (file.written, file.written))
 
 
 def newer_on_disk(disk: Mapping[str, Kept], stored: Mapping[str, Kept]) -> list[str]:
-    """The files that differ from the datastore's copy and were written after it: k3s refuses to choose between them."""
+    """Return the files that differ from the datastore's copy and are newer. k3s will not overwrite them."""
     return [
         name
-        for name, kept in stored.items()
-        if name in disk and disk[name].content != kept.content and disk[name].written - kept.written >= CLOCK_SKEW
+        for name, file in stored.items()
+        if name in disk and disk[name].content != file.content and disk[name].written - file.written >= CLOCK_SKEW
     ]
 
 
 def differs(disk: Mapping[str, Kept], stored: Mapping[str, Kept]) -> bool:
-    """Whether any stored file is missing on disk or differs there."""
-    return any(name not in disk or disk[name].content != kept.content for name, kept in stored.items())
+    """Return whether any stored file is missing on disk or differs there."""
+    return any(name not in disk or disk[name].content != file.content for name, file in stored.items())

@@ -1,4 +1,4 @@
-"""How each component is called: pure functions from settings to argument lists and configuration files."""
+"""Pure functions that build each component's arguments and configuration from the settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BALANCER_PORT = 6444
 
 @dataclass(frozen=True)
 class Etcd:
-    """One member of the datastore."""
+    """The identity and initial cluster that an etcd member starts with."""
 
     name: str
     address: str
@@ -32,14 +32,14 @@ class Etcd:
 
 
 def with_extra(arguments: Sequence[str], extra: Sequence[str]) -> list[str]:
-    """``arguments`` and the user's own ``name=value``, which replace those of the same name."""
-    own = {item.removeprefix("--").partition("=")[0] for item in extra}
-    kept = [item for item in arguments if item.removeprefix("--").partition("=")[0] not in own]
-    return [*kept, *(f"--{item.removeprefix('--')}" for item in extra)]
+    """Add the user's ``name=value`` arguments, replacing defaults with the same name."""
+    overridden = {item.removeprefix("--").partition("=")[0] for item in extra}
+    defaults = [item for item in arguments if item.removeprefix("--").partition("=")[0] not in overridden]
+    return [*defaults, *(f"--{item.removeprefix('--')}" for item in extra)]
 
 
 def etcd(member: Etcd, extra: Sequence[str] = ()) -> list[str]:
-    """The arguments of an etcd member with TLS on all its ports."""
+    """Return the arguments of an etcd member with TLS on all its ports."""
     tls = paths.TLS / "etcd"
     return with_extra(
         [
@@ -70,7 +70,7 @@ def etcd(member: Etcd, extra: Sequence[str] = ()) -> list[str]:
 
 
 def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
-    """The arguments of kube-apiserver; ``datastore`` is the address of etcd or kine."""
+    """Return the arguments of kube-apiserver; ``datastore`` is the address of etcd or kine."""
     tls = paths.TLS
     etcd_tls = (
         [
@@ -120,7 +120,7 @@ def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
 
 
 def controller_manager(settings: Settings, *, elected: bool) -> list[str]:
-    """The arguments of kube-controller-manager; ``elected`` where other servers may run one too."""
+    """Return the arguments of kube-controller-manager."""
     tls = paths.TLS
     signing = [
         argument
@@ -156,7 +156,7 @@ def controller_manager(settings: Settings, *, elected: bool) -> list[str]:
 
 
 def scheduler(settings: Settings, *, elected: bool) -> list[str]:
-    """The arguments of kube-scheduler."""
+    """Return the arguments of kube-scheduler."""
     return with_extra(
         [
             f"--kubeconfig={paths.CRED}/scheduler.kubeconfig",
@@ -171,7 +171,7 @@ def scheduler(settings: Settings, *, elected: bool) -> list[str]:
 
 
 def kubelet(settings: Settings, name: str, address: str) -> list[str]:
-    """The arguments of kubelet, beside its configuration file."""
+    """Return the kubelet's arguments. Most of its settings are in its configuration file."""
     return with_extra(
         [
             f"--config={paths.AGENT_ETC}/kubelet.json",
@@ -191,7 +191,7 @@ _INSTANCE_LABELS = ("node.kubernetes.io/instance-type=k3s", "beta.kubernetes.io/
 
 
 def proxy(settings: Settings, name: str) -> list[str]:
-    """The arguments of kube-proxy; what it may not touch in a container's kernel it is told to leave alone."""
+    """Return the arguments of kube-proxy, without the conntrack tuning that fails in a container."""
     return with_extra(
         [
             f"--kubeconfig={paths.AGENT}/kubeproxy.kubeconfig",
@@ -208,7 +208,7 @@ def proxy(settings: Settings, name: str) -> list[str]:
 
 
 def policies(settings: Settings, name: str) -> list[str]:
-    """The arguments of kube-router, whose controller of network policies is the one that k3s has built in."""
+    """Return the arguments of kube-router, which only enforces network policies."""
     return [
         f"--kubeconfig={paths.AGENT}/k3scontroller.kubeconfig",
         f"--hostname-override={name}",
@@ -221,7 +221,7 @@ def policies(settings: Settings, name: str) -> list[str]:
 
 
 def cni(pod_cidr: str) -> dict[str, Any]:
-    """The network of a node's pods: a bridge with addresses from the node's own range."""
+    """Return a CNI configuration for a bridge that assigns addresses from the node's pod range."""
     return {
         "cniVersion": "1.0.0",
         "name": "k3s-standin",
@@ -234,7 +234,7 @@ def cni(pod_cidr: str) -> dict[str, Any]:
                 "forceAddress": True,
                 "ipam": {
                     "type": "host-local",
-                    # On a tmpfs: after a power cut no pod has an address any more.
+                    # On a tmpfs, so that a power cut releases all addresses.
                     "dataDir": "/run/cni/networks",
                     "ranges": [[{"subnet": pod_cidr}]],
                     "routes": [{"dst": "0.0.0.0/0"}],
@@ -246,14 +246,14 @@ def cni(pod_cidr: str) -> dict[str, Any]:
 
 
 def routes(nodes: Sequence[Mapping[str, Any]], own_name: str) -> dict[str, str]:
-    """From API objects of nodes: which pod range is reached through which node's address."""
-    found: dict[str, str] = {}
+    """Map the pod range of every other node to that node's address."""
+    gateways: dict[str, str] = {}
     for node in nodes:
         pod_cidr = node["spec"].get("podCIDR")
         if node["metadata"]["name"] == own_name or not pod_cidr:
             continue
         for entry in node.get("status", {}).get("addresses", []):
             if entry["type"] == "InternalIP":
-                found[pod_cidr] = entry["address"]
+                gateways[pod_cidr] = entry["address"]
                 break
-    return found
+    return gateways

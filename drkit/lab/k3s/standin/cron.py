@@ -25,7 +25,7 @@ class Schedule:
     any_weekday: bool
 
     def matches_day(self, moment: datetime) -> bool:
-        """Whether the day is one of the schedule's: with both fields restricted, either is enough, as in cron(5)."""
+        """Return whether a day matches. If both day fields are restricted, either suffices, as in cron(5)."""
         weekday = moment.isoweekday() % 7
         if moment.month not in self.months:
             return False
@@ -35,24 +35,24 @@ class Schedule:
 
 
 def parse(text: str) -> Schedule:
-    """Read a schedule such as ``0 */12 * * *``.
+    """Parse a schedule such as ``0 */12 * * *``.
 
     Raises:
-        Fatal: it is none.
+        FatalError: the schedule is invalid.
     """
     fields = text.split()
     if len(fields) != len(_RANGES):
         raise Fatal(f"expected exactly 5 fields in the cron schedule, found {len(fields)}: {text}")
     try:
         sets = [_numbers(field, low, high) for field, (low, high) in zip(fields, _RANGES, strict=True)]
-    except ValueError:
-        raise Fatal(f"failed to parse the cron schedule: {text}") from None
+    except ValueError as error:
+        raise Fatal(f"failed to parse the cron schedule: {text}") from error
     weekdays = frozenset(day % _SUNDAY_AGAIN for day in sets[4])
     return Schedule(sets[0], sets[1], sets[2], sets[3], weekdays, fields[2] == "*", fields[4] == "*")
 
 
 def _numbers(field: str, low: int, high: int) -> frozenset[int]:
-    found: set[int] = set()
+    values: set[int] = set()
     for part in field.split(","):
         span, _, step = part.partition("/")
         first, dash, last = span.partition("-")
@@ -63,15 +63,15 @@ def _numbers(field: str, low: int, high: int) -> frozenset[int]:
             end = int(last) if dash else (high if step else start)
         if not low <= start <= end <= high:
             raise ValueError(field)
-        found.update(range(start, end + 1, int(step or 1)))
-    return frozenset(found)
+        values.update(range(start, end + 1, int(step or 1)))
+    return frozenset(values)
 
 
 def next_after(schedule: Schedule, moment: datetime) -> datetime:
-    """The first minute after ``moment`` that the schedule names.
+    """Return the first minute after ``moment`` that matches the schedule.
 
     Raises:
-        Fatal: there is none within four years.
+        FatalError: no minute matches within four years.
     """
     candidate = moment.replace(second=0, microsecond=0) + timedelta(minutes=1)
     limit = candidate + _SEARCHED

@@ -1,7 +1,7 @@
-"""A server's datastore: which kind it is, how its etcd member comes into being, and how the identity in it is kept.
+"""Starting, joining and resetting a server's datastore.
 
-As in k3s the identity is read before the real start, from a copy of the database that a member without peers serves on
-loopback: so a start with another token, or with files that contradict the datastore, ends before it has done anything.
+As in k3s, the bootstrap data is read before the real start, from a copy of the database served by a temporary etcd on
+loopback. A wrong token or conflicting files therefore fail the start before anything is changed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PATIENCE = 300.0
 
 
 class Kind(Enum):
-    """What holds the cluster's state."""
+    """The type of datastore."""
 
     ETCD = "etcd"
     SQLITE = "sqlite"
@@ -40,7 +40,7 @@ class Kind(Enum):
 
 
 def kind_of(settings: Settings, *, has_etcd: bool) -> Kind:
-    """The kind that k3s would choose (docs.k3s.io/datastore)."""
+    """Return the datastore type that k3s would choose (docs.k3s.io/datastore)."""
     if settings.datastore_endpoint:
         return Kind.EXTERNAL
     if settings.cluster_init or settings.server or settings.cluster_reset or has_etcd:
@@ -49,13 +49,13 @@ def kind_of(settings: Settings, *, has_etcd: bool) -> Kind:
 
 
 def password_of(settings: Settings, kind: Kind) -> str:
-    """Return the configured secret, else the one of an earlier start, else a random one.
+    """Return the configured token's password, the password of an earlier start, or a random one.
 
     k3s reads ``server/token`` only to open a datastore that it finds at its start (pkg/cluster/storage.go). A new etcd
     and a reset ignore the file and overwrite it (pkg/daemons/control/deps/deps.go).
 
     Raises:
-        Fatal: the token is malformed.
+        FatalError: the token is malformed.
     """
     if settings.token:
         return token.parse(settings.token).password
@@ -71,7 +71,7 @@ def password_of(settings: Settings, kind: Kind) -> str:
 
 
 def write_token(password: str) -> None:
-    """Write the full token where joining nodes' owners look for it."""
+    """Write the full token to ``server/token``, and link ``server/node-token`` to it."""
     text = token.full(password, "server", identity.SERVER_CA.certificate.read_bytes()) + "\n"
     paths.TOKEN.write_text(text)
     paths.TOKEN.chmod(0o600)
@@ -80,10 +80,10 @@ def write_token(password: str) -> None:
 
 
 def reconcile(stored: bootstrap.Bundle) -> None:
-    """Bring the files on disk in line with the datastore's, or refuse to.
+    """Update the bootstrap files on disk from the datastore.
 
     Raises:
-        Fatal: a file is newer than the datastore's copy.
+        FatalError: a file is newer than the datastore's copy.
     """
     log.info("Reconciling bootstrap data between datastore and disk")
     disk = bootstrap.read_from_disk(paths.SERVER)
@@ -110,11 +110,10 @@ class Server:
 
     @property
     def peer(self) -> str:
-        """Where other members reach it."""
         return f"https://{self.address}:{components.ETCD_PEER_PORT}"
 
     def certificates(self) -> None:
-        """Make what is missing of the identity, and this server's own certificates."""
+        """Create any missing CAs and keys, and issue this server's certificates."""
         identity.make_authorities()
         identity.write_passwords(self.password)
         if self.settings.secrets_encryption:
@@ -127,10 +126,10 @@ class Server:
 
 @contextmanager
 def scratch_member(data: Path, name: str) -> Iterator[Store]:
-    """Serve ``data`` as a cluster of one on loopback, without TLS: its certificates may be what is being looked for.
+    """Serve ``data`` as a single-member cluster on loopback, without TLS: the CAs may not be on disk yet.
 
     Raises:
-        Fatal: it does not come up.
+        FatalError: etcd did not start.
     """
     children = Children()
     children.start(
@@ -154,10 +153,10 @@ def scratch_member(data: Path, name: str) -> Iterator[Store]:
 
 
 def read_offline(password: str) -> bootstrap.Bundle | None:
-    """The identity in this server's etcd database, which is not running.
+    """Read the bootstrap data from this server's stopped etcd database.
 
     Raises:
-        Fatal: it is another token's.
+        FatalError: the data was encrypted with a different token.
     """
     with tempfile.TemporaryDirectory(dir=paths.DB, prefix="etcd-tmp-") as directory:
         copy = Path(directory) / "etcd"
@@ -167,10 +166,10 @@ def read_offline(password: str) -> bootstrap.Bundle | None:
 
 
 def start_etcd(server: Server, children: Children) -> Store:
-    """Start this server's member: as it was, as a new cluster, or joining one.
+    """Start etcd from its existing data, as a new cluster, or by joining a cluster.
 
     Raises:
-        Fatal: it cannot, or may not.
+        FatalError: etcd cannot start or join, or the bootstrap data conflicts.
     """
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
     if (paths.ETCD / "member").exists():
@@ -202,16 +201,16 @@ def _known_member(server: Server) -> components.Etcd:
 
 
 def _check_membership(server: Server, name: str) -> None:
-    # A cluster that was reset meanwhile knows this member no more; where nobody answers, all may be starting at once.
+    # A cluster reset removes this member. Skip the check if the peer is down: all servers may be starting at once.
     try:
         client = join.connect(server.settings.server, server.settings.token, "server")
         members = _members(client)
     except (join.Unreachable, join.Rejected):
         return
     if name not in {member.name for member in members}:
-        found = ", ".join(f"{member.name}={member.peer}" for member in members)
+        listing = ", ".join(f"{member.name}={member.peer}" for member in members)
         raise Fatal(
-            f"this server is not a member of the etcd cluster. Found [{found}], expect: {name}={server.peer}. "
+            f"this server is not a member of the etcd cluster. Found [{listing}], expect: {name}={server.peer}. "
             f"Remove {paths.DB} and start again to join it."
         )
 
@@ -223,36 +222,36 @@ def _members(client: join.Client) -> list[Member]:
 def _joining_member(server: Server, children: Children) -> components.Etcd:
     if not server.settings.token:
         raise Fatal("K3S_TOKEN is required to join a cluster")
-    until = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _PATIENCE
     while True:
         try:
             client = join.connect(server.settings.server, server.settings.token, "server")
             reconcile(bootstrap.load(client.ask("GET", "/v1-k3s/server-bootstrap")))
             server.certificates()
             return _add_member(server, client)
-        except (join.Unreachable, TooEarly) as problem:
-            if time.monotonic() > until:
-                raise Fatal(f"failed to join the cluster: {problem}") from None
-            log.info(f"Waiting for the server to join: {problem}")
+        except (join.Unreachable, TooEarly) as error:
+            if time.monotonic() > deadline:
+                raise Fatal(f"failed to join the cluster: {error}") from error
+            log.info(f"Waiting for the server to join: {error}")
             children.check()
             time.sleep(2.0)
-        except join.Rejected as problem:
-            raise Fatal(f"failed to validate the token with the server: {problem}") from None
+        except join.Rejected as error:
+            raise Fatal(f"failed to validate the token with the server: {error}") from error
 
 
 class TooEarly(Exception):
-    """The cluster cannot take another member just now."""
+    """The etcd cluster cannot accept another member yet."""
 
 
 def _add_member(server: Server, client: join.Client) -> components.Etcd:
     members = _members(client)
-    # Announced by an earlier try that did not get as far as to start.
+    # An earlier attempt may have added the member without starting it.
     unstarted = [member for member in members if not member.name and member.peer == server.peer]
     for member in members:
         if member.node == server.node:
             raise Fatal(
                 f"duplicate node name found, please use a unique name for this node (etcd member {member.name}); "
-                "a server that lost its database is deleted first: kubectl delete node"
+                "if this server lost its database, remove it first: kubectl delete node"
             )
     name = _new_name(server.node)
     if not unstarted:
@@ -262,9 +261,9 @@ def _add_member(server: Server, client: join.Client) -> components.Etcd:
             Store(peer.replace(f":{components.ETCD_PEER_PORT}", f":{components.ETCD_CLIENT_PORT}")).add_learner(
                 name, server.peer
             )
-        except Fatal as problem:
-            # Only one learner at a time, and none while the others are not all healthy: etcd's own rules.
-            raise TooEarly(str(problem)) from None
+        except Fatal as error:
+            # etcd allows one learner at a time, and none while a member is unhealthy.
+            raise TooEarly(str(error)) from error
     return components.Etcd(name, server.address, initial_cluster(members, name, server.peer), new_cluster=False)
 
 
@@ -281,10 +280,10 @@ def _keep_identity(store: Store, password: str) -> None:
 
 
 def start_kine(server: Server, kind: Kind, children: Children) -> Store:
-    """Start kine over SQLite or an external database, which then looks like etcd.
+    """Start kine, which serves the etcd API from SQLite or an external database.
 
     Raises:
-        Fatal: it does not come up, or holds another cluster's identity.
+        FatalError: kine did not start, or the database belongs to another cluster.
     """
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
     endpoint = server.settings.datastore_endpoint

@@ -35,7 +35,7 @@ _USERS = {
 
 @dataclass(frozen=True)
 class Node:
-    """What a server's certificates name."""
+    """The names and addresses to include in a server's certificates."""
 
     name: str
     address: str
@@ -50,7 +50,7 @@ class Node:
 
 
 def make_authorities() -> None:
-    """Make whichever of the cluster's CAs and keys is missing."""
+    """Create the cluster's CAs and keys that are missing."""
     pki.make_authority(SERVER_CA, "k3s-server-ca")
     pki.make_authority(CLIENT_CA, "k3s-client-ca")
     pki.make_authority(REQUEST_HEADER_CA, "k3s-request-header-ca")
@@ -65,7 +65,7 @@ def make_authorities() -> None:
 
 
 def write_passwords(password: str) -> None:
-    """The accounts of joining nodes, unless the file is there: it is part of what the datastore keeps."""
+    """Create the accounts for joining nodes, unless the datastore has supplied them."""
     if not PASSWD.exists():
         pki.write_private(PASSWD, f"{password},node,node,k3s:agent\n{password},server,server,k3s:server\n".encode())
 
@@ -84,7 +84,7 @@ def write_encryption_config() -> None:
 
 
 def make_server_certificates(node: Node) -> None:
-    """The certificates of this server's components."""
+    """Issue new certificates for this server's components."""
     local = ("127.0.0.1", "::1", "localhost", node.address, node.name)
     service = (
         "kubernetes",
@@ -102,8 +102,8 @@ def make_server_certificates(node: Node) -> None:
     for stem, subject in _USERS.items():
         pki.make_leaf(CLIENT_CA, paths.TLS / stem, subject)
     pki.make_leaf(REQUEST_HEADER_CA, paths.TLS / "client-auth-proxy", pki.Subject("system:auth-proxy"))
-    both = pki.Subject("etcd-server", hosts=local, server=True)
-    pki.make_leaf(ETCD_SERVER_CA, paths.TLS / "etcd/server-client", both)
+    etcd_server = pki.Subject("etcd-server", hosts=local, server=True)
+    pki.make_leaf(ETCD_SERVER_CA, paths.TLS / "etcd/server-client", etcd_server)
     pki.make_leaf(ETCD_SERVER_CA, paths.TLS / "etcd/client", pki.Subject("etcd-client"))
     pki.make_leaf(
         ETCD_PEER_CA, paths.TLS / "etcd/peer-server-client", pki.Subject("etcd-peer", hosts=local, server=True)
@@ -118,8 +118,8 @@ def make_server_certificates(node: Node) -> None:
 
 
 def write_kubeconfig(path: Path, server: str, authority: Path, stem: Path) -> None:
-    """A kubeconfig that names files; JSON, which is YAML too."""
-    text = {
+    """Write a kubeconfig that refers to certificate files. It is JSON, which is valid YAML."""
+    config = {
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{"name": "local", "cluster": {"server": server, "certificate-authority": str(authority)}}],
@@ -129,4 +129,4 @@ def write_kubeconfig(path: Path, server: str, authority: Path, stem: Path) -> No
         "contexts": [{"name": "default", "context": {"cluster": "local", "user": "user"}}],
         "current-context": "default",
     }
-    pki.write_private(path, json.dumps(text, indent=1).encode())
+    pki.write_private(path, json.dumps(config, indent=1).encode())

@@ -16,24 +16,24 @@ from .problem import Fatal
 
 _SECONDS = 15.0
 _CONNECT_SECONDS = 4.0
-"""A server that is off says nothing at all, and there may be others to ask."""
+"""Short, because a powered-off server never responds and another one may be available."""
 _OK = 200
 _FORBIDDEN = {401, 403}
 
 
 class Unreachable(Exception):
-    """The server does not answer now; it is asked again."""
+    """The supervisor is unreachable or not ready. The request can be retried."""
 
 
 class Rejected(Exception):
-    """The server answered, and refused."""
+    """The supervisor rejected the credentials."""
 
 
 def supervisor_of(server: str) -> tuple[str, int]:
-    """The supervisor's host and port, from the ``server:`` address, which names the API server's port as for k3s.
+    """Return the supervisor's host and port for a ``server:`` URL, whose own port is the API server's.
 
     Raises:
-        Fatal: the address is none.
+        FatalError: the URL is invalid.
     """
     parts = urlsplit(server)
     if parts.scheme != "https" or not parts.hostname:
@@ -43,7 +43,10 @@ def supervisor_of(server: str) -> tuple[str, int]:
 
 @dataclass(frozen=True)
 class Client:
-    """One server's supervisor, its CA verified."""
+    """A client that trusts only the cluster's CA.
+
+    Failed requests raise ``SupervisorUnavailable`` or ``SupervisorRejected``.
+    """
 
     host: str
     port: int
@@ -53,18 +56,13 @@ class Client:
     timeout: float = _SECONDS
 
     def get(self, path: str) -> Any:
-        """The JSON answer to a question.
-
-        Raises:
-            Unreachable: no answer.
-            Rejected: refused; likewise below.
-        """
+        """Send a GET request and parse the JSON response."""
         return json.loads(self.ask("GET", path))
 
     def ask(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> bytes:
-        """Send one request and return the answer's body."""
+        """Send a request and return the response body."""
         context = ssl.create_default_context(cadata=self.authority.decode())
-        # The address may be a load balancer's; what is trusted is the cluster's own CA.
+        # The host may be a load balancer, so verify only the CA.
         context.check_hostname = False
         credentials = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
         return _exchange(
@@ -78,24 +76,22 @@ class Client:
 
 
 def connect(server: str, token: str, user: str) -> Client:
-    """Fetch the cluster's CA, compare it with the token, and return a client that trusts it alone.
+    """Fetch the cluster's CA, verify it against the token, and return a client.
 
     Args:
-        server: as in ``server:`` of the configuration.
-        token: as in ``token:``.
-        user: ``server`` or ``node``: what to act as where the token does not say.
+        user: ``server`` or ``node``. Used if the token contains no user.
 
     Raises:
-        Unreachable: no answer.
-        Fatal: the CA is not the token's, or the token or address is malformed.
+        SupervisorUnavailable: the server is unreachable.
+        FatalError: the CA does not match the token, or the token or URL is malformed.
     """
     host, port = supervisor_of(server)
     parsed = tokens.parse(token)
-    blind = ssl.create_default_context()
-    blind.check_hostname = False
-    blind.verify_mode = ssl.CERT_NONE  # the CA cannot be known before it was fetched; the token's hash then pins it
+    unverified = ssl.create_default_context()
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE  # the fetched CA is checked against the token below
     authority = _exchange(
-        http.client.HTTPSConnection(host, port, timeout=_CONNECT_SECONDS, context=blind), "GET", "/cacerts", None, {}
+        http.client.HTTPSConnection(host, port, timeout=_CONNECT_SECONDS, context=unverified), "GET", "/cacerts", None, {}
     )
     tokens.check_pin(parsed, authority)
     return Client(host, port, parsed.user or user, parsed.password, authority)
@@ -114,15 +110,15 @@ def _exchange(
         connection.connect()
         connection.sock.settimeout(timeout)
         connection.request(method, path, body, headers)
-        answer = connection.getresponse()
-        content = answer.read()
-    except (OSError, http.client.HTTPException) as problem:
-        raise Unreachable(f"https://{connection.host}:{connection.port}{path}: {problem}") from problem
+        response = connection.getresponse()
+        content = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise Unreachable(f"https://{connection.host}:{connection.port}{path}: {error}") from error
     finally:
         connection.close()
-    if answer.status == _OK:
+    if response.status == _OK:
         return content
     text = content.decode(errors="replace").strip()
-    if answer.status in _FORBIDDEN:
+    if response.status in _FORBIDDEN:
         raise Rejected(text)
-    raise Unreachable(f"https://{connection.host}:{connection.port}{path}: {answer.status} {text}")
+    raise Unreachable(f"https://{connection.host}:{connection.port}{path}: {response.status} {text}")

@@ -1,4 +1,4 @@
-"""A client for the few API calls that k3s itself makes."""
+"""HTTPS clients for the Kubernetes API and for a server's supervisor, and the join token format."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FAILED = 400
 
 
 class ApiError(Exception):
-    """The API server refused, or could not be reached; ``status`` is 0 for the latter."""
+    """A failed API request. ``status`` is 0 if the API server was unreachable."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -28,7 +28,7 @@ class ApiError(Exception):
 
 
 class Kube:
-    """One API server and the certificate to reach it with."""
+    """An API client that uses a client certificate. Failed requests raise ``NodeApiError``."""
 
     def __init__(self, server: str, authority: Path, stem: Path) -> None:
         parts = urlsplit(server)
@@ -38,7 +38,6 @@ class Kube:
         self._context.load_cert_chain(f"{stem}.crt", f"{stem}.key")
 
     def ready(self) -> bool:
-        """Whether the API server says that it is."""
         try:
             self._send("GET", "/readyz", None, _JSON)
         except ApiError:
@@ -46,29 +45,25 @@ class Kube:
         return True
 
     def get(self, path: str) -> dict[str, Any] | None:
-        """The object at ``path``, None where there is none.
-
-        Raises:
-            ApiError: likewise below.
-        """
+        """Return the object at ``path``, or None if it does not exist."""
         try:
             return self._json("GET", path)
-        except ApiError as problem:
-            if problem.status == _NOT_FOUND:
+        except ApiError as error:
+            if error.status == _NOT_FOUND:
                 return None
             raise
 
     def list(self, path: str) -> list[dict[str, Any]]:
-        """The objects of a collection; those in the API server's memory, which may be a moment old."""
+        """List a collection from the API server's cache, which may be slightly stale."""
         items = self._json("GET", f"{path}?resourceVersion=0").get("items")
         return items or []
 
     def create(self, path: str, body: dict[str, Any]) -> bool:
-        """Create an object; False where it is there already."""
+        """Create an object. Return False if it already exists."""
         try:
             self._json("POST", path, body)
-        except ApiError as problem:
-            if problem.status == _CONFLICT:
+        except ApiError as error:
+            if error.status == _CONFLICT:
                 return False
             raise
         return True
@@ -83,8 +78,8 @@ class Kube:
             self._json("DELETE", path)
 
     def _json(self, method: str, path: str, body: dict[str, Any] | None = None, kind: str = _JSON) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self._send(method, path, body, kind))
-        return found
+        document: dict[str, Any] = json.loads(self._send(method, path, body, kind))
+        return document
 
     def _send(self, method: str, path: str, body: dict[str, Any] | None, kind: str) -> bytes:
         connection = http.client.HTTPSConnection(self._host, self._port, timeout=_SECONDS, context=self._context)
@@ -95,12 +90,12 @@ class Kube:
                 None if body is None else json.dumps(body),
                 {"Content-Type": kind, "Accept": _JSON},
             )
-            answer = connection.getresponse()
-            content = answer.read()
-        except (OSError, http.client.HTTPException) as problem:
-            raise ApiError(f"the API server at {self._host}:{self._port} does not answer: {problem}") from problem
+            response = connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise ApiError(f"the API server at {self._host}:{self._port} is unreachable: {error}") from error
         finally:
             connection.close()
-        if answer.status >= _FAILED:
-            raise ApiError(f"{method} {path}: {answer.status} {content.decode(errors='replace')[:300]}", answer.status)
+        if response.status >= _FAILED:
+            raise ApiError(f"{method} {path}: {response.status} {content.decode(errors='replace')[:300]}", response.status)
         return content

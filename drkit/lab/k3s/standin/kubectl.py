@@ -1,4 +1,4 @@
-"""``k3s kubectl``: upstream's kubectl, as the administrator of the node's own server."""
+"""``k3s kubectl``: upstream kubectl with this server's administrator kubeconfig."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ if TYPE_CHECKING:
 
 
 def become(arguments: Sequence[str]) -> NoReturn:
-    """Go on as kubectl with these arguments."""
+    """Replace this process with kubectl."""
     environment = {"KUBECONFIG": str(paths.KUBECONFIG), **os.environ}
     os.execve(paths.program("kubectl"), ["kubectl", *arguments], environment)  # noqa: S606 - it replaces this program

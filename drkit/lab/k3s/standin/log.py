@@ -1,4 +1,4 @@
-"""Log lines in the form that k3s writes them, so that whoever greps for them finds them."""
+"""Logging and fatal errors in k3s's format, so that tools that parse k3s's log also work here."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import time
 
 
 def info(message: str) -> None:
-    """Something happened as it should."""
+    """Log a normal event."""
     _write("info", message)
 
 
 def warning(message: str) -> None:
-    """Something is odd; k3s goes on."""
+    """Log an unexpected event that does not stop k3s."""
     _write("warning", message)
 
 
 def error(message: str) -> None:
-    """Something failed and will be tried again."""
+    """Log a failure that will be retried."""
     _write("error", message)
 
 
 def fatal(message: str) -> None:
-    """Something stops k3s."""
+    """Log a failure that stops k3s."""
     _write("fatal", message)
 
 

@@ -23,7 +23,7 @@ usage: k3s [--version] COMMAND (drkit's stand-in for k3s: the part of it that dr
 commands:
   server           run the control plane and a node; --cluster-reset [--cluster-reset-restore-path=FILE]
   agent            run a node
-  kubectl, ctr     the programs of these names, for this node
+  kubectl, ctr     run these tools against this node
   etcd-snapshot    save [--name N] | ls [-o table|json] | delete NAME... | prune [--name N] [--snapshot-retention N]
   etcdctl          etcdctl with this server's certificates
 """
@@ -34,15 +34,15 @@ def main() -> int:
     arguments = sys.argv[1:]
     try:
         return _dispatch(arguments)
-    except Fatal as problem:
-        log.fatal(str(problem))
+    except Fatal as error:
+        log.fatal(str(error))
         return 1
     except KeyboardInterrupt:
         return 0
 
 
 def version_text() -> str:
-    """What ``k3s --version`` prints."""
+    """Return the output of ``k3s --version``."""
     return (
         f"k3s version {VERSION} (drkit's stand-in for k3s, not k3s itself)\n"
         f"over upstream Kubernetes {KUBERNETES_VERSION}, etcd 3.5.16, CoreDNS 1.12.4, local-path-provisioner 0.0.30,\n"
@@ -58,18 +58,18 @@ def _dispatch(arguments: Sequence[str]) -> int:
     if command in {"-v", "--version", "version"}:
         sys.stdout.write(version_text() + "\n")
     elif command in {"server", "agent"}:
-        chosen = _with_token_file(_settings(rest))
-        for key in chosen.skipped:
+        config = _with_token_file(_settings(rest))
+        for key in config.skipped:
             log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
-        (server.run_server if command == "server" else server.run_agent)(chosen)
+        (server.run_server if command == "server" else server.run_agent)(config)
     elif command == "etcd-snapshot":
         _snapshot(rest)
     elif command == "ctr":
         return subprocess.call(["ctr", "--address", str(paths.CONTAINERD_SOCKET), "-n", "k8s.io", *rest])
     elif command == "etcdctl":
         tls = paths.TLS / "etcd"
-        trust = [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
-        return subprocess.call([paths.program("etcdctl"), "--endpoints=https://127.0.0.1:2379", *trust, *rest])
+        tls_args = [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
+        return subprocess.call([paths.program("etcdctl"), "--endpoints=https://127.0.0.1:2379", *tls_args, *rest])
     else:
         raise Fatal(f"no command {command!r} in drkit's stand-in for k3s")
     return 0
@@ -78,13 +78,13 @@ def _dispatch(arguments: Sequence[str]) -> int:
 def _settings(arguments: Sequence[str]) -> settings.Settings:
     drop_ins = sorted(path for path in paths.CONFIG_PARTS.glob("*") if path.suffix.lower() in {".yaml", ".yml"})
     files = [path for path in [paths.CONFIG, *drop_ins] if path.is_file()]
-    texts: list[dict[str, Any]] = []
+    documents: list[dict[str, Any]] = []
     for path in files:
         try:
-            texts.append(yaml.safe_load(path.read_text()) or {})
-        except yaml.YAMLError as problem:
-            raise Fatal(f"failed to read {path}: {problem}") from None
-    return settings.merge(settings.merge_files(texts), os.environ, settings.parse_arguments(arguments))
+            documents.append(yaml.safe_load(path.read_text()) or {})
+        except yaml.YAMLError as error:
+            raise Fatal(f"failed to read {path}: {error}") from None
+    return settings.merge(settings.merge_files(documents), os.environ, settings.parse_arguments(arguments))
 
 
 def _with_token_file(chosen: settings.Settings) -> settings.Settings:
@@ -92,30 +92,30 @@ def _with_token_file(chosen: settings.Settings) -> settings.Settings:
         return chosen
     try:
         return replace(chosen, token=Path(chosen.token_file).read_text(encoding="utf-8").strip())
-    except OSError as problem:
-        raise Fatal(f"open {chosen.token_file}: {problem.strerror}") from problem
+    except OSError as error:
+        raise Fatal(f"open {chosen.token_file}: {error.strerror}") from error
 
 
 def _snapshot(arguments: Sequence[str]) -> None:
     action, *rest = arguments or [""]
     names = [word for word in rest if not word.startswith("-")] if action == "delete" else []
     options, remaining = _own_options([word for word in rest if word not in names])
-    chosen = _settings(remaining)
+    config = _settings(remaining)
     if action == "save":
-        snapshots.request(chosen, options.get("name", snapshots.ON_DEMAND))
+        snapshots.request(config, options.get("name", snapshots.ON_DEMAND))
     elif action in {"ls", "list", "l"}:
-        found = snapshots.listed(chosen)
-        text = snapshots.as_json(found) if options.get("output") == "json" else snapshots.table(found)
+        existing = snapshots.listed(config)
+        text = snapshots.as_json(existing) if options.get("output") == "json" else snapshots.table(existing)
         sys.stdout.write(text + "\n")
     elif action == "delete":
-        known = {each.name: each for each in snapshots.listed(chosen)}
+        by_name = {snapshot.name: snapshot for snapshot in snapshots.listed(config)}
         for name in names:
-            if name not in known:
+            if name not in by_name:
                 raise Fatal(f"snapshot not found: {name}")
-            snapshots.remove(known[name])
+            snapshots.remove(by_name[name])
     elif action == "prune":
-        retention = int(options.get("snapshot-retention", chosen.etcd_snapshot_retention))
-        snapshots.prune(chosen, options.get("name", chosen.etcd_snapshot_name), retention)
+        retention = int(options.get("snapshot-retention", config.etcd_snapshot_retention))
+        snapshots.prune(config, options.get("name", config.etcd_snapshot_name), retention)
     else:
         raise Fatal("usage: k3s etcd-snapshot save|ls|delete|prune")
 
@@ -130,15 +130,15 @@ _SNAPSHOT_OPTIONS = {
 
 
 def _own_options(arguments: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """The options of ``etcd-snapshot`` alone, and those it shares with ``server``."""
-    own: dict[str, str] = {}
+    """Separate the options of ``etcd-snapshot`` from those that it shares with ``server``."""
+    options: dict[str, str] = {}
     remaining: list[str] = []
     rest = list(arguments)
     while rest:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
         if option in _SNAPSHOT_OPTIONS:
-            own[_SNAPSHOT_OPTIONS[option]] = value if has_value else (rest.pop(0) if rest else "")
+            options[_SNAPSHOT_OPTIONS[option]] = value if has_value else (rest.pop(0) if rest else "")
         else:
             remaining.append(word)
-    return own, remaining
+    return options, remaining

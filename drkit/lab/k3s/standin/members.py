@@ -15,7 +15,7 @@ FINALIZER = "wrangler.cattle.io/managed-etcd-controller"
 
 
 def promote_learners(store: Store) -> None:
-    """Give a vote to each member that has joined and started."""
+    """Promote every learner that has started."""
     for member in store.members():
         if member.learner and member.name:
             store.promote(member.number)
@@ -26,7 +26,7 @@ def finalize(kube: Kube, store: Store, metadata: dict[str, Any]) -> None:
     """Add the finalizer to a Node; once the Node is deleted, remove its etcd member and then the finalizer.
 
     Raises:
-        Fatal: etcd refuses to remove the member, as it does for the last one. The finalizer stays.
+        FatalError: etcd refuses to remove the member, as it does for the last one. The finalizer stays.
     """
     finalizers = metadata.get("finalizers", [])
     deleted = "deletionTimestamp" in metadata

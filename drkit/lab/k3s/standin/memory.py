@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def recall(path: Path, default: Any) -> Any:
-    """The JSON value of a file; ``default`` where there is none that can be read."""
+    """Return the content of a JSON file, or ``default`` if it is missing or unreadable."""
     try:
         return json.loads(path.read_text())
     except (OSError, ValueError):
@@ -18,8 +18,8 @@ def recall(path: Path, default: Any) -> Any:
 
 
 def remember(path: Path, value: Any) -> None:
-    """Keep a JSON value: the one of before is there until all of the new one is."""
+    """Replace a JSON file atomically, because the node may lose power during the write."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    beside = path.with_name(f"{path.name}.new")
-    beside.write_text(json.dumps(value))
-    beside.replace(path)
+    temporary = path.with_name(f"{path.name}.new")
+    temporary.write_text(json.dumps(value))
+    temporary.replace(path)

@@ -1,4 +1,7 @@
-"""A node's password: what tells the node that once had a name from another that took it (docs.k3s.io, architecture)."""
+"""A node's persistent state: its password and small JSON records.
+
+The password keeps another machine from registering under the node's name (docs.k3s.io/architecture).
+"""
 
 from __future__ import annotations
 
@@ -27,25 +30,25 @@ _FIELDS = 6
 
 
 def own() -> str:
-    """This node's password, made the first time."""
+    """Return this node's password, creating it on first use."""
     if not paths.NODE_PASSWORD.exists():
         pki.write_private(paths.NODE_PASSWORD, f"{secrets.token_hex(16)}\n".encode())
     return paths.NODE_PASSWORD.read_text().strip()
 
 
 def secret_name(node: str) -> str:
-    """The secret in ``kube-system`` that remembers a node's password."""
+    """Return the name of the Secret in ``kube-system`` that stores a node's password hash."""
     return f"{node.lower()}.node-password.k3s"
 
 
 def make_hash(password: str) -> str:
-    """What the secret holds: scrypt, with its parameters, in k3s's form."""
+    """Return a scrypt hash with its parameters, in k3s's format."""
     salt = secrets.token_bytes(8)
     return f"$1:{salt.hex()}:{_COST}:{_BLOCK}:{_PARALLEL}:{_derive(password, salt)}"
 
 
 def matches(password: str, kept: str) -> bool:
-    """Whether ``password`` is the one that ``kept`` was made of."""
+    """Return whether a password matches a stored hash."""
     parts = kept.split(":")
     if len(parts) != _FIELDS or parts[0] != "$1":
         return False
@@ -58,15 +61,15 @@ def _derive(password: str, salt: bytes) -> str:
 
 
 def ensure(kube: Kube, node: str, password: str) -> bool:
-    """Remember the node's password the first time, and compare it ever after.
+    """Store a node's password on first use, and return whether it matches the stored one.
 
     Raises:
-        ApiError: the API server does not answer.
+        NodeApiError: an API request failed.
     """
     collection = "/api/v1/namespaces/kube-system/secrets"
     path = f"{collection}/{secret_name(node)}"
-    found = kube.get(path)
-    if found is None:
+    secret = kube.get(path)
+    if secret is None:
         body = {
             "apiVersion": "v1",
             "kind": "Secret",
@@ -76,5 +79,5 @@ def ensure(kube: Kube, node: str, password: str) -> bool:
         }
         if kube.create(collection, body):
             return True
-        found = kube.get(path) or {}
-    return matches(password, base64.b64decode(found.get("data", {}).get("hash", "")).decode())
+        secret = kube.get(path) or {}
+    return matches(password, base64.b64decode(secret.get("data", {}).get("hash", "")).decode())

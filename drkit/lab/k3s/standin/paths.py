@@ -1,4 +1,4 @@
-"""Where k3s keeps its files (docs.k3s.io), and where the stand-in's own programs are."""
+"""The paths of k3s's files (docs.k3s.io) and of the stand-in's programs."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ CNI_CONFIG = Path("/etc/cni/net.d/10-k3s-standin.conflist")
 CONTAINERD_SOCKET = Path("/run/containerd/containerd.sock")
 
 PROGRAMS = Path("/usr/local/lib/k3s-standin/bin")
-"""The upstream components, each a link to the one program that holds them all."""
+"""The upstream components' binaries."""
 
 PACKAGED_IMAGES = Path("/usr/local/lib/k3s-standin/images")
 """The stand-in's own images (pause, CoreDNS, local-path), as files that containerd imports."""
 
 
 def program(name: str) -> str:
-    """The full path of the component ``name``."""
+    """Return the path of a component's binary."""
     return str(PROGRAMS / name)

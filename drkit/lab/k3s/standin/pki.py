@@ -1,4 +1,4 @@
-"""Certificate authorities and the certificates they sign, with the names and groups that Kubernetes knows."""
+"""The cluster's CAs, which are created once, and the certificates that they issue at each start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _YEAR = timedelta(days=365)
 _BACKDATED = timedelta(minutes=5)
-"""Clocks of nodes differ a little: a certificate is valid from a moment before it was made."""
+"""Certificates are backdated by this much, because the nodes' clocks may differ."""
 
 
 @dataclass(frozen=True)
@@ -31,18 +31,16 @@ class Authority:
 
     @property
     def certificate(self) -> Path:
-        """Its certificate."""
         return self.stem.with_name(self.stem.name + ".crt")
 
     @property
     def key(self) -> Path:
-        """Its private key."""
         return self.stem.with_name(self.stem.name + ".key")
 
 
 @dataclass(frozen=True)
 class Subject:
-    """Whom a certificate names: user, groups and, for servers, the names and addresses it is reached by."""
+    """A certificate's user, groups, alternative names and key usages."""
 
     name: str
     groups: tuple[str, ...] = ()
@@ -52,7 +50,7 @@ class Subject:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Put ``content`` at ``path``, readable by root alone."""
+    """Write a file with mode 0600."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(handle, "wb") as file:
@@ -60,19 +58,19 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def encoded(path: str) -> str:
-    """A file's content in base64, as kubeconfigs hold it."""
+    """Return a file's content in base64, for embedding in a kubeconfig."""
     return base64.b64encode(Path(path).read_bytes()).decode()
 
 
 def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
-    """A private key as PEM."""
+    """Serialize a private key as PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
 
 
 def make_authority(authority: Authority, name: str) -> None:
-    """Make a self-signed CA named ``name``, valid for ten years, unless it is there."""
+    """Create a self-signed CA that is valid for ten years, unless it exists."""
     if authority.certificate.exists() and authority.key.exists():
         return
     key = ec.generate_private_key(ec.SECP256R1())
@@ -96,20 +94,20 @@ def make_authority(authority: Authority, name: str) -> None:
 
 
 def make_service_key(path: Path) -> None:
-    """Make the key that signs service accounts' tokens, unless it is there."""
+    """Create the key that signs service account tokens, unless it exists."""
     if not path.exists():
         write_private(path, key_pem(rsa.generate_private_key(public_exponent=65537, key_size=2048)))
 
 
 def make_leaf(authority: Authority, stem: Path, subject: Subject) -> None:
-    """Make a key and a certificate at ``stem`` (``.key``, ``.crt``), always anew: addresses may have changed."""
+    """Write a new ``<stem>.key`` and ``<stem>.crt``. Replace existing ones, as addresses may have changed."""
     key = ec.generate_private_key(ec.SECP256R1())
     write_private(stem.with_name(stem.name + ".key"), key_pem(key))
     write_private(stem.with_name(stem.name + ".crt"), _sign(authority, key.public_key(), subject))
 
 
 def make_request(stem: Path, name: str) -> bytes:
-    """Make a key at ``stem`` (``.key``) unless it is there, and a signing request for it, as PEM."""
+    """Return a PEM signing request for ``<stem>.key``, creating the key if necessary."""
     path = stem.with_name(stem.name + ".key")
     if path.exists():
         loaded = serialization.load_pem_private_key(path.read_bytes(), None)
@@ -123,10 +121,10 @@ def make_request(stem: Path, name: str) -> bytes:
 
 
 def sign_request(authority: Authority, request: bytes, subject: Subject) -> bytes:
-    """Certify the key of ``request`` for ``subject``, whatever name the request asks for.
+    """Issue a certificate for ``subject``, ignoring the name in the request.
 
     Raises:
-        ValueError: the request is not one, or not signed by its own key.
+        ValueError: the request is malformed or its signature is invalid.
     """
     parsed = x509.load_pem_x509_csr(request)
     public = parsed.public_key()

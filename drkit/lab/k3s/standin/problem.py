@@ -4,4 +4,4 @@ from __future__ import annotations
 
 
 class Fatal(Exception):
-    """k3s cannot go on; the message names the cause in k3s's own words where it has them."""
+    """An error that stops k3s. The message uses k3s's wording if k3s has the same error."""

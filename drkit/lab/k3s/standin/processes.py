@@ -1,6 +1,6 @@
-"""The components as child processes: when one ends, k3s ends, and systemd starts all of it again.
+"""Supervision of the component processes. If one exits, k3s exits and systemd restarts it.
 
-The pods' containers are no children of k3s and live on, as with the real one.
+As with the real k3s, the pods' containers keep running.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 _GRACE = 1.5
-"""Seconds for components to end by themselves: etcd takes less than one, the API server would wait for its watchers."""
+"""etcd stops in under a second. The API server would wait for its watchers, so it is killed."""
 
 
 class Children:
-    """Components that were started; the kernel ends them if this program dies without doing so."""
+    """The running components. The kernel terminates them if this process dies."""
 
     def __init__(self) -> None:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._ending = threading.Event()
 
     def start(self, name: str, arguments: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
-        """Start the component ``name``. Only the main thread may: the thread that forks is the parent."""
+        """Start a component. Call from the main thread: a child is signaled when the forking thread exits."""
         self.start_program(name, [paths.program(name), *arguments], environment)
 
     def start_program(self, name: str, argv: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
-        """Start any program under ``name``, likewise."""
+        """Start any program as a component. Call from the main thread."""
         log.info(f"Running {name}")
         self._running[name] = subprocess.Popen(
             ["setpriv", "--pdeathsig", "TERM", "--", *argv],
@@ -46,20 +46,16 @@ class Children:
         )
 
     def check(self) -> None:
-        """Notice a component that has ended.
-
-        Raises:
-            Fatal: one has.
-        """
+        """Raise ``FatalError`` if a component has exited."""
         for name, child in self._running.items():
             status = child.poll()
             if status is not None and not self._ending.is_set():
                 raise Fatal(f"{name} exited: status {status}")
 
     def stop_all(self) -> None:
-        """End all components at once, and after them the first, which the others work on: etcd, kine or containerd.
+        """Stop all components. The first one (etcd, kine or containerd) stops last, as the others need it.
 
-        The real k3s ends them all without a word: what takes longer than a moment is not waited for.
+        The real k3s does not shut down gracefully either, so slow components are killed.
         """
         self._ending.set()
         components = list(self._running.values())
@@ -67,9 +63,9 @@ class Children:
             for child in group:
                 if child.poll() is None:
                     child.terminate()
-            until = time.monotonic() + _GRACE
+            deadline = time.monotonic() + _GRACE
             for child in group:
-                _reap(child, until)
+                _reap(child, deadline)
 
 
 def _reap(child: subprocess.Popen[bytes], until: float) -> None:
@@ -81,25 +77,25 @@ def _reap(child: subprocess.Popen[bytes], until: float) -> None:
 
 
 def wait_for(what: str, ready: Callable[[], bool], children: Children, seconds: float = 600.0) -> None:
-    """Wait until ``ready``, as long as all components run.
+    """Poll until ``ready`` returns True.
 
     Raises:
-        Fatal: a component ended, or it took longer than ``seconds``.
+        FatalError: a component exited, or ``seconds`` have passed.
     """
-    until = time.monotonic() + seconds
-    said = time.monotonic() + 10.0
+    deadline = time.monotonic() + seconds
+    next_log_at = time.monotonic() + 10.0
     while not ready():
         children.check()
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise Fatal(f"timed out waiting for {what}")
-        if time.monotonic() > said:
+        if time.monotonic() > next_log_at:
             log.info(f"Waiting for {what}")
-            said += 10.0
+            next_log_at += 10.0
         time.sleep(0.2)
 
 
 def notify(state: str) -> None:
-    """Tell systemd, where it started this program with ``Type=notify`` (sd_notify(3))."""
+    """Send a state to systemd if the unit has ``Type=notify`` (sd_notify(3))."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
@@ -109,25 +105,25 @@ def notify(state: str) -> None:
 
 
 def end_on_signals() -> None:
-    """Turn SIGTERM into an exception, so that the components are ended in order."""
+    """Turn SIGTERM into an exception, so that the components are stopped in order."""
 
-    def ended(_signal: int, _frame: object) -> None:
+    def interrupt(_signal: int, _frame: object) -> None:
         raise KeyboardInterrupt
 
-    signal.signal(signal.SIGTERM, ended)
+    signal.signal(signal.SIGTERM, interrupt)
 
 
 def run(argv: Sequence[str], stdin: str | None = None, seconds: float = 120.0) -> str:
-    """Run a program to its end and return what it printed.
+    """Run a program and return its standard output.
 
     Raises:
-        Fatal: it failed, or took longer than ``seconds``; with its last words.
+        FatalError: the program failed or timed out.
     """
     try:
-        done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=seconds, check=False)
-    except subprocess.TimeoutExpired:
-        raise Fatal(f"{Path(argv[0]).name} did not end within {seconds:.0f} s") from None
-    if done.returncode != 0:
-        words = (done.stderr or done.stdout).strip().splitlines()
-        raise Fatal(f"{Path(argv[0]).name} failed: {' '.join(words[-3:])}")
-    return done.stdout
+        result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=seconds, check=False)
+    except subprocess.TimeoutExpired as error:
+        raise Fatal(f"{Path(argv[0]).name} timed out after {seconds:.0f} s") from error
+    if result.returncode != 0:
+        lines = (result.stderr or result.stdout).strip().splitlines()
+        raise Fatal(f"{Path(argv[0]).name} failed: {' '.join(lines[-3:])}")
+    return result.stdout

@@ -30,11 +30,7 @@ _REPAIRED = (
 
 
 def check(server: datastore.Server) -> None:
-    """Refuse what k3s refuses before it has done anything.
-
-    Raises:
-        Fatal: it may not be reset now.
-    """
+    """Raise ``FatalError`` if k3s would refuse to begin a cluster reset."""
     if server.settings.server:
         raise Fatal(
             "cannot perform cluster-reset while server URL is set - remove server from configuration before resetting"
@@ -58,16 +54,19 @@ def check(server: datastore.Server) -> None:
 
 
 def perform(server: datastore.Server) -> None:
-    """Reset, and end through a shutdown request: with status 0 even after an error (pkg/signals/signals.go).
+    """Run ``k3s server --cluster-reset``: make this server the only member, optionally from a snapshot.
+
+    Like k3s, it leaves ``db/reset-flag``, keeps a copy of replaced data, does not bump the revision, and exits with
+    status 0 even after an error (pkg/signals/signals.go).
 
     Raises:
-        Fatal: the reset was refused before it began.
+        FatalError: the reset was refused before it began.
     """
     check(server)
     try:
         _reset(server)
-    except Fatal as problem:
-        outcome = str(problem)
+    except Fatal as error:
+        outcome = str(error)
     else:
         outcome = _REPAIRED
     log.error(f'Shutdown request received: "{outcome}"')
@@ -95,9 +94,9 @@ def _reset(server: datastore.Server) -> None:
 
 def _restore(server: datastore.Server, snapshot: Path) -> None:
     if paths.ETCD.exists():
-        aside = paths.DB / f"etcd-old-{int(time.time())}"
-        log.info(f"Pre-restore etcd database moved to {aside}")
-        paths.ETCD.rename(aside)
+        backup = paths.DB / f"etcd-old-{int(time.time())}"
+        log.info(f"Pre-restore etcd database moved to {backup}")
+        paths.ETCD.rename(backup)
     name = f"{server.node}-{secrets.token_hex(4)}"
     with _unpacked(snapshot) as plain:
         run(
@@ -127,8 +126,8 @@ def _unpacked(snapshot: Path) -> Iterator[Path]:
 
 def _replace_identity(stored: bootstrap.Bundle) -> None:
     if paths.TLS.exists():
-        aside = paths.SERVER / f"tls-{int(time.time())}"
-        log.info(f"Cluster reset: backing up certificates directory to {aside}")
-        shutil.copytree(paths.TLS, aside)
+        backup = paths.SERVER / f"tls-{int(time.time())}"
+        log.info(f"Cluster reset: backing up certificates directory to {backup}")
+        shutil.copytree(paths.TLS, backup)
     log.warning("Updating bootstrap data on disk from datastore")
     bootstrap.write_to_disk(stored, paths.SERVER)

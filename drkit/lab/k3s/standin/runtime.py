@@ -11,18 +11,18 @@ if TYPE_CHECKING:
 
 
 def cgroup_driver(mounts: str) -> str:
-    """Who makes the pods' cgroups, for kubelet and containerd alike, by the node's ``/proc/mounts``.
+    """Choose the cgroup driver for the kubelet and containerd from the content of ``/proc/mounts``.
 
-    On version 2 there is one hierarchy, and systemd, which is the node's first process, is its only writer; so it is
-    asked (systemd.io/CGROUP_DELEGATION, kubernetes.io/docs/setup/production-environment/container-runtimes). On
-    version 1 the controllers' own hierarchies are written to as they are: systemd touches only those it mounts itself.
+    On cgroup v2, systemd is the only writer of the single hierarchy (systemd.io/CGROUP_DELEGATION,
+    kubernetes.io/docs/setup/production-environment/container-runtimes). On v1, the controllers' hierarchies can be
+    written directly, because systemd manages only those that it mounts.
     """
     kinds = {path: kind for _, path, kind, *_ in (line.split() for line in mounts.splitlines())}
     return "systemd" if kinds.get("/sys/fs/cgroup") == "cgroup2" else "cgroupfs"
 
 
 def kubelet_configuration(settings: Settings, resolv_conf: str, driver: str) -> dict[str, Any]:
-    """The kubelet's configuration file: for a node that is a container, which has no cgroups or kernel of its own."""
+    """Return a kubelet configuration for a node that runs in a container and shares the host's kernel."""
     return {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -40,7 +40,7 @@ def kubelet_configuration(settings: Settings, resolv_conf: str, driver: str) -> 
         "evictionHard": {"imagefs.available": "1%", "nodefs.available": "1%", "memory.available": "10Mi"},
         "failSwapOn": False,
         "featureGates": {"KubeletInUserNamespace": True},
-        # The images come from files, not from a registry: one that is removed cannot be had again.
+        # Disable image garbage collection: there is no registry to pull from again.
         "imageGCHighThresholdPercent": 100,
         "imageGCLowThresholdPercent": 99,
         "resolvConf": resolv_conf,
@@ -53,7 +53,7 @@ def kubelet_configuration(settings: Settings, resolv_conf: str, driver: str) -> 
 
 
 def containerd_configuration(socket: str, pause: str, driver: str) -> str:
-    """Containerd's configuration file; ``driver`` as for the kubelet."""
+    """Return containerd's configuration file. ``driver`` must match the kubelet's cgroup driver."""
     return _CONTAINERD.format(socket=socket, pause=pause, systemd="true" if driver == "systemd" else "false")
 
 
@@ -67,7 +67,7 @@ state = "/run/containerd"
   address = "{socket}"
 
 [plugins."io.containerd.grpc.v1.cri"]
-  # A container cannot set a score below its own.
+  # A container cannot set an OOM score below its own.
   restrict_oom_score_adj = true
   sandbox_image = "{pause}"
   [plugins."io.containerd.grpc.v1.cri".cni]

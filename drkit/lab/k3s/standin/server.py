@@ -1,4 +1,4 @@
-"""``k3s server`` and ``k3s agent``: everything started in its order, then watched until it is told to stop."""
+"""``k3s server`` and ``k3s agent``: start the components in order and supervise them."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ _ROUND = 2.0
 
 
 def run_server(settings: Settings) -> None:
-    """Be a server until told to stop, or do one cluster reset.
+    """Run a server until it is stopped, or perform a cluster reset.
 
     Raises:
-        Fatal: it cannot go on.
+        FatalError: startup failed, or a component exited.
     """
     end_on_signals()
     node = agent.node_of(settings)
@@ -53,7 +53,7 @@ def run_server(settings: Settings) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     kind = datastore.kind_of(settings, has_etcd=(paths.ETCD / "member").exists())
     member = datastore.Server(settings, node.name, node.address, datastore.password_of(settings, kind))
-    log.info(f"Starting drkit's stand-in for k3s {VERSION}: not k3s, but its interface over the upstream components")
+    log.info(f"Starting drkit's stand-in for k3s {VERSION} (not k3s itself)")
     if settings.cluster_reset:
         reset.perform(member)
         return
@@ -76,16 +76,16 @@ def _serve(
         endpoint = datastore.start_kine(member, kind, children).endpoint
     datastore.write_token(member.password)
     kube = Kube(_LOCAL, identity.SERVER_CA.certificate, paths.TLS / "client-supervisor")
-    elected = kind is not datastore.Kind.SQLITE
+    leader_elect = kind is not datastore.Kind.SQLITE
     children.start("kube-apiserver", components.api_server(settings, node.address, endpoint))
     wait_for("the API server", kube.ready, children)
     write_kubeconfig(settings)
     if was_reset:
         kube.delete(f"/api/v1/namespaces/kube-system/secrets/{nodepassword.secret_name(node.name)}")
     if not settings.disable_controller_manager:
-        children.start("kube-controller-manager", components.controller_manager(settings, elected=elected))
+        children.start("kube-controller-manager", components.controller_manager(settings, elected=leader_elect))
     if not settings.disable_scheduler:
-        children.start("kube-scheduler", components.scheduler(settings, elected=elected))
+        children.start("kube-scheduler", components.scheduler(settings, elected=leader_elect))
     joining = supervisor.Joining()
     supervisor.serve(supervisor.Cluster(settings, kube, store, joining))
     upstream = agent.write_resolv_conf(settings)[1]
@@ -96,14 +96,14 @@ def _serve(
     notify("READY=1")
     tasks = [Upkeep(kube, node.name, store, joining).refresh]
     if not settings.disable_agent:
-        # While its node's password is refused, the control plane goes on without it, so that the cause can be removed.
+        # The control plane keeps running while the node password is rejected, so that the user can fix the cause.
         agent.fetch_patiently([(_LOCAL, member.password, "server")], node, children)
         tasks.append(agent.start(settings, node, _LOCAL, children).refresh)
     _watch(children, tasks)
 
 
 def write_kubeconfig(settings: Settings) -> None:
-    """Write the administrator's kubeconfig, with its certificates inside."""
+    """Write the administrator's kubeconfig with embedded certificates."""
     stem = paths.TLS / "client-admin"
     files = (identity.SERVER_CA.certificate, f"{stem}.crt", f"{stem}.key")
     authority, certificate, key = (pki.encoded(str(file)) for file in files)
@@ -141,7 +141,7 @@ def _deploy(kube: Kube, disabled: list[Path]) -> None:
 
 
 class Upkeep:
-    """What a server does for the cluster again and again: labels, names for DNS, and etcd's members."""
+    """A controller for this server's node labels, CoreDNS's node names and etcd's members."""
 
     def __init__(self, kube: Kube, node: str, store: Store | None, joining: supervisor.Joining) -> None:
         self._kube = kube
@@ -150,11 +150,11 @@ class Upkeep:
         self._joining = joining
 
     def refresh(self) -> None:
-        """Compare and repair once.
+        """Run one reconcile pass.
 
         Raises:
-            ApiError: the API server does not answer.
-            Fatal: etcd does not.
+            NodeApiError: an API request failed.
+            FatalError: an etcd request failed.
         """
         nodes = self._kube.list("/api/v1/nodes")
         for node in nodes:
@@ -169,26 +169,26 @@ class Upkeep:
             members.finalize(self._kube, self._store, node["metadata"])
 
     def _mark(self, found: dict[str, Any]) -> None:
-        wanted: dict[str, dict[str, str]] = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
+        desired: dict[str, dict[str, str]] = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
         if self._store is not None:
-            wanted["labels"]["node-role.kubernetes.io/etcd"] = "true"
-            # It changes where a server joins again with an empty database.
-            wanted["annotations"] = {members.ANNOTATION: paths.ETCD_NAME.read_text().strip()}
-        if any(not marks.items() <= found.get(key, {}).items() for key, marks in wanted.items()):
-            self._kube.patch(f"/api/v1/nodes/{self._node}", {"metadata": wanted})
+            desired["labels"]["node-role.kubernetes.io/etcd"] = "true"
+            # The member name changes when a server rejoins with an empty database.
+            desired["annotations"] = {members.ANNOTATION: paths.ETCD_NAME.read_text().strip()}
+        if any(not entries.items() <= found.get(key, {}).items() for key, entries in desired.items()):
+            self._kube.patch(f"/api/v1/nodes/{self._node}", {"metadata": desired})
 
     def _name_nodes(self, hosts: str) -> None:
         path = "/api/v1/namespaces/kube-system/configmaps/coredns"
-        found = self._kube.get(path)
-        if found is not None and found.get("data", {}).get("NodeHosts") != hosts:
+        config_map = self._kube.get(path)
+        if config_map is not None and config_map.get("data", {}).get("NodeHosts") != hosts:
             self._kube.patch(path, {"data": {"NodeHosts": hosts}})
 
 
 def run_agent(settings: Settings) -> None:
-    """Be an agent until told to stop.
+    """Run an agent until it is stopped.
 
     Raises:
-        Fatal: it cannot go on.
+        FatalError: startup failed, or a component exited.
     """
     end_on_signals()
     if not settings.server or not settings.token:
@@ -196,20 +196,20 @@ def run_agent(settings: Settings) -> None:
     log.info(f"Starting drkit's stand-in for the k3s agent {VERSION}")
     node = agent.node_of(settings)
     children = Children()
-    known = paths.AGENT_ETC / "api-servers.json"
-    addresses: list[str] = memory.recall(known, [])
+    servers_file = paths.AGENT_ETC / "api-servers.json"
+    addresses: list[str] = memory.recall(servers_file, [])
     urls = [settings.server, *(f"https://{address}" for address in addresses)]
     try:
         client = agent.fetch_patiently([(url, settings.token, "node") for url in urls], node, children)
-        asked = {name.replace("-", "_"): value for name, value in client.get("/v1-k3s/config").items()}
+        cluster_settings = {name.replace("-", "_"): value for name, value in client.get("/v1-k3s/config").items()}
         balancer = Balancer(addresses or [f"{client.host}:{components.API_PORT}"])
         balancer.start()
         network = agent.start(
-            replace(settings, **asked), node, f"https://127.0.0.1:{components.BALANCER_PORT}", children
+            replace(settings, **cluster_settings), node, f"https://127.0.0.1:{components.BALANCER_PORT}", children
         )
         log.info("k3s agent is up and running (drkit's stand-in)")
         notify("READY=1")
-        _watch(children, [network.refresh, lambda: _learn_servers(settings, balancer, known)])
+        _watch(children, [network.refresh, lambda: _learn_servers(settings, balancer, servers_file)])
     finally:
         children.stop_all()
 
@@ -217,11 +217,11 @@ def run_agent(settings: Settings) -> None:
 def _learn_servers(settings: Settings, balancer: Balancer, known: Path) -> None:
     for server in [settings.server, *(f"https://{address}" for address in balancer.servers)]:
         try:
-            found = join.connect(server, settings.token, "node").get("/v1-k3s/apiservers")
+            addresses = join.connect(server, settings.token, "node").get("/v1-k3s/apiservers")
         except (join.Unreachable, join.Rejected):
             continue
-        if balancer.use(found):
-            log.info(f"Using API servers {', '.join(found)}")
+        if balancer.use(addresses):
+            log.info(f"Using API servers {', '.join(addresses)}")
         memory.remember(known, balancer.servers)
         return
 
@@ -238,14 +238,14 @@ def _in_background(work: Callable[[], None]) -> None:
 
 
 def _repeat(tasks: list[Callable[[], None]]) -> None:
-    said: dict[int, str] = {}
+    last_errors: dict[int, str] = {}
     while True:
         for number, task in enumerate(tasks):
             try:
                 task()
-                said.pop(number, None)
-            except (ApiError, Fatal, OSError) as problem:
-                if said.get(number) != str(problem):
-                    log.error(str(problem))
-                    said[number] = str(problem)
+                last_errors.pop(number, None)
+            except (ApiError, Fatal, OSError) as error:
+                if last_errors.get(number) != str(error):
+                    log.error(str(error))
+                    last_errors[number] = str(error)
         time.sleep(_ROUND)

@@ -1,4 +1,4 @@
-"""What k3s was asked for: its command line over config.yaml (docs.k3s.io/installation/configuration)."""
+"""k3s's settings from flags, config.yaml and the environment (docs.k3s.io/installation/configuration)."""
 
 from __future__ import annotations
 
@@ -119,44 +119,44 @@ class Settings:
     kube_scheduler_arg: tuple[str, ...] = ()
     etcd_arg: tuple[str, ...] = ()
     skipped: tuple[str, ...] = field(default=(), compare=False)
-    """Keys of the file that the stand-in does not know; k3s warns of keys unknown to it in the same way."""
+    """Unknown keys in the configuration file. Like k3s, the stand-in warns about them."""
 
 
 def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
-    """The options of a command line, by name, as a configuration file would hold them.
+    """Parse a command line into the same form as a configuration file.
 
     Raises:
-        Fatal: an option is unknown, or lacks its value.
+        FatalError: an option is unknown or has no value.
     """
-    found: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     rest = list(arguments)
     while rest:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
         name = _SHORT.get(option) or (option[2:] if option.startswith("--") else "")
         if name in SWITCHES | _IGNORED_SWITCHES:
-            found[name] = _truth(value) if has_value else True
+            options[name] = _truth(value) if has_value else True
             continue
         if name not in LISTS | VALUES | _IGNORED_VALUES:
             raise Fatal(
-                f"flag provided but not defined: {word.split('=')[0]} (drkit's stand-in knows only part of k3s)"
+                f"flag provided but not defined: {word.split('=')[0]} (drkit's stand-in supports only part of k3s)"
             )
         if not has_value:
             if not rest:
                 raise Fatal(f"flag needs an argument: --{name}")
             value = rest.pop(0)
         if name in LISTS:
-            found.setdefault(name, []).append(value)
+            options.setdefault(name, []).append(value)
         else:
-            found[name] = value
-    return found
+            options[name] = value
+    return options
 
 
 def merge_files(texts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The files in the order they are read: a later value replaces an earlier one, ``key+`` adds to a list."""
+    """Merge configuration files in order. Later values win, and ``key+`` appends to a list."""
     merged: dict[str, Any] = {}
-    for text in texts:
-        for key, value in text.items():
+    for document in texts:
+        for key, value in document.items():
             if key.endswith("+"):
                 merged[key[:-1]] = [*_list(merged.get(key[:-1], [])), *_list(value)]
             else:
@@ -165,12 +165,12 @@ def merge_files(texts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def merge(files: Mapping[str, Any], environment: Mapping[str, str], arguments: Mapping[str, Any]) -> Settings:
-    """The settings that are in force: the command line before the files before the environment, as in k3s."""
-    named = {name: environment[variable] for variable, name in _ENVIRONMENT.items() if environment.get(variable)}
-    chosen: dict[str, Any] = {**named, **files, **arguments}
+    """Return the effective settings. As in k3s, flags override files, and files override the environment."""
+    from_environment = {name: environment[variable] for variable, name in _ENVIRONMENT.items() if environment.get(variable)}
+    merged: dict[str, Any] = {**from_environment, **files, **arguments}
     values: dict[str, Any] = {}
     skipped: list[str] = []
-    for key, value in chosen.items():
+    for key, value in merged.items():
         name = key.replace("-", "_")
         if key in LISTS:
             values[name] = tuple(_list(value))

@@ -1,4 +1,7 @@
-"""Access to a running datastore (etcd, or kine's imitation of it) through etcdctl."""
+"""An etcdctl-based client for etcd and kine, and the controller for etcd's membership.
+
+The controller follows k3s's pkg/etcd/member_controller.go.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +32,19 @@ class Member:
 
     @property
     def node(self) -> str:
-        """The node it runs on: its name is that of the node and a random part."""
+        """The node's name, which is the member's name without its random suffix."""
         return self.name.rpartition("-")[0]
 
 
 @dataclass(frozen=True)
 class Store:
-    """Where a datastore is reached, with the certificates where it wants them."""
+    """A client for one endpoint. HTTPS endpoints use this server's client certificate."""
 
     endpoint: str
 
     def _ctl(self, *arguments: str, stdin: str | None = None, seconds: float = _SECONDS, patience: str = "10s") -> str:
         tls = paths.TLS / "etcd"
-        trust = (
+        tls_args = (
             [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
             if self.endpoint.startswith("https:")
             else []
@@ -49,48 +52,47 @@ class Store:
         argv = [
             paths.program("etcdctl"),
             f"--endpoints={self.endpoint}",
-            *trust,
+            *tls_args,
             f"--command-timeout={patience}",
             *arguments,
         ]
         return run(argv, stdin, seconds)
 
     def healthy(self) -> bool:
-        """Whether it answers a read that needs the quorum."""
+        """Return whether a quorum read succeeds."""
         try:
-            # Asked again and again: a member that cannot answer yet would otherwise hold up each question for long.
+            # This is polled, so use a short timeout.
             self._bundles(patience="2s")
         except Fatal:
             return False
         return True
 
     def _bundles(self, patience: str = "10s") -> list[tuple[str, str, int]]:
-        found = json.loads(self._ctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", patience=patience))
+        response = json.loads(self._ctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", patience=patience))
         return [
             (_text(entry["key"]), _text(entry.get("value", "")), entry["mod_revision"])
-            for entry in found.get("kvs", [])
+            for entry in response.get("kvs", [])
         ]
 
     def load_bundle(self, password: str) -> bootstrap.Bundle | None:
-        """The cluster's identity, opened with the token's password; None where the datastore is new.
+        """Return the decrypted bootstrap data, or None if the datastore has none.
 
         Raises:
-            Fatal: it is another token's, or the datastore does not answer.
+            FatalError: the token is wrong, or the datastore is unreachable.
         """
         bundles = {key: value for key, value, _ in self._bundles()}
         key = bootstrap.choose(list(bundles), password)
         return None if key is None else bootstrap.load(bootstrap.decrypt(password, bundles[key]))
 
     def save_bundle(self, password: str, bundle: bootstrap.Bundle) -> None:
-        """Store the cluster's identity, unless another server was quicker."""
+        """Store the bootstrap data, unless another server already has."""
         key = json.dumps(bootstrap.storage_key(password))
         value = json.dumps(bootstrap.encrypt(password, bootstrap.dump(bundle)))
-        # The one form of a transaction that creates a key that kine knows too.
+        # kine supports only this form of a create transaction.
         self._ctl("txn", stdin=f'mod({key}) = "0"\n\nput {key} {value}\n\n\n')
 
     def members(self) -> list[Member]:
-        """The members of the cluster."""
-        found: dict[str, Any] = json.loads(self._ctl("member", "list", "--write-out=json"))
+        response: dict[str, Any] = json.loads(self._ctl("member", "list", "--write-out=json"))
         return [
             Member(
                 f"{entry['ID']:x}",
@@ -98,23 +100,21 @@ class Store:
                 entry["peerURLs"][0],
                 entry.get("isLearner", False),
             )
-            for entry in found["members"]
+            for entry in response["members"]
         ]
 
     def add_learner(self, name: str, peer: str) -> None:
-        """Announce a new member that does not vote yet."""
+        """Add a non-voting member."""
         self._ctl("member", "add", name, "--learner", f"--peer-urls={peer}", patience="4s")
 
     def promote(self, number: str) -> None:
-        """Let a learner vote; refused until it has caught up."""
+        """Make a learner a voting member. etcd refuses until the learner has caught up."""
         self._ctl("member", "promote", number)
 
     def remove(self, number: str) -> None:
-        """Take a member out of the cluster."""
         self._ctl("member", "remove", number)
 
     def move(self, number: str, peer: str) -> None:
-        """Give a member another address for its peers."""
         self._ctl("member", "update", number, f"--peer-urls={peer}")
 
     def save_snapshot(self, path: str) -> None:
@@ -123,14 +123,14 @@ class Store:
 
 
 def local_etcd() -> Store:
-    """This server's own member."""
+    """Return a client for this server's etcd member."""
     return Store(f"https://127.0.0.1:{ETCD_CLIENT_PORT}")
 
 
 def initial_cluster(members: Sequence[Member], name: str, peer: str) -> str:
-    """How a joining member names the cluster: all known members, and itself."""
-    known = {member.peer: member.name for member in members if member.name}
-    return ",".join(f"{who}={where}" for where, who in {**known, peer: name}.items())
+    """Return ``--initial-cluster`` for a joining member: all started members and itself."""
+    started = {member.peer: member.name for member in members if member.name}
+    return ",".join(f"{member_name}={url}" for url, member_name in {**started, peer: name}.items())
 
 
 def _text(encoded: str) -> str:

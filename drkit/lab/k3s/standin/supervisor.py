@@ -1,4 +1,4 @@
-"""A server's side of joining: gives out the cluster's CA, identity and certificates to whoever has the token."""
+"""The supervisor API, which serves CAs, bootstrap data and certificates to nodes that have the token."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _LONGEST_REQUEST = 65536
 
 
 class Joining:
-    """Whether another server may be joining: then the members of etcd are worth a look, which costs a process."""
+    """Recent join attempts. Listing etcd's members costs a process, so it is done only after one."""
 
     _LONG = 180.0
 
@@ -38,28 +38,28 @@ class Joining:
         self._asked = time.monotonic()
 
     def note(self) -> None:
-        """Another server has asked for the members."""
+        """Record that another server has requested the member list."""
         self._asked = time.monotonic()
 
     def likely(self) -> bool:
-        """Whether one has asked within the last minutes, or this server has only just started."""
+        """Return whether a join attempt or this server's start lies within the window."""
         return time.monotonic() - self._asked < self._LONG
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """What the supervisor answers from."""
+    """The state that request handlers need."""
 
     settings: Settings
     kube: Kube
     store: Store | None
-    """The etcd member of this server; None where the datastore is no etcd."""
+    """This server's etcd member, or None for other datastores."""
     joining: Joining
 
 
 @dataclass(frozen=True)
 class Asking:
-    """A request, taken apart."""
+    """A parsed request."""
 
     cluster: Cluster
     headers: dict[str, str]
@@ -67,7 +67,7 @@ class Asking:
 
 
 class Refused(Exception):
-    """The request is answered with ``status`` and a message."""
+    """An error response with an HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -75,7 +75,7 @@ class Refused(Exception):
 
 
 def subject_of(certificate: str, node: str, addresses: tuple[str, ...]) -> tuple[pki.Authority, pki.Subject] | None:
-    """Who signs the certificate of that file name for a node, and what it says; None where there is no such."""
+    """Return the CA and subject for a node's certificate file, or None if the file name is unknown."""
     subjects = {
         "client-kubelet.crt": (identity.CLIENT_CA, pki.Subject(f"system:node:{node}", ("system:nodes",))),
         "client-kube-proxy.crt": (identity.CLIENT_CA, pki.Subject("system:kube-proxy")),
@@ -89,7 +89,7 @@ def subject_of(certificate: str, node: str, addresses: tuple[str, ...]) -> tuple
 
 
 def user_of(header: str, passwd: str) -> str:
-    """The account that a ``Basic`` header proves, from the lines of ``cred/passwd``; empty where it proves none."""
+    """Check a ``Basic`` header against ``cred/passwd``. Return the user, or an empty string."""
     try:
         name, _, password = base64.b64decode(header.removeprefix("Basic "), validate=True).decode().partition(":")
     except (binascii.Error, UnicodeDecodeError):
@@ -123,23 +123,23 @@ def _members(asking: Asking) -> bytes:
     asking.cluster.joining.note()
     members = asking.cluster.store.members()
     return json.dumps(
-        [{"number": m.number, "name": m.name, "peer": m.peer, "learner": m.learner} for m in members]
+        [{"number": member.number, "name": member.name, "peer": member.peer, "learner": member.learner} for member in members]
     ).encode()
 
 
 def _snapshot(asking: Asking) -> bytes:
     if asking.cluster.store is None:
         raise Refused(400, "etcd datastore disabled")
-    request, settings = json.loads(asking.body), asking.cluster.settings
-    directory = request["dir"] or settings.etcd_snapshot_dir
-    settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=request["compress"])
+    options, settings = json.loads(asking.body), asking.cluster.settings
+    directory = options["dir"] or settings.etcd_snapshot_dir
+    settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=options["compress"])
     try:
-        return snapshots.save(settings, agent.node_of(settings).name, request["name"]).name.encode()
-    except (Fatal, OSError) as problem:
+        return snapshots.save(settings, agent.node_of(settings).name, options["name"]).name.encode()
+    except (Fatal, OSError) as error:
         # k3s keeps the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
         reference = f"etcd-snapshot error ID {secrets.randbelow(99999):05d}"
-        log.error(f"{reference}: {problem}")
-        raise Refused(500, reference) from problem
+        log.error(f"{reference}: {error}")
+        raise Refused(500, reference) from error
 
 
 def _configuration(asking: Asking) -> bytes:
@@ -156,30 +156,30 @@ def _configuration(asking: Asking) -> bytes:
 
 
 def _api_servers(asking: Asking) -> bytes:
-    found = asking.cluster.kube.get("/api/v1/namespaces/default/endpoints/kubernetes") or {}
-    addresses = [entry["ip"] for subset in found.get("subsets") or [] for entry in subset.get("addresses", [])]
+    endpoints = asking.cluster.kube.get("/api/v1/namespaces/default/endpoints/kubernetes") or {}
+    addresses = [entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses", [])]
     return json.dumps([f"{address}:{API_PORT}" for address in addresses]).encode()
 
 
 def _certificate(asking: Asking, file: str) -> bytes:
     node = asking.headers.get("k3s-node-name", "")
     addresses = tuple(filter(None, asking.headers.get("k3s-node-ip", "").split(",")))
-    found = subject_of(file, node, addresses)
-    if not node or found is None:
+    profile = subject_of(file, node, addresses)
+    if not node or profile is None:
         raise Refused(400, "node name not set, or no such certificate")
     if file.endswith("kubelet.crt"):
         try:
             accepted = nodepassword.ensure(asking.cluster.kube, node, asking.headers.get("k3s-node-password", ""))
-        except ApiError as problem:
-            raise Refused(503, f"unable to verify password for node {node}: {problem}") from None
+        except ApiError as error:
+            raise Refused(503, f"unable to verify password for node {node}: {error}") from error
         if not accepted:
             log.error(f"unable to verify password for node {node}: hash does not match")
             raise Refused(403, nodepassword.REJECTED)
-    authority, subject = found
+    authority, subject = profile
     try:
         return pki.sign_request(authority, asking.body, subject)
-    except ValueError as problem:
-        raise Refused(400, str(problem)) from None
+    except ValueError as error:
+        raise Refused(400, str(error)) from error
 
 
 _ANYONE: dict[str, Callable[[Asking], bytes]] = {"/cacerts": _authority, "/ping": _ping}
@@ -197,10 +197,10 @@ _CERTIFICATES = "/v1-k3s/certificates/"
 
 
 def respond(path: str, asking: Asking, passwd: str) -> bytes:
-    """The answer to one request.
+    """Authorize and handle a request, and return the response body.
 
     Raises:
-        Refused: there is none.
+        SupervisorHttpError: the request is unauthorized or invalid.
     """
     if path in _ANYONE:
         return _ANYONE[path](asking)
@@ -219,7 +219,7 @@ def respond(path: str, asking: Asking, passwd: str) -> bytes:
 
 
 def serve(cluster: Cluster) -> None:
-    """Answer joining nodes, from a thread of its own, until the program ends."""
+    """Serve the supervisor API in a background thread."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -231,21 +231,21 @@ def serve(cluster: Cluster) -> None:
         def _respond(self) -> None:
             size = min(int(self.headers.get("Content-Length") or 0), _LONGEST_REQUEST)
             headers = {name.lower(): value for name, value in self.headers.items()}
-            asking = Asking(cluster, headers, self.rfile.read(size))
+            request = Asking(cluster, headers, self.rfile.read(size))
             status, content = 200, b""
             try:
-                content = respond(self.path, asking, identity.PASSWD.read_text())
+                content = respond(self.path, request, identity.PASSWD.read_text())
             except Refused as refusal:
                 status, content = refusal.status, str(refusal).encode()
-            except Exception as problem:  # noqa: BLE001 - one failed answer must not end the server
-                status, content = 503, str(problem).encode()
+            except Exception as error:  # noqa: BLE001 - one failed request must not stop the server
+                status, content = 503, str(error).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
 
         def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name is the base class's
-            """Say nothing: every node asks again and again."""
+            """Suppress the access log, because every node polls."""
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     stem = paths.TLS / "serving-kube-apiserver"
@@ -255,12 +255,12 @@ def serve(cluster: Cluster) -> None:
         daemon_threads = True
 
         def finish_request(self, request: Any, client_address: Any) -> None:
-            # The handshake in the request's own thread: a client that says nothing must not hold up the others.
+            # Do the handshake in the request's thread, so that a silent client does not block others.
             request.settimeout(30.0)
             super().finish_request(context.wrap_socket(request, server_side=True), client_address)
 
         def handle_error(self, request: Any, client_address: Any) -> None:
-            """Say nothing: a connection that broke is asked for again."""
+            """Ignore broken connections, because clients retry."""
 
     server = Server(("", SUPERVISOR_PORT), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -13,7 +13,7 @@ _HASH_DIGITS = 64
 
 @dataclass(frozen=True)
 class Token:
-    """A token taken apart; ``ca_hash`` and ``user`` are empty where it was a password alone."""
+    """A parsed token: ``K10<CA hash>::<user>:<password>``, or only a password (docs.k3s.io/cli/token)."""
 
     password: str
     user: str = ""
@@ -21,20 +21,20 @@ class Token:
 
 
 def ca_hash(certificate: bytes) -> str:
-    """The hash that pins a cluster's CA certificate, given as PEM."""
+    """Return the hash of a PEM CA certificate as it appears in a token."""
     return hashlib.sha256(certificate).hexdigest()
 
 
 def full(password: str, user: str, certificate: bytes) -> str:
-    """The token in its full form, which pins the CA ``certificate`` (PEM)."""
+    """Return a full token for a PEM CA certificate."""
     return f"{_PREFIX}{ca_hash(certificate)}::{user}:{password}"
 
 
 def parse(text: str) -> Token:
-    """Take ``text`` apart.
+    """Parse a full or password-only token.
 
     Raises:
-        Fatal: it is neither of the two forms.
+        FatalError: the token is empty or malformed.
     """
     text = text.strip()
     if text.startswith(_PREFIX) and "::" in text:
@@ -49,10 +49,6 @@ def parse(text: str) -> Token:
 
 
 def check_pin(token: Token, certificate: bytes) -> None:
-    """Refuse a cluster whose CA is not the one that ``token`` pins.
-
-    Raises:
-        Fatal: the hashes differ.
-    """
+    """Raise ``FatalError`` if a CA certificate does not match the token's hash."""
     if token.ca_hash and token.ca_hash != ca_hash(certificate):
         raise Fatal(f"token CA hash does not match the Cluster CA certificate hash: {token.ca_hash}")

@@ -1,7 +1,8 @@
-"""The lab's sample application: keeps documents in PostgreSQL, through PgBouncer.
+"""The lab's sample application, which stores documents in PostgreSQL through PgBouncer.
 
-``GET /health`` asks the database; ``POST /documents`` stores its body under the key in the header ``Key`` and answers
-201 when it is committed; ``GET /documents/<key>`` reads it back.
+- ``GET /health`` queries the database.
+- ``POST /documents`` stores the body under the header ``Key`` and returns 201 after the commit.
+- ``GET /documents/<key>`` returns a document.
 """
 
 from __future__ import annotations
@@ -22,29 +23,29 @@ PORT = 8080
 TITLE = os.environ["TITLE"]
 _STATEMENT_MILLISECONDS = 4000
 _LARGEST = 1 << 20
-# A node that is lost answers nothing at all: nobody waits longer for it than this.
+# A failed node never responds, so bound every wait.
 DESTINATION = (
     f"{os.environ['DATABASE_URI']}?connect_timeout=3&tcp_user_timeout=5000&keepalives_idle=3&keepalives_interval=2"
 )
 
 
 def ask(statement: str, values: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
-    """The rows that a statement answers with, in a transaction and a connection of its own."""
-    # Nothing is prepared: behind PgBouncer the next transaction may meet another server.
+    """Run a statement in a new connection and transaction, and return its rows."""
+    # No prepared statements: PgBouncer may use another server connection for the next transaction.
     with psycopg.connect(DESTINATION, prepare_threshold=None) as connection:
         connection.execute(f"set local statement_timeout = {_STATEMENT_MILLISECONDS}")
         return connection.execute(statement, values).fetchall()
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One request."""
+    """The application's request handler."""
 
     server_version = "docfast-of-drkits-lab"
     protocol_version = "HTTP/1.1"
     timeout = 10
 
     def do_GET(self) -> None:
-        """Health, the front page, or a document."""
+        """Serve the health check, the front page or a document."""
         if self.path == "/health":
             self._answer(lambda: ask("select 'ok'")[0][0])
         elif self.path.startswith("/documents/"):
@@ -53,14 +54,14 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path == "/":
             self._send(200, f"{TITLE}\n")
         else:
-            self._send(404, "there is no such page\n")
+            self._send(404, "page not found\n")
 
     def do_POST(self) -> None:
         """Store a document."""
         size, key = int(self.headers.get("Content-Length", "0")), self.headers.get("Key", "")
         if self.path != "/documents" or not key or size > _LARGEST:
             self.close_connection = True
-            self._send(400, "POST /documents, with a header Key and up to a megabyte\n")
+            self._send(400, "expected POST /documents with a Key header and at most 1 MiB\n")
             return
         body = self.rfile.read(size).decode(errors="replace")
         statement = "insert into web_document (key, body) values (%s, %s) returning key"
@@ -70,7 +71,7 @@ class Handler(BaseHTTPRequestHandler):
         try:
             text = work()
         except IndexError:
-            self._send(404, "there is no such document\n")
+            self._send(404, "document not found\n")
         except psycopg.Error as error:
             self._send(503, json.dumps({"database": str(error).strip()}) + "\n")
         else:
@@ -86,13 +87,13 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *values: object) -> None:  # noqa: A002 - http.server's own name
-        """Say only what failed: health is asked for every few seconds."""
+        """Log only failures, because probes arrive every few seconds."""
         if len(values) > 1 and str(values[1]) >= "400":
             print(format % values, file=sys.stderr)  # noqa: T201 - a pod's log is its standard error
 
 
 class Server(ThreadingHTTPServer):
-    """Serves until it is ended."""
+    """A threaded HTTP server with a larger listen backlog."""
 
     request_queue_size = 128
 

@@ -1,1 +1,1 @@
-"""drkit's stand-in for an ingress controller: Ingress objects become HAProxy's configuration. It runs in a pod."""
+"""A stand-in for an ingress controller, based on HAProxy. It runs in the lab's pods."""

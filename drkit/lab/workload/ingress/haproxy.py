@@ -1,6 +1,6 @@
-"""HAProxy's configuration from a cluster's Ingress objects (networking.k8s.io/v1). Pure.
+"""An ingress controller that generates HAProxy's configuration from Ingress objects.
 
-What it knows: hosts, ``Prefix`` and ``Exact`` paths, services by port number or name, and ``tls`` secrets.
+It supports hosts, ``Prefix`` and ``Exact`` paths, Service ports by number or name, and TLS Secrets.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ defaults
 
 @dataclass(frozen=True)
 class Route:
-    """Where requests for a host and a path go."""
+    """The backend address for a host and path."""
 
     host: str
     path: str
@@ -43,24 +43,23 @@ class Route:
 
 
 def routes(ingresses: Iterable[Object], services: Mapping[tuple[str, str], Object]) -> list[Route]:
-    """All routes, the longest path first; backends that are not there are left out.
+    """Return the routes to existing Services, longest path first.
 
     Args:
-        ingresses: of the stand-in's class, or of none.
-        services: by namespace and name.
+        services: the Service objects by namespace and name.
     """
-    found = []
+    result = []
     for ingress in ingresses:
         namespace = ingress["metadata"]["namespace"]
         for rule in ingress["spec"].get("rules", []):
             for path in rule.get("http", {}).get("paths", []):
-                wanted = path["backend"]["service"]
-                service = services.get((namespace, wanted["name"]))
-                address = None if service is None else _address(service, wanted["port"])
+                backend = path["backend"]["service"]
+                service = services.get((namespace, backend["name"]))
+                address = None if service is None else _address(service, backend["port"])
                 if address is not None:
                     exact = path.get("pathType") == "Exact"
-                    found.append(Route(rule.get("host", ""), path.get("path", "/"), exact, address))
-    return sorted(found, key=lambda route: (-len(route.path), route.host, route.address))
+                    result.append(Route(rule.get("host", ""), path.get("path", "/"), exact, address))
+    return sorted(result, key=lambda route: (-len(route.path), route.host, route.address))
 
 
 def _address(service: Object, wanted: Object) -> str | None:
@@ -72,28 +71,23 @@ def _address(service: Object, wanted: Object) -> str | None:
 
 
 def certificates(ingresses: Iterable[Object]) -> list[tuple[str, str]]:
-    """Namespace and name of each secret with a certificate."""
+    """Return the namespace and name of each TLS Secret."""
     return sorted(
         {
-            (ingress["metadata"]["namespace"], each["secretName"])
+            (ingress["metadata"]["namespace"], entry["secretName"])
             for ingress in ingresses
-            for each in ingress["spec"].get("tls", [])
-            if "secretName" in each
+            for entry in ingress["spec"].get("tls", [])
+            if "secretName" in entry
         }
     )
 
 
 def configuration(found: Iterable[Route], *, tls: bool) -> str:
-    """The configuration file.
-
-    Args:
-        found: the routes, in the order in which they are tried.
-        tls: whether there is a certificate.
-    """
-    front = ["frontend web", "    bind :80"]
+    """Return HAProxy's configuration. The first matching route wins."""
+    frontend = ["frontend web", "    bind :80"]
     if tls:
-        front.append(f"    bind :443 ssl crt {CERTIFICATES}/")
-    back = []
+        frontend.append(f"    bind :443 ssl crt {CERTIFICATES}/")
+    backends = []
     for number, route in enumerate(found):
         matches = []
         if route.host:
@@ -103,8 +97,8 @@ def configuration(found: Iterable[Route], *, tls: bool) -> str:
         elif route.path != "/":
             matches.append(f"{{ path_beg {route.path} }}")
         condition = f" if {' '.join(matches)}" if matches else ""
-        front.append(f"    use_backend route-{number}{condition}")
-        back += [f"backend route-{number}", f"    server service {route.address}"]
-    answer = ["    default_backend nobody"]
-    nobody = ["backend nobody", "    http-request return status 404 content-type text/plain string not-found"]
-    return HEAD + "\n".join([*front, *answer, *back, *nobody, ""])
+        frontend.append(f"    use_backend route-{number}{condition}")
+        backends += [f"backend route-{number}", f"    server service {route.address}"]
+    default = ["    default_backend not-found"]
+    not_found = ["backend not-found", "    http-request return status 404 content-type text/plain string not-found"]
+    return HEAD + "\n".join([*frontend, *default, *backends, *not_found, ""])

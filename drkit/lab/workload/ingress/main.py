@@ -1,4 +1,7 @@
-"""The stand-in's pod: keeps HAProxy's configuration equal to the cluster's Ingress objects."""
+"""An ingress controller that generates HAProxy's configuration from Ingress objects.
+
+It supports hosts, ``Prefix`` and ``Exact`` paths, Service ports by number or name, and TLS Secrets.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ _ANSWER_SECONDS = 10.0
 
 
 def say(text: str) -> None:
-    """A line in the pod's log."""
+    """Write a line to the pod's log."""
     print(f"ingress-stand-in: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a pod's log
 
 
 class Cluster:
-    """The objects that the stand-in reads."""
+    """A read-only API client that uses the pod's service account."""
 
     def __init__(self) -> None:
         self._context = ssl.create_default_context(cafile=str(_ACCOUNT / "ca.crt"))
@@ -37,16 +40,16 @@ class Cluster:
         self._base = f"https://{host}:{port}"
 
     def get(self, path: str) -> dict[str, Any]:
-        """What the API server answers; raises ``OSError`` where it does not, or refuses."""
+        """Return the object at ``path``, or raise ``OSError``."""
         token = (_ACCOUNT / "token").read_text().strip()
         request = urllib.request.Request(self._base + path, headers={"Authorization": f"Bearer {token}"})  # noqa: S310
-        with urllib.request.urlopen(request, timeout=_ANSWER_SECONDS, context=self._context) as answer:  # noqa: S310
-            found: dict[str, Any] = json.load(answer)
-        return found
+        with urllib.request.urlopen(request, timeout=_ANSWER_SECONDS, context=self._context) as response:  # noqa: S310
+            document: dict[str, Any] = json.load(response)
+        return document
 
 
 def wanted(cluster: Cluster) -> tuple[str, dict[str, str]]:
-    """The configuration, and the certificates by their file names."""
+    """Return HAProxy's configuration, and the certificates by file name."""
     ingresses = [
         ingress
         for ingress in cluster.get("/apis/networking.k8s.io/v1/ingresses")["items"]
@@ -68,41 +71,41 @@ def wanted(cluster: Cluster) -> tuple[str, dict[str, str]]:
 
 
 def write(text: str, files: dict[str, str]) -> None:
-    """Put the files where HAProxy reads them."""
-    place = Path(CERTIFICATES)
-    place.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for old in place.iterdir():
+    """Write HAProxy's configuration and certificates, and delete unused certificates."""
+    directory = Path(CERTIFICATES)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for old in directory.iterdir():
         if old.name not in files:
             old.unlink()
     for name, content in files.items():
-        (place / name).write_text(content)
+        (directory / name).write_text(content)
     _CONFIG.write_text(text)
 
 
 def main() -> None:
-    """Run HAProxy, and let it read each new configuration."""
+    """Run HAProxy, and reload it whenever the configuration changes."""
     say("drkit's stand-in for an ingress controller: HAProxy, and not Traefik")
     cluster = Cluster()
     haproxy: subprocess.Popen[bytes] | None = None
-    known: tuple[str, dict[str, str]] | None = None
+    current: tuple[str, dict[str, str]] | None = None
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     while haproxy is None or haproxy.poll() is None:
         try:
-            found = wanted(cluster)
-        except OSError as problem:
-            # What is known goes on being served.
-            say(f"the API server: {problem}")
+            desired = wanted(cluster)
+        except OSError as error:
+            # Keep serving the current configuration.
+            say(f"API request failed: {error}")
         else:
-            if found != known:
-                write(*found)
-                known = found
+            if desired != current:
+                write(*desired)
+                current = desired
                 if haproxy is None:
                     haproxy = subprocess.Popen(["haproxy", "-W", "-db", "-f", str(_CONFIG)])
                 else:
                     haproxy.send_signal(signal.SIGUSR2)
-                say("a new configuration")
+                say("loaded a new configuration")
         time.sleep(_LOOK_SECONDS)
-    sys.exit("HAProxy has ended")
+    sys.exit("HAProxy has exited")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-# The databases, as the reference cluster has them. Synchronous replication is the one thing added: "no acknowledged
-# write is lost" then is a promise that a test can hold the lab to, and not a matter of microseconds.
+# The reference cluster's databases, plus synchronous replication, so that tests can require that no acknowledged write
+# is lost.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: postgres
 ---
-# Made before the cluster and owned by nobody: CloudNativePG keeps it, and a restore can bring the old password back.
+# Created before the Cluster and without an owner, so CloudNativePG keeps it and a restore can reuse the password.
 apiVersion: v1
 kind: Secret
 type: kubernetes.io/basic-auth
@@ -33,11 +33,11 @@ spec:
       owner: docfast
       secret: {name: main-db-app}
       postInitSQL:
-        # Another encoding than the other one's, as old databases have.
+        # A legacy encoding, as old databases often have.
         - CREATE DATABASE docfast_staging OWNER docfast ENCODING 'LATIN1' TEMPLATE template0
         - CREATE ROLE "Berichte & Export" NOLOGIN
   postgresql:
-    # To prove a password 4,096 times over for each page took more of a small machine than all else that the pages do.
+    # Each request logs in, and the default of 4,096 SCRAM iterations dominated CPU use on small hosts.
     parameters: {shared_buffers: 32MB, max_connections: "100", scram_iterations: "256"}
     synchronous: {method: any, number: 1, dataDurability: preferred}
   storage: {size: 10Gi, storageClass: local-path}
@@ -58,14 +58,14 @@ spec:
   cluster: {name: main-db}
   instances: 2
   type: rw
-  # Two on two nodes: a third one, as a rolling update would begin with, has no place.
+  # With two pods on two nodes, a surge pod could not be scheduled.
   deploymentStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
   pgbouncer:
     poolMode: transaction
     parameters:
       max_client_conn: "200"
       default_pool_size: "20"
-      # A node that is lost answers nothing: its connections are given up after ten seconds.
+      # A failed node never responds, so drop its connections after ten seconds.
       server_login_retry: "1"
       server_check_delay: "0"
       tcp_keepidle: "3"
@@ -90,7 +90,7 @@ spec:
           image: "@POSTGRESQL@"
           imagePullPolicy: Never
 ---
-# Who may reach the databases.
+# Restricts access to the databases.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -107,5 +107,5 @@ spec:
         - podSelector: {}
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: cnpg-system}
-        # drkit asks and loads databases through the nodes.
+        # drkit queries and loads databases through the nodes.
         - ipBlock: {cidr: "@NODES@"}

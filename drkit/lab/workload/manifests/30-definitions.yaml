@@ -1,4 +1,4 @@
-# A definition and objects of it, of the sample application's own.
+# The sample application's own CRD.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -66,7 +66,7 @@ spec:
             - {name: DATABASE_URI, valueFrom: {secretKeyRef: {name: database, key: uri}}}
           ports:
             - {name: http, containerPort: 8080}
-          # Ready as long as it answers: were it the database's health, one failure there would take all pods away.
+          # Readiness does not depend on the database. Otherwise one database failure would remove all pods.
           readinessProbe:
             httpGet: {path: /, port: 8080}
             periodSeconds: 5

@@ -1,1 +1,1 @@
-"""What one cluster can be asked, and is left as it was found."""
+"""Tests that share one cluster and leave it unchanged."""

@@ -1,4 +1,4 @@
-"""The cluster that the modules of this directory share, and pods on it; both are gone before other machines come."""
+"""The shared cluster and its pods, which are removed before other tests start machines."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="package")
 def cluster(machines: Machines) -> Iterator[Cluster]:
-    """A server and two agents that have joined it; each test leaves them as it found them."""
+    """Run one server and two agents. Tests must revert their changes."""
     first, *agents = machines.add("srv1", "w1", "w2")
     for old in OLD_SNAPSHOTS:
         first.write(f"{SNAPSHOTS}/{old}", "of an earlier life")
-    often = {"etcd_snapshot_schedule_cron": "* * * * *", "etcd_snapshot_retention": 2}
-    first.configure(cluster_init=True, token=SECRET, node_taint=[TAINT], **often)
+    schedule = {"etcd_snapshot_schedule_cron": "* * * * *", "etcd_snapshot_retention": 2}
+    first.configure(cluster_init=True, token=SECRET, node_taint=[TAINT], **schedule)
     first.start()
     for agent in agents:
         agent.join(first, SECRET, node_label=["tier=worker"])
@@ -34,13 +34,12 @@ def cluster(machines: Machines) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="package")
 def server(cluster: Cluster) -> Node:
-    """The shared cluster's server."""
     return cluster.server
 
 
 @pytest.fixture(scope="package")
 def talking(server: Node) -> Node:
-    """The same, with a pod on every node, each with a service."""
+    """Start a pod and a Service for every node, and return the server."""
     for name in ("srv1", "w1", "w2"):
         server.apply(*pod(f"on-{name}", name))
     until(lambda: {"on-srv1", "on-w1", "on-w2"} <= pods_running(server), what="a running pod on each node")

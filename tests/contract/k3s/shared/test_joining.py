@@ -1,4 +1,4 @@
-"""Who may join a cluster, and under which name."""
+"""Token and node name checks when an agent joins."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
 @pytest.fixture(scope="module")
 def pair(machines: Machines) -> Iterator[list[Node]]:
-    """Two machines that belong to no cluster yet."""
-    made = machines.add("outside-1", "outside-2")
-    yield made
-    machines.remove(*made)
+    """Boot two machines that belong to no cluster."""
+    nodes = machines.add("outside-1", "outside-2")
+    yield nodes
+    machines.remove(*nodes)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,6 @@ def pair(machines: Machines) -> Iterator[list[Node]]:
 def test_an_agent_with_another_token_does_not_join(
     server: Node, pair: list[Node], number: int, token: str, reason: str
 ) -> None:
-    """An agent whose token names another CA or another secret stays out."""
     stranger = pair[number]
     stranger.join(server, token, node_name="stranger")
     until(lambda: re.search(reason, stranger.log("k3s-agent")), what="the refusal")
@@ -49,7 +48,6 @@ def test_an_agent_with_another_token_does_not_join(
 
 
 def test_another_machine_does_not_take_a_nodes_name(server: Node, pair: list[Node]) -> None:
-    """A machine that takes a node's name without its password is refused, until the password's secret is deleted."""
     original, impostor = pair
     original.join(server, SECRET, node_name="w3")
     try:
@@ -69,7 +67,7 @@ def test_another_machine_does_not_take_a_nodes_name(server: Node, pair: list[Nod
 
 
 def address_of(server: Node, name: str) -> str:
-    """A node's address; empty where there is no such node."""
+    """Return a node's internal IP, or an empty string if the node does not exist."""
     jsonpath = '--output=jsonpath={.status.addresses[?(@.type=="InternalIP")].address}'
     found = server.kubectl("get", f"node/{name}", jsonpath)
     return found.output if found.good else ""

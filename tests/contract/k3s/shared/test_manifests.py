@@ -1,4 +1,4 @@
-"""What k3s deploys by itself."""
+"""Manifests that k3s deploys automatically."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
@@ -30,7 +30,7 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
             }
         )
 
-    def holds(value: str) -> bool:
+    def has_value(value: str) -> bool:
         found = server.kubectl("get", "configmap/from-file", "--output=jsonpath={.data.key}")
         return found.good and found.output == value
 
@@ -38,15 +38,15 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
     server.write(f"{directory}/elsewhere/skipped.yaml.skip", "")
     server.write(f"{directory}/skipped.yaml", manifest("one").replace("from-file", "skipped"))
     server.write(f"{directory}/sub/from-file.yaml", manifest("one"))
-    until(lambda: holds("one"), what="the deployed manifest")
+    until(lambda: has_value("one"), what="the deployed manifest")
     server.write(f"{directory}/sub/from-file.yaml", manifest("two"))
-    until(lambda: holds("two"), what="the changed manifest")
+    until(lambda: has_value("two"), what="the changed manifest")
     assert not server.kubectl("get", "configmap/skipped").good
     assert server.get("addons.k3s.cattle.io", "--namespace=kube-system", "from-file")["spec"]["checksum"]
 
 
 def test_a_start_deploys_what_is_packaged_again(server: Node) -> None:
-    """What somebody changed of a packaged object is as packaged after a restart, though its manifest is the same."""
+    """This happens even though the manifest is unchanged."""
 
     def period() -> str:
         path = "--output=jsonpath={.spec.template.spec.containers[0].readinessProbe.periodSeconds}"

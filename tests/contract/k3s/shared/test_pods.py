@@ -1,4 +1,4 @@
-"""Pods: their network, their storage, and a power cut of everything."""
+"""Pod networking, storage, and recovery from a power cut."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
 def test_pods_reach_each_other_by_name_across_nodes(talking: Node) -> None:
-    """A pod on each node reaches the services of the others, and its own, by name."""
     until(lambda: everyone_reaches_everyone(talking), what="every pod reaching every service")
 
 
@@ -39,14 +38,13 @@ def test_local_path_is_the_default_storage(talking: Node) -> None:
     until(lambda: "user" in pods_running(talking), what="a pod with a volume")
     volume = talking.get("pvc", "disk")["spec"]["volumeName"]
     spec = talking.get("pv", volume)["spec"]
-    where = spec.get("hostPath") or spec["local"]
-    assert where["path"].startswith("/var/lib/rancher/k3s/storage/")
+    volume_source = spec.get("hostPath") or spec["local"]
+    assert volume_source["path"].startswith("/var/lib/rancher/k3s/storage/")
     talking.ok("k3s", "kubectl", "delete", "pod/user", "pvc/disk", "--timeout=60s")
     until(lambda: not talking.kubectl("get", "pv", volume).good, what="the volume's removal")
 
 
 def test_a_network_policy_is_enforced(talking: Node) -> None:
-    """A pod that a policy lets nobody into is not reached any more, until the policy is gone."""
     shut = {"podSelector": {"matchLabels": {"app": "on-w2"}}, "policyTypes": ["Ingress"]}
     talking.apply(
         {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "shut"}, "spec": shut}
@@ -58,7 +56,6 @@ def test_a_network_policy_is_enforced(talking: Node) -> None:
 
 
 def test_everything_comes_back_after_a_power_cut(talking: Node, cluster: Cluster) -> None:
-    """After the power of all machines was cut at once, the nodes, their pods and the pods' network come back."""
     before = {node.name: heartbeat(talking, node.name) for node in cluster.nodes}
     for node in cluster.nodes:
         node.power_off()

@@ -1,4 +1,4 @@
-"""A restore on another machine with another address: how it succeeds, and the documented ways in which it fails."""
+"""Restoring an etcd snapshot on a machine with a new address, including the documented failures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node, Result
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 SNAPSHOT = "/var/lib/rancher/snapshot"
@@ -28,7 +28,7 @@ DIFFERENT = "bootstrap data already found and encrypted with different token"
 
 @pytest.fixture(scope="module")
 def snapshot(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A snapshot of the shared cluster, whose machines stand still meanwhile, as good as lost."""
+    """Take a snapshot of the shared cluster, then pause its machines to simulate their loss."""
     lost = cluster.server
     lost.ok("k3s", "kubectl", "create", "configmap", "kept", "--from-literal=key=value")
     lost.save_snapshot("--name", "point")
@@ -45,13 +45,13 @@ def snapshot(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 @pytest.fixture(scope="module")
 def fresh(machines: Machines, snapshot: Path) -> Iterator[dict[str, Node]]:
-    """New machines with other addresses, and the snapshot on each; one is named as the lost server was."""
-    made = machines.add("refused", "earlier", "srv9", "srv1", "w1")
-    for node in made:
+    """Boot new machines that have a copy of the snapshot. One has the lost server's name."""
+    nodes = machines.add("refused", "earlier", "srv9", "srv1", "w1")
+    for node in nodes:
         node.configure(cluster_init=True)
         docker("cp", str(snapshot), f"{node.container}:{SNAPSHOT}")
-    yield {node.name: node for node in made}
-    machines.remove(*made)
+    yield {node.name: node for node in nodes}
+    machines.remove(*nodes)
 
 
 def reset(node: Node, *more: str) -> Result:
@@ -60,21 +60,19 @@ def reset(node: Node, *more: str) -> Result:
 
 
 def has_kept(node: Node) -> bool:
-    """Whether the object of the lost cluster is there."""
     found = node.kubectl("get", "configmap/kept", "--output=jsonpath={.data.key}")
     return found.good and found.output == "value"
 
 
 def restart_as(node: Node, **settings: object) -> None:
-    """Let a restored server run, and count nodes as lost that say nothing for so long as it takes to say something."""
-    soon = ["node-monitor-grace-period=16s"]
-    node.configure(cluster_init=True, token=SECRET, kube_controller_manager_arg=soon, **settings)
+    """Start a restored server with a short node monitor grace period."""
+    controller_args = ["node-monitor-grace-period=16s"]
+    node.configure(cluster_init=True, token=SECRET, kube_controller_manager_arg=controller_args, **settings)
     node.start()
     until(lambda: has_kept(node), what="the restored object")
 
 
 def test_the_objects_come_back_under_another_address(fresh: dict[str, Node]) -> None:
-    """With the old token a snapshot is restored on another machine: objects, CA and token are the old ones."""
     node = fresh["srv9"]
     done = reset(node, f"--token={SECRET}")
     assert done.good, done.output
@@ -137,7 +135,6 @@ def test_a_reset_requires_the_token_file_but_does_not_read_it(fresh: dict[str, N
 
 
 def test_a_missing_snapshot_is_named(fresh: dict[str, Node]) -> None:
-    """A reset from a file that is not there fails, and leaves no flag behind."""
     node = untouched(fresh)
     refused = node.run("k3s", "server", "--cluster-reset", "--cluster-reset-restore-path=/nowhere", f"--token={SECRET}")
     assert RESET not in refused.output
@@ -146,22 +143,21 @@ def test_a_missing_snapshot_is_named(fresh: dict[str, Node]) -> None:
 
 
 def untouched(fresh: dict[str, Node]) -> Node:
-    """A machine that k3s never ran on, and without what a refused reset has left there."""
+    """Return a machine without k3s state, removing the leftovers of failed resets."""
     fresh["refused"].sh("rm -rf /var/lib/rancher/k3s/server")
     return fresh["refused"]
 
 
 def test_the_ca_of_an_earlier_cluster_gives_way_to_the_snapshots(fresh: dict[str, Node]) -> None:
-    """A reset puts the certificates of whatever ran there before aside, and those of the snapshot in their place."""
     node = fresh["earlier"]
     node.configure(cluster_init=True, token="of-its-own")
     node.start()
     until(lambda: "earlier" in node.ready_nodes(), what="a cluster of its own")
     node.stop()
-    own = node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt")
+    previous_ca = node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt")
     node.configure(cluster_init=True)
     done = reset(node, f"--token={SECRET}")
     assert RESET in done.output
-    assert node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt") != own
-    assert node.sh("sha256sum < $(ls -d /var/lib/rancher/k3s/server/tls-*)/server-ca.crt") == own
+    assert node.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt") != previous_ca
+    assert node.sh("sha256sum < $(ls -d /var/lib/rancher/k3s/server/tls-*)/server-ca.crt") == previous_ca
     assert node.sh("ls -d /var/lib/rancher/k3s/server/db/etcd-old-*")

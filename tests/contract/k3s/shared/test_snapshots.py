@@ -1,4 +1,4 @@
-"""Snapshots of etcd: their names, their schedule, and how many are kept."""
+"""Naming, scheduling and retention of etcd snapshots."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
 
-# The first fixture builds Kubernetes where the cache is empty.
+# The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
 def test_a_snapshot_is_named_private_and_listed(server: Node) -> None:
-    """An on-demand snapshot is named by prefix, node and time, readable by root alone, and can be deleted by name."""
     server.save_snapshot()
     name = server.sh(f"ls {SNAPSHOTS} | grep ^on-demand-")
     assert re.fullmatch(r"on-demand-srv1-\d{10}", name)
@@ -38,13 +37,12 @@ def test_pruning_keeps_the_newest_of_one_prefix(server: Node) -> None:
         assert server.sh(f"ls {SNAPSHOTS}") != taken or server.sh("sleep 1") == ""
     newest = server.sh(f"ls {SNAPSHOTS} | grep ^mine- | tail -n 1")
     server.ok("k3s", "etcd-snapshot", "prune", "--name", "mine", "--etcd-snapshot-retention", "1")
-    left = server.sh(f"ls {SNAPSHOTS}").split()
-    assert [name for name in left if name.startswith("mine-")] == [newest]
-    assert any(name.startswith("other-") for name in left)
+    remaining = server.sh(f"ls {SNAPSHOTS}").split()
+    assert [name for name in remaining if name.startswith("mine-")] == [newest]
+    assert any(name.startswith("other-") for name in remaining)
 
 
 def test_the_schedule_keeps_the_newest_of_its_own(server: Node) -> None:
-    """Snapshots are taken on schedule, and as many are kept as the settings say; those on demand stay."""
     server.save_snapshot("--name", "by-hand")
 
     def scheduled() -> list[str]:

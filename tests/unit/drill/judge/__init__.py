@@ -1,1 +1,1 @@
-"""The judge: from a record to its verdict."""
+"""Tests for computing a verdict from a drill record."""

@@ -1,4 +1,4 @@
-"""Changes to a record, entry by entry."""
+"""Helpers that edit drill records and inspect verdicts."""
 
 from __future__ import annotations
 
@@ -20,51 +20,49 @@ PAGE = "page"
 
 
 def story(out: float = 5.0, *, window: float | None = 15.0, every: float = 0.5) -> Story:
-    """A page that is out for so long, from the fault on."""
+    """Return a drill in which a page is down for ``outage_seconds``, starting at the fault."""
     return Story(lasts=20, after=10).probe(PAGE, HTTP, every=every, window=window, out=[(0.0, out)] if out else [])
 
 
 def changed(entries: Iterable[Entry], kind: type[E], change: Callable[[E], Entry | None]) -> list[Entry]:
-    """The entries, with those of a kind changed, or left out."""
-    found = [change(each) if isinstance(each, kind) else each for each in entries]
-    return [each for each in found if each is not None]
+    """Apply ``change`` to entries of one type, dropping those for which it returns None."""
+    edited = [change(entry) if isinstance(entry, kind) else entry for entry in entries]
+    return [entry for entry in edited if entry is not None]
 
 
 def asked(entries: Iterable[Entry], change: Callable[[Asked], Entry | None], probe: str = PAGE) -> list[Entry]:
-    """The same, for a probe's questions."""
-    return changed(entries, Asked, lambda each: change(each) if each.probe == probe else each)
+    """Apply ``change`` to the requests of one probe, dropping those for which it returns None."""
+    return changed(entries, Asked, lambda entry: change(entry) if entry.probe == probe else entry)
 
 
 def failing(entries: Iterable[Entry], *numbers: int, probe: str = PAGE, said: str = "refused") -> list[Entry]:
-    """With these questions failed at once."""
+    """Mark the requests with these numbers as failed."""
     return asked(
         entries,
-        lambda each: replace(each, outcome=FAILED, said=said) if each.number in numbers else each,
+        lambda request: replace(request, outcome=FAILED, said=said) if request.number in numbers else request,
         probe,
     )
 
 
 def late(entries: Iterable[Entry], seconds: float, *numbers: int, probe: str = PAGE) -> list[Entry]:
-    """With these questions sent so late (none named: all), and answered as much later."""
+    """Delay the requests with these numbers (default: all) and their responses."""
     return asked(
         entries,
-        lambda each: (
-            replace(each, sent=each.due + seconds, at=each.at + seconds)
-            if not numbers or each.number in numbers
-            else each
+        lambda request: (
+            replace(request, sent=request.due + seconds, at=request.at + seconds)
+            if not numbers or request.number in numbers
+            else request
         ),
         probe,
     )
 
 
 def told(verdict: Verdict, text: str) -> bool:
-    """Whether one of the reasons says that."""
-    return any(text in each for each in verdict.reasons)
+    return any(text in reason for reason in verdict.reasons)
 
 
 def noted(verdict: Verdict, text: str) -> bool:
-    """Whether one of the notes says that."""
-    return any(text in each for each in verdict.notes)
+    return any(text in note for note in verdict.notes)
 
 
 __all__ = ["CONTROL", "OK", "PAGE", "asked", "changed", "failing", "judge", "late", "noted", "story", "told"]

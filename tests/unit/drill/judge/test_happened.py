@@ -1,4 +1,4 @@
-"""What a drill brought about, and whether that was expected."""
+"""Detection of promotions, rescheduled pods and backup results, and their effect on the verdict."""
 
 from __future__ import annotations
 
@@ -25,11 +25,10 @@ APP = "Deployment/docfast"
 
 
 def _happened(drill: Story) -> list[tuple[str, str, float]]:
-    return [(each.what, each.who, each.after) for each in judge(drill.entries()).happened]
+    return [(event.what, event.who, event.after) for event in judge(drill.entries()).happened]
 
 
 def test_who_was_promoted_and_when_is_told() -> None:
-    """Counted from when the fault was sent."""
     drill = story().promotion(4.0, 5.0).expecting(PROMOTED)
     verdict = judge(drill.entries())
     assert verdict.outcome == KEPT
@@ -38,23 +37,22 @@ def test_who_was_promoted_and_when_is_told() -> None:
 
 @pytest.mark.parametrize("after", [None, -1.0])
 def test_a_promotion_that_was_expected_and_not_seen_exceeds(after: float | None) -> None:
-    """One before the fault is none of it."""
+    """A promotion before the fault does not count."""
     drill = story().expecting(PROMOTED)
     if after is not None:
         drill.promotion(-2.0, after)
     verdict = judge(drill.entries())
     assert (verdict.outcome, verdict.happened) == (EXCEEDED, ())
-    assert told(verdict, "no promotion was seen")
+    assert told(verdict, "a promotion was expected, but none was observed")
 
 
 @pytest.mark.parametrize("more", [{"from": "main-db-1", "to": "main-db-1"}, {"from": "main-db-1", "to": ""}])
 def test_a_primary_that_stays_or_goes_is_no_promotion(more: dict[str, str]) -> None:
-    """Another instance has to become it."""
     assert not _happened(story().event(5.0, NEW_PRIMARY, "postgres/main-db", **more))
 
 
 def _moved(drill: Story, *, node: str = OTHER, owner: str = APP, created: float = 3.0) -> Story:
-    """A pod of a workload, lost with its node, and another one of it."""
+    """Add the events of a pod that is lost with its node, and of a new pod that becomes ready."""
     return (
         drill.event(2.0, POD_NOT_READY, "docfast/docfast-aaaaaa-11111", node=WORKER, owner=APP, uid="1")
         .event(created, POD_CREATED, "docfast/docfast-aaaaaa-22222", node=node, owner=owner, uid="2")
@@ -63,7 +61,6 @@ def _moved(drill: Story, *, node: str = OTHER, owner: str = APP, created: float 
 
 
 def test_pods_that_are_ready_elsewhere_were_rescheduled() -> None:
-    """A new pod of the same workload, on another node than the one that was hit."""
     drill = _moved(story()).expecting(RESCHEDULED)
     assert _happened(drill) == [(RESCHEDULED, "docfast/docfast-aaaaaa-22222", 6.0)]
     assert judge(drill.entries()).outcome == KEPT
@@ -75,19 +72,17 @@ def test_pods_that_are_ready_elsewhere_were_rescheduled() -> None:
     ids=["on the same node", "of another workload", "there before"],
 )
 def test_other_pods_that_become_ready_were_not_rescheduled(node: str, owner: str, created: float) -> None:
-    """Each of the three conditions is needed."""
     drill = _moved(story(), node=node, owner=owner, created=created).expecting(RESCHEDULED)
     verdict = judge(drill.entries())
     assert (verdict.outcome, verdict.happened) == (EXCEEDED, ())
-    assert told(verdict, "no pod that was hit was seen ready elsewhere")
+    assert told(verdict, "no replacement pod became ready")
 
 
 def test_a_pod_that_was_hit_itself_is_replaced_anywhere() -> None:
-    """Where a pod is the target, its successor may be on the same node, and have the same name."""
     drill = story()
     drill.target = "postgres/main-db-1"
-    for after, what, uid in ((0.5, POD_DELETED, "1"), (2.0, POD_CREATED, "2"), (4.0, POD_READY, "2")):
-        drill.event(after, what, "postgres/main-db-1", node=WORKER, uid=uid)
+    for after, event_kind, uid in ((0.5, POD_DELETED, "1"), (2.0, POD_CREATED, "2"), (4.0, POD_READY, "2")):
+        drill.event(after, event_kind, "postgres/main-db-1", node=WORKER, uid=uid)
     assert _happened(drill) == [(RESCHEDULED, "postgres/main-db-1", 4.0)]
 
 
@@ -100,7 +95,6 @@ def test_a_pod_that_was_hit_itself_is_replaced_anywhere() -> None:
     ],
 )
 def test_workloads_are_told_by_the_names_of_pods_where_nothing_else_says_them(old: str, new: str) -> None:
-    """Without the owner, what is generated is cut off the names."""
     drill = (
         story()
         .event(2.0, POD_DELETED, old, node=WORKER)
@@ -111,17 +105,16 @@ def test_workloads_are_told_by_the_names_of_pods_where_nothing_else_says_them(ol
 
 
 def test_a_pod_is_rescheduled_once() -> None:
-    """However often it is ready again."""
     drill = _moved(story())
     drill.event(9.0, POD_READY, "docfast/docfast-aaaaaa-22222", node=OTHER, owner=APP, uid="2")
     assert len(_happened(drill)) == 1
 
 
 def test_what_was_seen_late_has_the_time_of_its_stamp() -> None:
-    """While the API cannot be reached nothing is seen: then the cluster's own word counts, to the second."""
+    """Events arrive late after the API was unreachable."""
     drill = story()
-    more = {"from": "main-db-1", "to": "main-db-2", "within": "12.000"}
-    drill.event(15.0, NEW_PRIMARY, "postgres/main-db", stamp="2026-11-22T02:45:19Z", **more)  # the fault: at 02:45:12
+    details = {"from": "main-db-1", "to": "main-db-2", "within": "12.000"}
+    drill.event(15.0, NEW_PRIMARY, "postgres/main-db", stamp="2026-11-22T02:45:19Z", **details)  # the fault: at 02:45:12
     assert _happened(drill) == [(PROMOTED, "main-db-2", 7.0)]
 
 
@@ -137,22 +130,20 @@ def test_what_was_seen_late_has_the_time_of_its_stamp() -> None:
     ids=["seen at once", "before it can have happened", "after it was seen", "no time", "no number"],
 )
 def test_what_was_seen_is_preferred(within: str, stamp: str) -> None:
-    """A stamp is believed only where it can be true and the sight cannot."""
     drill = story()
-    more = {"from": "main-db-1", "to": "main-db-2", "within": within}
-    drill.event(15.0, NEW_PRIMARY, "postgres/main-db", stamp=stamp, **more)
+    details = {"from": "main-db-1", "to": "main-db-2", "within": within}
+    drill.event(15.0, NEW_PRIMARY, "postgres/main-db", stamp=stamp, **details)
     assert _happened(drill) == [(PROMOTED, "main-db-2", 15.0)]
 
 
 def test_what_could_not_be_watched_is_noted() -> None:
-    """Once, however often it was said; whether an expected thing happened may then not be known."""
     drill = story()
     for after in (1.0, 2.0):
         drill.event(after, WATCH_TROUBLE, "pods", said="forbidden")
     verdict = judge(drill.entries())
     assert (verdict.outcome, verdict.notes) == (
         KEPT,
-        ("not all of pods could be watched: forbidden; what happened there may be missing",),
+        ("the watch of pods was incomplete: forbidden; events may be missing",),
     )
 
 
@@ -160,13 +151,12 @@ def test_what_could_not_be_watched_is_noted() -> None:
     ("ended", "outcome", "said"),
     [
         ({"status": "0", "said": "20261122T024512Z-abc"}, KEPT, ""),
-        ({"status": "3", "said": "database/shop: gone"}, EXCEEDED, "failed, with exit code 3: database/shop: gone"),
-        ({"status": "-9"}, EXCEEDED, "failed, with exit code -9"),
-        (None, INVALID, "nothing says how the backup ended"),
+        ({"status": "3", "said": "database/shop: gone"}, EXCEEDED, "failed with exit code 3: database/shop: gone"),
+        ({"status": "-9"}, EXCEEDED, "failed with exit code -9"),
+        (None, INVALID, "concurrent backup was not recorded"),
     ],
 )
 def test_a_backup_that_ran_meanwhile_has_to_succeed(ended: dict[str, str] | None, outcome: str, said: str) -> None:
-    """A drill of a backup that fails over is not kept by its windows alone."""
     drill = replace(story(), during=BACKUP)
     verdict = judge((drill.event(30.0, BACKUP_ENDED, BACKUP, **ended) if ended else drill).entries())
     assert verdict.outcome == outcome

@@ -1,4 +1,4 @@
-"""Records that somebody made up, cut or changed: each ends in a verdict or in an error that says so, in no crash."""
+"""Forged, truncated or edited records produce a verdict or a clear error, never a crash."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ STRANGE: tuple[Any, ...] = (
 
 
 def lines() -> list[dict[str, Any]]:
-    """A record with an entry of every kind."""
-    made = Story(steady=2, fault_at=3, lasts=6, after=4).probe(PAGE, HTTP, window=2.0, out=[(0.2, 1.0)], session=True)
-    made.promotion(1.0, 2.2).probe("write", SQL_WRITE, window=5.0, out=[(0.2, 1.0)]).holding(NOTHING_LOST)
-    made.event(0.9, record.NODE_NOT_READY, "k3s-w1", stamp="2026-11-22T02:45:04Z", within="3.0", node="k3s-w1")
-    made.predicting(PAGE, 12.5, 3.0, ("load balancer check", 12.5))
-    return [json.loads(to_line(each)) for each in (*made.entries(), record.NotAsked(13.0, PAGE, 26, 13.0, 25))]
+    """Return a decoded record that has an entry of every type."""
+    builder = Story(steady=2, fault_at=3, lasts=6, after=4).probe(PAGE, HTTP, window=2.0, out=[(0.2, 1.0)], session=True)
+    builder.promotion(1.0, 2.2).probe("write", SQL_WRITE, window=5.0, out=[(0.2, 1.0)]).holding(NOTHING_LOST)
+    builder.event(0.9, record.NODE_NOT_READY, "k3s-w1", stamp="2026-11-22T02:45:04Z", within="3.0", node="k3s-w1")
+    builder.predicting(PAGE, 12.5, 3.0, ("load balancer check", 12.5))
+    return [json.loads(to_line(entry)) for entry in (*builder.entries(), record.NotAsked(13.0, PAGE, 26, 13.0, 25))]
 
 
 def places() -> list[tuple[int, tuple[str | int, ...]]]:
-    """Every field of one entry of each kind, those within a drill included: the line, and the way to it."""
-    found: dict[str, int] = {}
+    """Return the line number and key path of every field, for one entry of each type."""
+    line_by_type: dict[str, int] = {}
     for number, line in enumerate(lines()):
-        found.setdefault(line["entry"], number)
-    ways: list[tuple[int, tuple[str | int, ...]]] = [(at, (key,)) for at in found.values() for key in lines()[at]]
-    drill = lines()[found["begin"]]["drill"]
-    ways += [(found["begin"], ("drill", key)) for key in drill]
-    ways += [(found["begin"], ("drill", part, 0, key)) for part in ("probes", "injections") for key in drill[part][0]]
-    return [*ways, *((found["begin"], ("predicted", PAGE, key)) for key in ("seconds", "error", "parts"))]
+        line_by_type.setdefault(line["entry"], number)
+    locations: list[tuple[int, tuple[str | int, ...]]] = [(index, (key,)) for index in line_by_type.values() for key in lines()[index]]
+    drill = lines()[line_by_type["begin"]]["drill"]
+    locations += [(line_by_type["begin"], ("drill", key)) for key in drill]
+    locations += [(line_by_type["begin"], ("drill", part, 0, key)) for part in ("probes", "injections") for key in drill[part][0]]
+    return [*locations, *((line_by_type["begin"], ("predicted", PAGE, key)) for key in ("seconds", "error", "parts"))]
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150, deadline=None)
@@ -56,23 +56,22 @@ def places() -> list[tuple[int, tuple[str | int, ...]]]:
 def test_whatever_stands_in_a_field_is_judged_or_refused(
     tmp_path: Path, place: tuple[int, tuple[str | int, ...]], value: object
 ) -> None:
-    """Each field with each value that does not belong there: a whole report without markup of others, or an error."""
-    found, (number, way) = lines(), place
-    inside: Any = found[number]
-    for key in way[:-1]:
-        inside = inside[key]
-    inside[way[-1]] = value
+    entries, (number, keys) = lines(), place
+    parent: Any = entries[number]
+    for key in keys[:-1]:
+        parent = parent[key]
+    parent[keys[-1]] = value
     path = tmp_path / "20261122T024500Z-worker-down.jsonl"
     try:
-        path.write_text("".join(json.dumps(each) + "\n" for each in found))
-    except ValueError:  # this Python writes no number of so many digits
+        path.write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+    except ValueError:  # the integer exceeds Python's digit limit
         return
     try:
-        made = read(path)
+        verdict = read(path)
     except UsageError:
         return
-    written = files.write(path, made)
-    assert files.read(written.verdict) == made
+    written = files.write(path, verdict)
+    assert files.read(written.verdict) == verdict
     assert "<script" not in written.page.read_text()
     assert not {"NaN", "Infinity"} & set(written.verdict.read_text().replace(",", " ").split())
 
@@ -90,60 +89,56 @@ def test_whatever_stands_in_a_field_is_judged_or_refused(
     ids=["deep", "a deep begin", "digits", "long", "no kind", "no ranges"],
 )
 def test_a_line_that_is_no_entry_is_passed_over(tmp_path: Path, line: bytes) -> None:
-    """However deep, long or strange it is: the rest is judged, as after a crash."""
     assert from_line(line) is None
     path = story(out=0.0).write(tmp_path / "20261122T024500Z-worker-down.jsonl")
     path.write_bytes(path.read_bytes() + line + b"\n")
-    made = read(path)
-    assert made.outcome == KEPT
-    files.write(path, made)
+    verdict = read(path)
+    assert verdict.outcome == KEPT
+    files.write(path, verdict)
 
 
 def test_a_demand_of_a_later_drkit_is_not_passed_over(tmp_path: Path) -> None:
-    """What has to hold, and is unknown here, cannot be called kept."""
+    """A requirement from a newer drkit must not count as met."""
     for key in ("hold", "expect"):
-        found = lines()
-        found[0]["drill"][key] = ["no packet lost"]
+        entries = lines()
+        entries[0]["drill"][key] = ["no packet lost"]
         path = tmp_path / "record.jsonl"
-        path.write_text("".join(json.dumps(each) + "\n" for each in found))
-        with pytest.raises(UsageError, match=f"{key}: 'no packet lost' is nothing that this drkit can judge"):
+        path.write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+        with pytest.raises(UsageError, match=f"{key}: 'no packet lost' is not supported by this version of drkit"):
             read(path)
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        lambda each: replace(each, at=each.sent - 0.1),
-        lambda each: replace(each, sent=each.due - 0.1),
-        lambda each: replace(each, due=each.due - 0.2, sent=each.sent - 0.2),
+        lambda entry: replace(entry, at=entry.sent - 0.1),
+        lambda entry: replace(entry, sent=entry.due - 0.1),
+        lambda entry: replace(entry, due=entry.due - 0.2, sent=entry.sent - 0.2),
     ],
     ids=["answered before it left", "left before it was due", "off its beat"],
 )
 def test_times_that_go_backwards_make_a_run_invalid(change: Any) -> None:
-    """No clock of one machine gives them: the record is damaged, and nothing is concluded from it."""
-    entries = asked(story().entries(), lambda each: change(each) if each.number == 30 else each)
-    made = judge(entries)
-    assert made.outcome == INVALID
-    assert told(made, f"1 question of {PAGE} have times that cannot be, number 30 first")
+    entries = asked(story().entries(), lambda request: change(request) if request.number == 30 else request)
+    verdict = judge(entries)
+    assert verdict.outcome == INVALID
+    assert told(verdict, f"1 request of {PAGE} have impossible times, starting at number 30")
 
 
 def test_questions_after_the_end_make_a_run_invalid() -> None:
-    """An end that came too early would excuse every question that is missing."""
-    made = judge(changed(story().entries(), End, lambda each: replace(each, at=20.0)))
-    assert told(made, "after the end: the record is damaged")
+    """An early end entry would otherwise hide missing requests."""
+    verdict = judge(changed(story().entries(), End, lambda entry: replace(entry, at=20.0)))
+    assert told(verdict, "after the end: the record is damaged")
 
 
 def test_an_undo_before_its_fault_makes_a_run_invalid() -> None:
-    """It could not have been one."""
     entries = changed(
-        story().entries(), Phase, lambda each: replace(each, at=2.0) if each.phase == record.UNDONE else each
+        story().entries(), Phase, lambda entry: replace(entry, at=2.0) if entry.phase == record.UNDONE else entry
     )
-    assert told(judge(entries), "was undone before it was sent: the record is damaged")
+    assert told(judge(entries), "was reverted before it was sent: the record is damaged")
 
 
 @pytest.mark.parametrize("stamp", ["0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59", "2026-99-99", EVIL])
 def test_a_stamp_that_no_calendar_has_is_none(stamp: str) -> None:
-    """Stamps come from the cluster, whoever that is."""
     drill = story(out=0.0)
     assert (
         judge([*drill.entries(), Event(13.0, record.NODE_NOT_READY, "k3s-w1", {"within": "9"}, stamp)]).outcome == KEPT
@@ -151,9 +146,8 @@ def test_a_stamp_that_no_calendar_has_is_none(stamp: str) -> None:
 
 
 def test_one_question_is_not_another_probes(tmp_path: Path) -> None:
-    """A name that differs by what cannot be seen is another one, and is shown as that."""
     entries = story(out=0.0).entries()
     path = tmp_path / "20261122T024500Z-worker-down.jsonl"
     hidden = Asked(13.0, f"{PAGE}\u200b", 26, 13.0, 13.0, record.FAILED)
-    path.write_bytes(b"".join(to_line(each) for each in (*entries, hidden)))
-    assert any("are not of this drill" in each for each in read(path).notes)
+    path.write_bytes(b"".join(to_line(entry) for entry in (*entries, hidden)))
+    assert any("not part of this drill" in note for note in read(path).notes)

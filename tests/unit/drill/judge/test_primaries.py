@@ -1,4 +1,4 @@
-"""Whether two servers acknowledged writes at once."""
+"""Split-brain detection: two servers that acknowledge writes at the same time."""
 
 from __future__ import annotations
 
@@ -27,59 +27,52 @@ def _writes(*done: tuple[str, int | None], takes: float = 0.5) -> list[Write]:
 
 
 def test_a_promotion_is_not_two_primaries() -> None:
-    """One server, then the other on the next timeline."""
     assert not two_primaries(_writes((OLD, 1), (OLD, 1), (NEW, 2), (NEW, 2)))
 
 
 def test_a_promotion_back_is_not_two_primaries() -> None:
-    """A server can become the primary again, on a newer timeline."""
     assert not two_primaries(_writes((OLD, 1), (NEW, 2), (OLD, 3)))
 
 
 def test_an_old_primary_that_goes_on_is_found() -> None:
-    """A write on an older timeline that was sent after one on a newer timeline was acknowledged: both are named."""
-    said = two_primaries(_writes((OLD, 1), (NEW, 2), (OLD, 1)))
-    assert said == (
+    message = two_primaries(_writes((OLD, 1), (NEW, 2), (OLD, 1)))
+    assert message == (
         f"{OLD} acknowledged row 2 on timeline 1 at 2.5 s, after {NEW} had acknowledged row 1 on timeline 2 at 1.5 s"
     )
 
 
 def test_writes_that_overlap_prove_nothing() -> None:
-    """The older server's may have been done before the newer one's: nobody knows when within its time."""
+    """The commit order of overlapping writes is unknown."""
     assert not two_primaries(_writes((OLD, 1), (NEW, 2), (OLD, 1), takes=1.5))
     assert not two_primaries(_writes((OLD, 1), (NEW, 1), (OLD, 1), takes=1.5))
 
 
 def test_writes_that_follow_each_other_at_once_do_not_overlap() -> None:
-    """One that was sent when the other was acknowledged came after it."""
     assert two_primaries(_writes((OLD, 1), (NEW, 2), (OLD, 1), takes=1.0))
     assert two_primaries(_writes((OLD, 1), (NEW, 1), (OLD, 1), takes=1.0))
 
 
 def test_two_that_acknowledge_in_turn_on_one_timeline_are_found() -> None:
-    """No promotion is between them, so both are primaries."""
     assert "in turn on timeline 1: rows 0, 1 and 2" in two_primaries(_writes((OLD, 1), (NEW, 1), (OLD, 1)))
     assert "in turn" in two_primaries(_writes((OLD, None), (NEW, None), (OLD, None)))
 
 
 def test_a_primary_that_was_started_again_elsewhere_is_one() -> None:
-    """A new address on the same timeline, and never the old one again."""
     assert not two_primaries(_writes((OLD, 1), (OLD, 1), (NEW, 1), (NEW, 1)))
 
 
 def test_writes_without_a_server_show_nothing() -> None:
-    """Of them nobody knows who acknowledged."""
     assert not two_primaries(_writes((OLD, 2), ("", 1), (OLD, 2)))
 
 
 @pytest.mark.parametrize(("number", "outcome"), [(33, KEPT), (36, EXCEEDED)])
 def test_two_primaries_break_the_hold(number: int, outcome: str) -> None:
-    """A violated hold is exceeded, at the least; before the new one acknowledged, the old one may."""
+    """The old primary may acknowledge writes until the new one has acknowledged its first."""
     drill = story(0).promotion(4.0, 5.0).probe("write", SQL_WRITE, out=[(0.0, 4.0)]).holding(ONE_PRIMARY)
     verdict = judge(
         asked(
             drill.entries(),
-            lambda each: replace(each, server=OLD_SERVER, timeline=1) if each.number == number else each,
+            lambda request: replace(request, server=OLD_SERVER, timeline=1) if request.number == number else request,
             "write",
         )
     )
@@ -92,13 +85,11 @@ def test_two_primaries_break_the_hold(number: int, outcome: str) -> None:
 
 
 def test_who_acknowledged_has_to_be_known() -> None:
-    """Where no write says it, that there was one primary is not proven."""
     drill = story(0).probe("write", SQL_WRITE).holding(ONE_PRIMARY)
-    assert judge(asked(drill.entries(), lambda each: replace(each, server=""), "write")).outcome == INVALID
+    assert judge(asked(drill.entries(), lambda request: replace(request, server=""), "write")).outcome == INVALID
 
 
 def _naive(writes: list[Write]) -> bool:
-    """The definition, written out."""
 
     def before(one: Write, other: Write) -> bool:
         return one.at <= other.sent
@@ -120,7 +111,6 @@ def _naive(writes: list[Write]) -> bool:
     st.lists(st.tuples(st.integers(0, 12), st.integers(1, 5), st.sampled_from("abc"), st.integers(1, 3)), max_size=12)
 )
 def test_they_are_found_wherever_the_definition_says(done: list[tuple[int, int, str, int]]) -> None:
-    """The quick search finds what comparing every write with every other finds."""
     writes = sorted(
         Write(float(sent), float(sent + takes), row, OK, server, timeline)
         for row, (sent, takes, server, timeline) in enumerate(done)
@@ -129,20 +119,20 @@ def test_they_are_found_wherever_the_definition_says(done: list[tuple[int, int, 
 
 
 def test_two_primaries_are_found_where_each_probe_knows_one() -> None:
-    """One asks through the node that is cut off, with the old primary; the other has the new one."""
+    """One probe reaches the old primary through the isolated node. The other reaches the new one."""
     drill = story()
     drill.promotion(3.0, 5.0)
     for name in ("spared", "through"):
         drill.probe(name, SQL_WRITE, window=15.0, out=[(0.0, 5.0)])
-    cut_off = asked(
-        drill.entries(), lambda each: replace(each, server=OLD, timeline=1) if each.server else each, "through"
+    entries = asked(
+        drill.entries(), lambda request: replace(request, server=OLD, timeline=1) if request.server else request, "through"
     )
 
-    def of_one_cluster(begin: Begin) -> Begin:
-        probes = [{**each, "options": {"cluster": "postgres/main-db"}} for each in begin.drill["probes"]]
+    def use_same_cluster(begin: Begin) -> Begin:
+        probes = [{**probe, "options": {"cluster": "postgres/main-db"}} for probe in begin.drill["probes"]]
         return replace(begin, drill={**begin.drill, "probes": probes, "hold": [ONE_PRIMARY]})
 
-    verdict = judge(changed(cut_off, Begin, of_one_cluster))
+    verdict = judge(changed(entries, Begin, use_same_cluster))
     assert verdict.outcome == EXCEEDED
     assert told(verdict, "two primaries: 10.42.1.5 acknowledged row")
-    assert [bool(each.two_primaries) for each in verdict.ledgers] == [True, False]
+    assert [bool(ledger.two_primaries) for ledger in verdict.ledgers] == [True, False]

@@ -1,4 +1,4 @@
-"""What holds of every verdict, whatever the record."""
+"""Properties that every verdict has, checked on generated records."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ _SEEN = st.lists(
 
 
 def _story(outs: list[tuple[int, int]], seen: list[tuple[int, str, str]], window: float) -> Story:
-    halves = [(begin / 2, seconds / 2) for begin, seconds in outs]
+    periods = [(begin / 2, seconds / 2) for begin, seconds in outs]
     drill = (
         Story(lasts=15, after=10)
-        .probe("page", HTTP, every=0.5, window=window, out=halves, session=True)
-        .probe("write", SQL_WRITE, every=0.5, window=window, out=halves)
+        .probe("page", HTTP, every=0.5, window=window, out=periods, session=True)
+        .probe("write", SQL_WRITE, every=0.5, window=window, out=periods)
         .holding(NOTHING_LOST, ONE_PRIMARY)
     )
-    for at, what, who in seen:
-        drill.event(at / 2, what, who, node=WORKER if who.endswith("1") else "k3s-w2")
+    for at, event_kind, subject in seen:
+        drill.event(at / 2, event_kind, subject, node=WORKER if subject.endswith("1") else "k3s-w2")
     return drill
 
 
@@ -60,11 +60,11 @@ def _stories(draw: st.DrawFn) -> Story:
 
 
 def _damaged(entries: list[Entry], seed: int) -> list[Entry]:
-    """With some entries gone, some questions failed, and some that a session was too busy for."""
-    chance = random.Random(seed)  # noqa: S311 - what hypothesis chose
-    kept = [each for each in entries if isinstance(each, Begin) or chance.random() > 0.02]
-    kept = [_skipped(each) if chance.random() < 0.1 else each for each in kept]
-    return failing(kept, *(chance.randrange(74) for _ in range(3)))
+    """Randomly drop entries, fail requests and mark session requests as skipped."""
+    rng = random.Random(seed)  # noqa: S311 - test data, seeded by Hypothesis
+    remaining = [entry for entry in entries if isinstance(entry, Begin) or rng.random() > 0.02]
+    remaining = [_skipped(entry) if rng.random() < 0.1 else entry for entry in remaining]
+    return failing(remaining, *(rng.randrange(74) for _ in range(3)))
 
 
 def _skipped(entry: Entry) -> Entry:
@@ -75,7 +75,7 @@ def _skipped(entry: Entry) -> Entry:
 
 @given(_stories(), st.integers(0, 3), st.randoms(use_true_random=False))
 def test_the_order_of_lines_changes_nothing(drill: Story, seed: int, chance: random.Random) -> None:
-    """Several processes append to one record: the same entries are the same verdict."""
+    """Several processes append to one record."""
     entries = _damaged(drill.entries(), seed) if seed else drill.entries()
     before = judge(entries)
     chance.shuffle(entries)
@@ -90,30 +90,28 @@ def _with_windows(entries: list[Entry], window: float) -> list[Entry]:
         return probe if probe["window"] is None else {**probe, "window": window}
 
     return [
-        replace(begin, drill={**begin.drill, "probes": [_widened(each) for each in begin.drill["probes"]]}),
+        replace(begin, drill={**begin.drill, "probes": [_widened(probe) for probe in begin.drill["probes"]]}),
         *entries[1:],
     ]
 
 
 @given(_stories(), st.integers(0, 3), st.floats(0.5, 30), st.floats(0, 30))
 def test_a_wider_window_never_worsens_the_outcome(drill: Story, seed: int, window: float, more: float) -> None:
-    """Of those that questions can resolve."""
+    """This applies to windows of at least one probe interval."""
     entries = _damaged(drill.entries(), seed) if seed else drill.entries()
-    narrow, wide = (judge(_with_windows(entries, each)).outcome for each in (window, window + more))
+    narrow, wide = (judge(_with_windows(entries, seconds)).outcome for seconds in (window, window + more))
     assert _SEVERITY.index(wide) <= _SEVERITY.index(narrow)
 
 
 @given(_SEEN, st.floats(0.5, 30))
 def test_without_failures_a_drill_is_kept(seen: list[tuple[int, str, str]], window: float) -> None:
-    """Whatever happened in the cluster meanwhile."""
     verdict = judge(_story([], seen, window).entries())
     assert (verdict.outcome, verdict.reasons) == (KEPT, ())
-    assert all(not each.outages for each in verdict.series)
+    assert all(not series.outages for series in verdict.series)
 
 
 @given(_stories())
 def test_parts_fill_their_outage_without_gaps(drill: Story) -> None:
-    """They begin where it begins, end where it ends, and each begins where the one before it ends."""
     for series in judge(drill.entries()).series:
         for outage in series.outages:
             at = outage.first_failure
@@ -121,49 +119,45 @@ def test_parts_fill_their_outage_without_gaps(drill: Story) -> None:
                 assert part.began == at
                 assert part.ended > at
                 at = part.ended
-            assert abs(sum(each.seconds for each in outage.parts) - outage.seconds) < 1e-6
+            assert abs(sum(part.seconds for part in outage.parts) - outage.seconds) < 1e-6
             if outage.first_success is not None:
                 assert at == outage.first_success
 
 
 @given(_stories(), st.integers(0, 3))
 def test_nothing_is_lost_where_every_acknowledged_row_is_there(drill: Story, seed: int) -> None:
-    """Whatever else went wrong, a run without a missing row is never one that lost writes."""
     entries = _damaged(drill.entries(), seed) if seed else drill.entries()
     verdict = judge(entries)
     assert verdict.outcome != LOST
-    assert not any(each.lost for each in verdict.ledgers)
+    assert not any(ledger.lost for ledger in verdict.ledgers)
 
 
 @given(_stories(), st.data())
 def test_a_row_that_is_gone_from_all_instances_is_always_lost(drill: Story, data: st.DataObject) -> None:
-    """Any row, and any number of them, whatever else went wrong."""
     acknowledged = drill.acknowledged("write")
-    gone = data.draw(st.lists(st.sampled_from(acknowledged), min_size=1, max_size=5, unique=True))
-    drill.instance(OLD_PRIMARY, "primary", lacking=gone).instance(NEW_PRIMARY, "replica", lacking=gone)
+    missing = data.draw(st.lists(st.sampled_from(acknowledged), min_size=1, max_size=5, unique=True))
+    drill.instance(OLD_PRIMARY, "primary", lacking=missing).instance(NEW_PRIMARY, "replica", lacking=missing)
     seed = data.draw(st.integers(0, 3))
-    entries = [each for each in _damaged(drill.entries(), seed) if not isinstance(each, Rows)] + list(drill.rows)
-    entries += [each for each in drill.asked if each.row in gone and each.probe == "write"]  # none of these is damaged
+    entries = [entry for entry in _damaged(drill.entries(), seed) if not isinstance(entry, Rows)] + list(drill.rows)
+    entries += [request for request in drill.asked if request.row in missing and request.probe == "write"]  # none of these is damaged
     verdict = judge(entries)
     assert (verdict.outcome, verdict.exit_code) == (LOST, 21)
-    assert set(gone) <= set(verdict.ledgers[0].lost)
+    assert set(missing) <= set(verdict.ledgers[0].lost)
 
 
 @given(_stories(), st.data())
 def test_a_verdict_is_the_worst_of_its_reasons(drill: Story, data: st.DataObject) -> None:
-    """Kept has no reason, and everything else has one; each question is counted once."""
     entries = _damaged(drill.entries(), data.draw(st.integers(0, 3)))
     verdict = judge(entries)
     assert bool(verdict.reasons) == (verdict.outcome != KEPT)
-    there = sum(isinstance(each, Asked | NotAsked) for each in entries)
-    assert sum(each.sent + each.not_asked for each in verdict.series) == there
-    assert all(each.failed + each.unknown <= each.sent for each in verdict.series)
+    request_count = sum(isinstance(entry, Asked | NotAsked) for entry in entries)
+    assert sum(series.sent + series.not_asked for series in verdict.series) == request_count
+    assert all(series.failed + series.unknown <= series.sent for series in verdict.series)
 
 
 @given(st.lists(st.sampled_from(_EVENTS), max_size=4), st.text(max_size=20), st.text(max_size=20))
 def test_whatever_the_cluster_says_is_judged(kinds: list[str], text: str, stamp: str) -> None:
-    """Names, stamps and what else comes from the cluster may be anything."""
     drill = _story([(0, 8)], [], 5.0)
-    more = {"node": text, "owner": text, "within": text, "uid": text, "to": text, "taint": text}
-    events = [Event(drill.fault_at + 1, kind, text, more, stamp) for kind in kinds]
+    details = {"node": text, "owner": text, "within": text, "uid": text, "to": text, "taint": text}
+    events = [Event(drill.fault_at + 1, kind, text, details, stamp) for kind in kinds]
     assert judge([*drill.entries(), *events]).outcome == KEPT

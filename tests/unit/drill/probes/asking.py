@@ -1,4 +1,4 @@
-"""Asks a target as the prober does, in the test's own event loop, until the record holds what is waited for."""
+"""Runs probes in the test's own event loop and waits for their results."""
 
 from __future__ import annotations
 
@@ -24,48 +24,44 @@ TIMEOUT = 0.3
 
 
 class Asking:
-    """Series of questions that run, and what is in their record."""
+    """Access to the results of running probes."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
         self.trouble: list[BaseException] = []
 
     def answers(self, probe: str | None = None, *, session: bool | None = None) -> list[Asked]:
-        """What became of the questions, by when they were due."""
-        found = [each for each in read(self._recorder.path) if isinstance(each, Asked)]
-        found = [each for each in found if probe in {None, each.probe} and session in {None, each.session}]
-        return sorted(found, key=lambda each: each.due)
+        """Return the recorded results, ordered by scheduled time."""
+        matching = [entry for entry in read(self._recorder.path) if isinstance(entry, Asked)]
+        matching = [result for result in matching if probe in {None, result.probe} and session in {None, result.session}]
+        return sorted(matching, key=lambda result: result.due)
 
     async def until(self, holds: Callable[[], object]) -> None:
-        """Wait until something holds."""
-        give_up = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + PATIENCE
         while not holds():
             assert not self.trouble, self.trouble
-            assert time.monotonic() < give_up, self.answers()[-10:]
+            assert time.monotonic() < deadline, self.answers()[-10:]
             await asyncio.sleep(0.01)
 
     async def next(self, outcome: str, count: int = 3) -> list[Asked]:
-        """Wait until of each series, of the questions that are due from now on, so many in a row have this outcome.
-
-        Returns those that end this run, all series together.
-        """
+        """Wait until every series has ``count`` new consecutive results with ``outcome``, and return them."""
         now = self._recorder.at()
-        found: list[Asked] = []
+        matching: list[Asked] = []
 
-        def holds() -> bool:
-            found.clear()
+        def all_series_match() -> bool:
+            matching.clear()
             series: dict[tuple[str, bool], list[Asked]] = {}
-            for each in self.answers():
-                series.setdefault((each.probe, each.session), []).append(each)
-            for several in series.values():
-                newest = several[-count:]
-                if len(newest) < count or any(each.outcome != outcome or each.due < now for each in newest):
+            for result in self.answers():
+                series.setdefault((result.probe, result.session), []).append(result)
+            for results in series.values():
+                newest = results[-count:]
+                if len(newest) < count or any(result.outcome != outcome or result.due < now for result in newest):
                     return False
-                found.extend(newest)
+                matching.extend(newest)
             return bool(series)
 
-        await self.until(holds)
-        return found
+        await self.until(all_series_match)
+        return matching
 
 
 @asynccontextmanager
@@ -74,32 +70,32 @@ async def asked(
     kinds: Mapping[str, Kind],
     *,
     every: float = 0.03,
-    timeout: float = TIMEOUT,  # noqa: ASYNC109 - each question's own
+    timeout: float = TIMEOUT,  # noqa: ASYNC109 - applies to each request
     session: bool = True,
 ) -> AsyncIterator[Asking]:
-    """Ask for the time of the body.
+    """Run probes for the duration of the block.
 
     Args:
-        path: the record.
-        kinds: by the names of the probes.
-        every: seconds.
-        timeout: seconds.
-        session: whether there is a long-lived connection too.
+        path: the record file.
+        kinds: the probe clients, by probe name.
+        every: seconds between requests.
+        timeout: seconds before a request fails.
+        session: whether to probe over a long-lived connection too.
     """
     with Recorder(path, time.monotonic()) as recorder:
-        made = Asking(recorder)
-        writer = Writer(recorder, made.trouble.append)
+        run = Asking(recorder)
+        writer = Writer(recorder, run.trouble.append)
         probes = {name: Probe(name, "of a test", name, every, timeout, None, session) for name in kinds}
-        which = [(probes[name], kind.writes) for name, kind in kinds.items()]
+        specs = [(probes[name], kind.writes) for name, kind in kinds.items()]
         series: Sequence[Series] = [
-            Series(each, kinds[each.probe], timeout, recorder, writer, made.trouble.append, lambda: None)
-            for each in timetables(which, recorder.at() + 0.01)
+            Series(timetable, kinds[timetable.probe], timeout, recorder, writer, run.trouble.append, lambda: None)
+            for timetable in timetables(specs, recorder.at() + 0.01)
         ]
-        for each in series:
-            each.start()
+        for runner in series:
+            runner.start()
         try:
-            yield made
+            yield run
         finally:
-            await asyncio.gather(*(each.stop() for each in series))
+            await asyncio.gather(*(runner.stop() for runner in series))
             writer.close()
-        assert not made.trouble
+        assert not run.trouble

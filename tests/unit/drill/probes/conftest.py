@@ -1,4 +1,4 @@
-"""A PostgreSQL server of these tests' own, which they may kill, with TLS."""
+"""A dedicated PostgreSQL server with TLS, which the probe tests may kill."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TLS_NAME = "primary.test"
 
 @pytest.fixture(scope="session")
 def tls(lab_directory: Path) -> tuple[Path, Path]:
-    """A certificate for ``TLS_NAME`` and its key, as PostgreSQL wants them."""
+    """Write a certificate and key for ``TLS_NAME``, with the permissions that PostgreSQL requires."""
     files = lab_directory / "probed.crt", lab_directory / "probed.key"
     for file, content in zip(files, self_signed([TLS_NAME]), strict=True):
         file.write_text(content)
@@ -35,7 +35,7 @@ def tls(lab_directory: Path) -> tuple[Path, Path]:
 
 @pytest.fixture(scope="session")
 def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]:
-    """The server, with a database for probes."""
+    """Start the server and create the probe database."""
     directory = lab_directory / "probed"
     directory.mkdir()
     settings = {"ssl": "on", "ssl_cert_file": str(tls[0]), "ssl_key_file": str(tls[1]), "max_connections": "300"}
@@ -50,7 +50,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
 
 @pytest.fixture
 def probed(server: LabPostgres) -> LabPostgres:
-    """The same, without a row."""
+    """Return the server with an empty probe table."""
     with server.dsn(DATABASE).connect() as connection:
         connection.execute(f"truncate {TABLE}")
     return server

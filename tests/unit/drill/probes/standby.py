@@ -1,4 +1,4 @@
-"""A standby of a test's PostgreSQL server, which streams from it until it is cut off, and can be promoted."""
+"""A streaming standby of a test PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
-    """One, in a directory that is made for it; how its database of probes is reached, as a superuser."""
+    """Run a standby in the new directory ``home``, and yield a superuser DSN for its probe database."""
     home.mkdir()
     user = unprivileged()
     if user is not None:

@@ -1,4 +1,4 @@
-"""Targets on loopback that answer, fail and vanish as they are told; a handler for each protocol that is asked."""
+"""Loopback servers with switchable failure modes, and a handler for each probed protocol."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ if TYPE_CHECKING:
     Handler = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 ANSWERS, ERROR, HALF, SILENT = "answers", "error", "half", "silent"
-"""What a target does: its work; says that it cannot; ends in the middle of its answer; accepts and says nothing."""
+"""Server modes: respond normally, return an error, close in mid-response, accept but never respond."""
 
 
 class Target:
-    """A TCP server in the test's own event loop, on one port for as long as it is there.
+    """A TCP server in the test's event loop that keeps its port across restarts.
 
     Attributes:
-        mode: one of the words above.
-        port: where it listens.
-        connections: how many there have been.
+        mode: one of the server modes above.
+        connections: the number of connections accepted so far.
     """
 
     def __init__(self, handler: Handler, context: ssl.SSLContext | None = None) -> None:
@@ -39,14 +38,14 @@ class Target:
 
     async def start(self) -> None:
         """Listen, on the same port as before."""
-        # What is silent does not even answer a handshake.
+        # A silent server does not answer the TLS handshake either.
         self._server = await asyncio.start_server(
             self._accept, "127.0.0.1", self.port, ssl=None if self.mode == SILENT else self._context
         )
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
-        """Be gone, and everything that was connected too."""
+        """Stop listening and abort all connections."""
         if self._server is not None:
             self._server.close()
         for writer in list(self._open):
@@ -54,7 +53,7 @@ class Target:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def turn(self, mode: str) -> None:
-        """Do otherwise from now on; who is connected is thrown out."""
+        """Restart in another mode, dropping all connections."""
         await self.stop()
         self.mode = mode
         await self.start()
@@ -70,7 +69,7 @@ class Target:
                     pass
             await self._handler(self.mode, reader, writer)
         except (OSError, EOFError):
-            pass  # the other side, or the test, has ended it
+            pass  # the client or the test closed the connection
         finally:
             self._open.discard(writer)
             self._tasks.discard(task)
@@ -85,7 +84,7 @@ class Target:
 
 
 async def web(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """A web server that keeps its connections; its errors are 503."""
+    """Serve HTTP with keep-alive. The error response is 503."""
     while True:
         await reader.readuntil(b"\r\n\r\n")
         status = "503 Service Unavailable" if mode == ERROR else "200 OK"
@@ -97,7 +96,7 @@ async def web(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWri
 
 
 def leading_to(location: str) -> Handler:
-    """A web server that sends elsewhere whatever is asked."""
+    """Return a handler that redirects every request."""
 
     async def answer(_: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
@@ -109,7 +108,7 @@ def leading_to(location: str) -> Handler:
 
 
 async def echo(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Says what it is told, a line at a time; its error is another answer, and no end of it."""
+    """Echo each line. The error response is a long run of other bytes without a newline."""
     while True:
         line = await reader.readuntil(b"\n")
         writer.write(b"x" * 100_000 if mode == ERROR else line[:-3] if mode == HALF else line)
@@ -119,7 +118,7 @@ async def echo(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWr
 
 
 async def names(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """A DNS server over TCP; its error is SERVFAIL."""
+    """Serve DNS over TCP. The error response is SERVFAIL."""
     while True:
         (size,) = struct.unpack(">H", await reader.readexactly(2))
         wire = dns_answer(mode, await reader.readexactly(size))
@@ -130,18 +129,17 @@ async def names(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamW
 
 
 def dns_answer(mode: str, question: bytes) -> bytes:
-    """What a DNS server says."""
-    asked = dns.message.from_wire(question)
-    answer = dns.message.make_response(asked)
+    query = dns.message.from_wire(question)
+    answer = dns.message.make_response(query)
     if mode == ERROR:
         answer.set_rcode(dns.rcode.SERVFAIL)
     else:
-        answer.answer.append(dns.rrset.from_text(asked.question[0].name, 10, "IN", "A", "192.0.2.7"))
+        answer.answer.append(dns.rrset.from_text(query.question[0].name, 10, "IN", "A", "192.0.2.7"))
     return answer.to_wire()
 
 
 async def postgresql(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """As little of a PostgreSQL as takes a statement: who asks is believed; its error is a read-only transaction."""
+    """Serve a minimal PostgreSQL protocol without authentication. The error response is 25006."""
     (size,) = struct.unpack(">I", await reader.readexactly(4))
     await reader.readexactly(size - 4)
     writer.write(_message(b"R", struct.pack(">I", 0)) + _message(b"Z", b"I"))
@@ -151,11 +149,11 @@ async def postgresql(mode: str, reader: asyncio.StreamReader, writer: asyncio.St
         if kind == b"X" or mode == HALF:
             return
         if mode == ERROR:
-            said = b"SERROR\0VERROR\0C25006\0Mcannot execute in a read-only transaction\0\0"
-            writer.write(_message(b"E", said) + _message(b"Z", b"I"))
+            fields = b"SERROR\0VERROR\0C25006\0Mcannot execute in a read-only transaction\0\0"
+            writer.write(_message(b"E", fields) + _message(b"Z", b"I"))
         else:
             values = (b"10.42.1.5", b"0000000A")
-            columns = b"".join(struct.pack(">I", len(each)) + each for each in values)
+            columns = b"".join(struct.pack(">I", len(value)) + value for value in values)
             row = struct.pack(">H", len(values)) + columns
             writer.write(_message(b"D", row) + _message(b"C", b"SELECT 1\0") + _message(b"Z", b"I"))
 
@@ -165,18 +163,16 @@ def _message(kind: bytes, body: bytes) -> bytes:
 
 
 class DnsOverUdp(asyncio.DatagramProtocol):
-    """A DNS server over UDP, with ``Target``'s ways."""
+    """A UDP DNS server with the same interface as ``Target``."""
 
     def __init__(self) -> None:
         self.mode, self.port = ANSWERS, 0
         self._transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """It is there."""
         self._transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        """A question."""
         assert self._transport is not None
         if self.mode == HALF:
             self._transport.sendto(dns_answer(ANSWERS, data)[:9], addr)
@@ -191,13 +187,11 @@ class DnsOverUdp(asyncio.DatagramProtocol):
         self.port = self._transport.get_extra_info("sockname")[1]
 
     async def stop(self) -> None:
-        """Be gone."""
         assert self._transport is not None
         self._transport.abort()
         await asyncio.sleep(0)
 
     async def turn(self, mode: str) -> None:
-        """Do otherwise from now on."""
         self.mode = mode
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""The database that probes write to, in the primary's own pod: made for a drill, and removed after it."""
+"""Creation and removal of the probe database in the primary's pod."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ MAIN = PostgresCluster("postgres", "main-db")
 
 
 def databases(server: LabPostgres) -> set[str]:
-    """All that there are."""
     with server.dsn("postgres").connect() as connection:
         return {name for (name,) in connection.execute("select datname from pg_database")}
 
@@ -30,7 +29,6 @@ def databases(server: LabPostgres) -> set[str]:
 def test_a_drill_makes_and_removes_its_own_database_and_no_other(
     postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its role writes there and nowhere else; what an earlier drill left is replaced; afterwards nothing is left."""
     monkeypatch.setattr("drkit.cluster.cnpg.instance", lambda *_: Instance(MAIN, "main-db-1", "primary", ""))
     kube = cast("Kube", PodHere(postgres, lab_directory / "postgres"))
     before = databases(postgres)
@@ -50,13 +48,12 @@ def test_a_drill_makes_and_removes_its_own_database_and_no_other(
 def test_what_a_killed_drill_left_is_found(
     postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An undo removes database and role, and says so once."""
     primary = Instance(MAIN, "main-db-1", "primary", "")
-    for name, found in (("instance", primary), ("primary_now", primary), ("clusters", [MAIN])):
-        monkeypatch.setattr(f"drkit.cluster.cnpg.{name}", lambda *_, found=found: found)
+    for name, value in (("wait_for_instance", primary), ("current_primary", primary), ("list_clusters", [MAIN])):
+        monkeypatch.setattr(f"drkit.cluster.cnpg.{name}", lambda *_, value=value: value)
     kube = cast("Kube", PodHere(postgres, lab_directory / "postgres"))
     before = databases(postgres)
     database.make(kube, MAIN)
-    assert database.clear(kube) == ["postgres/main-db: the drill's database and role are gone"]
+    assert database.clear(kube) == ["postgres/main-db: the drill's database and role were dropped"]
     assert databases(postgres) == before
     assert database.clear(kube) == []

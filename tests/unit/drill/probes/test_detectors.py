@@ -1,4 +1,4 @@
-"""Detectors, shown to detect without a cluster: a real prober, real servers, and the command that judges the record."""
+"""End-to-end failure detection without a cluster: a real prober, real servers and ``drkit drill report``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ EXCEEDED, LOST, INVALID = 20, 21, 22
 
 
 class Story:
-    """The entries of a record beside its questions."""
+    """A writer for the record entries that do not come from the prober."""
 
     def __init__(self, recorder: Recorder, probe: Probe, *hold: str) -> None:
         self._recorder = recorder
@@ -43,72 +43,68 @@ class Story:
         recorder.write(Begin(0.0, RUN, "2026-11-22T02:45:00.000Z", drill.as_json(), "0", "test"))
 
     def hurt(self) -> None:
-        """The fault is there from now on."""
         self._recorder.write(Steady(self._recorder.at(), record.BEFORE, holds=True))
         for phase in (record.ARMED, record.SENT, record.ACKNOWLEDGED, record.CONFIRMED):
             self._recorder.write(Phase(self._recorder.at(), 0, phase, "seen"))
 
     def undo(self) -> None:
-        """It is gone."""
         for phase in (record.UNDOING, record.UNDONE):
             self._recorder.write(Phase(self._recorder.at(), 0, phase))
         self._recorder.write(Steady(self._recorder.at(), record.AFTER, holds=True))
 
     def end(self) -> tuple[int, dict[str, Any]]:
-        """What ``drkit drill report`` ends with, and its verdict."""
+        """End the record, and return the exit code and verdict of ``drkit drill report``."""
         self._recorder.write(End(self._recorder.at(), record.DONE))
         done = CliRunner().invoke(app, ["drill", "report", str(self._recorder.path), "--json"])
         return done.exit_code, json.loads(done.stdout)
 
 
 def acknowledged(path: Path) -> set[int]:
-    """The rows of writes that were."""
-    return {each.row for each in answers(path, "w") if each.outcome == OK and each.row is not None}
+    return {result.row for result in answers(path, "w") if result.outcome == OK and result.row is not None}
 
 
 def test_writes_that_a_promoted_replica_never_got_are_lost(
     probed: LabPostgres, lab_directory: Path, tmp_path: Path
 ) -> None:
-    """Replication is asynchronous and its network is cut: 21, and exactly as many as were acknowledged after that."""
     probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0)
-    asking = Asking(probe, Sql(probed.address(DATABASE), RUN))
+    config = Asking(probe, Sql(probed.address(DATABASE), RUN))
     path = tmp_path / f"{RUN}.jsonl"
     with (
         Recorder(path, time.monotonic()) as recorder,
         standby(probed, lab_directory / "promoted") as replica,
-        replica.connect() as there,
-        probed.dsn(DATABASE).connect() as here,
+        replica.connect() as on_replica,
+        probed.dsn(DATABASE).connect() as on_primary,
     ):
-        story = Story(recorder, probe, NOTHING_LOST)
-        rows = f"select number from {TABLE} where run = '{RUN}'"
-        with start(path, recorder.start, [asking, Asking(CONTROL_PROBE, Control())]):
-            until(lambda: len(there.execute(rows).fetchall()) > 10)
-            story.hurt()
-            there.execute("alter system set primary_conninfo = ''")
-            there.execute("select pg_reload_conf()")
-            until(lambda: not there.execute("select from pg_stat_wal_receiver").fetchall())
-            cut = len(acknowledged(path))
-            until(lambda: len(acknowledged(path)) > cut + 10)
-            story.undo()
-        there.execute("select pg_promote()")
-        kept = {number for (number,) in there.execute(rows)}
-        gone = acknowledged(path) - kept
-        assert len(gone) > 10
-        assert gone <= {number for (number,) in here.execute(rows)}, "the old primary has them still"
-        found = read_everywhere(recorder, RUN, ["w"], [Instance("main-db-2", ByDsn(replica, None, ()))], patience=0)
-        for each in found:
-            recorder.write(each)
-        status, verdict = story.end()
+        drill = Story(recorder, probe, NOTHING_LOST)
+        query = f"select number from {TABLE} where run = '{RUN}'"
+        with start(path, recorder.start, [config, Asking(CONTROL_PROBE, Control())]):
+            until(lambda: len(on_replica.execute(query).fetchall()) > 10)
+            drill.hurt()
+            on_replica.execute("alter system set primary_conninfo = ''")
+            on_replica.execute("select pg_reload_conf()")
+            until(lambda: not on_replica.execute("select from pg_stat_wal_receiver").fetchall())
+            count_at_disconnect = len(acknowledged(path))
+            until(lambda: len(acknowledged(path)) > count_at_disconnect + 10)
+            drill.undo()
+        on_replica.execute("select pg_promote()")
+        replicated = {number for (number,) in on_replica.execute(query)}
+        missing = acknowledged(path) - replicated
+        assert len(missing) > 10
+        assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary has them still"
+        row_sets = read_everywhere(recorder, RUN, ["w"], [Instance("main-db-2", ByDsn(replica, None, ()))], patience=0)
+        for row_set in row_sets:
+            recorder.write(row_set)
+        status, verdict = drill.end()
     assert status == LOST, verdict["reasons"]
-    assert set(verdict["ledgers"][0]["lost"]) == gone
-    first = f"{len(gone)} of {verdict['ledgers'][0]['acknowledged']} acknowledged writes of w are on no instance"
-    assert verdict["reasons"][0].startswith(first)
+    assert set(verdict["ledgers"][0]["lost"]) == missing
+    expected = f"{len(missing)} of {verdict['ledgers'][0]['acknowledged']} acknowledged writes of w are missing on all"
+    assert verdict["reasons"][0].startswith(expected)
 
 
 def test_two_primaries_that_acknowledge_at_once_are_found(
     probed: LabPostgres, lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New connections lead to a promoted replica while a session writes to the old primary: 20, and who they are."""
+    """New connections reach a promoted replica while a session still writes to the old primary."""
     # Among so few requests, one that a busy machine delays would make the drill invalid. Lateness has its own test.
     monkeypatch.setattr("drkit.drill.judge.soundness.LATE_SECONDS", 60.0)
     probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0, session=True)
@@ -116,53 +112,52 @@ def test_two_primaries_that_acknowledge_at_once_are_found(
     with (
         Recorder(path, time.monotonic()) as recorder,
         standby(probed, lab_directory / "second") as replica,
-        replica.connect() as there,
-        cutting_proxy(probed.port) as door,
+        replica.connect() as on_replica,
+        cutting_proxy(probed.port) as proxy,
     ):
-        asking = Asking(probe, Sql(probed.address(DATABASE), RUN, Place("127.0.0.1", door.port)))
-        story = Story(recorder, probe, ONE_PRIMARY)
+        config = Asking(probe, Sql(probed.address(DATABASE), RUN, Place("127.0.0.1", proxy.port)))
+        drill = Story(recorder, probe, ONE_PRIMARY)
 
-        def more(*, session: bool) -> None:
+        def wait_for_writes(*, session: bool) -> None:
             def count() -> int:
-                return sum(each.outcome == OK for each in answers(path, "w") if each.session is session)
+                return sum(result.outcome == OK for result in answers(path, "w") if result.session is session)
 
             before = count()
             until(lambda: count() > before + 5)
 
-        with start(path, recorder.start, [asking, Asking(CONTROL_PROBE, Control())]):
-            more(session=True)
-            story.hurt()
-            there.execute("select pg_promote()")
-            door.target = int(replica.parameters["port"])
-            more(session=False)
-            more(session=True)
-            story.undo()
-        status, verdict = story.end()
+        with start(path, recorder.start, [config, Asking(CONTROL_PROBE, Control())]):
+            wait_for_writes(session=True)
+            drill.hurt()
+            on_replica.execute("select pg_promote()")
+            proxy.target = int(replica.parameters["port"])
+            wait_for_writes(session=False)
+            wait_for_writes(session=True)
+            drill.undo()
+        status, verdict = drill.end()
     assert status == EXCEEDED, verdict["reasons"]
-    (reason,) = [each for each in verdict["reasons"] if each.startswith("two primaries")]
+    (reason,) = [reason for reason in verdict["reasons"] if reason.startswith("two primaries")]
     assert "on timeline 1" in reason
     assert "on timeline 2" in reason
 
 
 def test_a_prober_that_gets_no_processor_proves_nothing(tmp_path: Path) -> None:
-    """Held up for longer than a window, it cannot have seen what it was to see: 22, and its lateness is the reason."""
     probe = Probe("t", TCP, "a port", 0.05, 5.0, 0.5)
     path = tmp_path / f"{RUN}.jsonl"
     with Recorder(path, time.monotonic()) as recorder, Echo() as echo:
-        story = Story(recorder, probe)
-        asking = Asking(probe, Tcp(Place(*echo.address), "a\n", "a\n"))
-        with start(path, recorder.start, [asking, Asking(CONTROL_PROBE, Control())]) as prober:
+        drill = Story(recorder, probe)
+        config = Asking(probe, Tcp(Place(*echo.address), "a\n", "a\n"))
+        with start(path, recorder.start, [config, Asking(CONTROL_PROBE, Control())]) as prober:
             until(lambda: len(answers(path, "t")) > 5)
-            story.hurt()
+            drill.hurt()
             os.kill(prober.pid, signal.SIGSTOP)
-            time.sleep(1.0)  # nothing is to happen for some time
+            time.sleep(1.0)  # the length of the stall
             os.kill(prober.pid, signal.SIGCONT)
             before = len(answers(path, "t"))
             until(lambda: len(answers(path, "t")) > before + 20)
-            story.undo()
+            drill.undo()
             before = len(answers(path, "t"))
             until(lambda: len(answers(path, "t")) > before + 10)
-        status, verdict = story.end()
+        status, verdict = drill.end()
     assert status == INVALID
-    late = ("the prober starved: a question of t left", "the prober was late")
-    assert any(each.startswith(late) for each in verdict["reasons"]), verdict["reasons"]
+    late = ("the prober starved: a request of t was", "the prober was late")
+    assert any(reason.startswith(late) for reason in verdict["reasons"]), verdict["reasons"]

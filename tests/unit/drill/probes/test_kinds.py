@@ -1,4 +1,4 @@
-"""One suite for all kinds of probes: each on a target of its own, over new connections and over a long-lived one."""
+"""One test suite for all probe clients, over both new and long-lived connections."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ NAME = "target.test"
 
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ssl.SSLContext]:
-    """A certificate for ``NAME``, as PEM, and a server's settings with it."""
-    made, key = self_signed([NAME])
+    """Return a PEM certificate for ``NAME`` and a server context that uses it."""
+    pem, key = self_signed([NAME])
     file = tmp_path_factory.mktemp("tls") / "both.pem"
-    file.write_text(made + key)
+    file.write_text(pem + key)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(file)
-    return made, context
+    return pem, context
 
 
 class KindSuite(ABC):
-    """What every kind does. A subclass says which it is, and how its error answer is told."""
+    """Tests for every probe client. Subclasses define the server, the client and the expected error."""
 
     error: str
     in_the_middle = FAILED
@@ -58,105 +58,96 @@ class KindSuite(ABC):
 
     @abstractmethod
     def target(self) -> Target | DnsOverUdp:
-        """What is asked."""
+        """Return the server to probe."""
 
     @abstractmethod
     def kind(self, port: int) -> Kind:
-        """How it is asked."""
+        """Return the probe client under test."""
 
     def test_an_answer_is_a_success(self, tmp_path: Path) -> None:
-        """A target that answers is ok, over new connections and over one that is kept."""
 
         async def scenario() -> None:
             async with self.target() as target:
-                async with asked(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as asking:
-                    await asking.next(OK, 5)
-                for each in asking.answers():
-                    assert (each.outcome, each.said) == (OK, "")
-                    assert each.due <= each.sent <= each.at
+                async with asked(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                    await probing.next(OK, 5)
+                for result in probing.answers():
+                    assert (result.outcome, result.said) == (OK, "")
+                    assert result.due <= result.sent <= result.at
                 if isinstance(target, Target):
-                    assert target.connections == len(asking.answers(session=False)) + 1, "and one that is kept"
+                    assert target.connections == len(probing.answers(session=False)) + 1, "and one that is kept"
 
         asyncio.run(scenario())
 
     def test_who_refuses_is_said(self, tmp_path: Path) -> None:
-        """A port on which nobody listens is a failure that says so."""
 
         async def scenario() -> None:
             async with self.target() as target:
                 kind = self.kind(target.port)
                 await target.stop()
-                async with asked(tmp_path / "record", {"p": kind}) as asking:
-                    assert {each.said for each in await asking.next(FAILED)} == {"refused"}
+                async with asked(tmp_path / "record", {"p": kind}) as probing:
+                    assert {result.said for result in await probing.next(FAILED)} == {"refused"}
                 await target.start()
 
         asyncio.run(scenario())
 
     def test_silence_fails_at_the_timeout(self, tmp_path: Path) -> None:
-        """A target that accepts and says nothing is a failure at the timeout, counted from when a question was due."""
 
         async def scenario() -> None:
             async with self.target() as target:
                 await target.turn(SILENT)
-                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as asking:
-                    found = await asking.next(FAILED)
-                assert {each.said for each in found} == {"timeout"}
-                assert all(each.at - each.due >= TIMEOUT for each in found)
-                assert all(each.sent - each.due < TIMEOUT for each in found), "none waits for those before"
+                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    results = await probing.next(FAILED)
+                assert {result.said for result in results} == {"timeout"}
+                assert all(result.at - result.due >= TIMEOUT for result in results)
+                assert all(result.sent - result.due < TIMEOUT for result in results), "none waits for those before"
 
         asyncio.run(scenario())
 
     def test_an_end_in_the_middle_is_a_failure(self, tmp_path: Path) -> None:
-        """A target that ends in the middle of its answer has not answered."""
 
         async def scenario() -> None:
             async with self.target() as target:
                 await target.turn(HALF)
-                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as asking:
-                    found = await asking.next(self.in_the_middle)
-                assert {each.said for each in found} <= {"closed", "reset", "no DNS"}
+                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    results = await probing.next(self.in_the_middle)
+                assert {result.said for result in results} <= {"closed", "reset", "invalid DNS"}
 
         asyncio.run(scenario())
 
     def test_an_error_is_a_failure(self, tmp_path: Path) -> None:
-        """A target that answers with an error has failed, and what it said is told."""
 
         async def scenario() -> None:
             async with self.target() as target:
                 await target.turn(ERROR)
-                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as asking:
-                    assert {each.said for each in await asking.next(FAILED)} == {self.error}
+                async with asked(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    assert {result.said for result in await probing.next(FAILED)} == {self.error}
 
         asyncio.run(scenario())
 
     def test_what_comes_back_is_a_success_again(self, tmp_path: Path) -> None:
-        """A target that goes away fails, and succeeds when it is back: the long-lived connection is made anew."""
 
         async def scenario() -> None:
             async with (
                 self.target() as target,
-                asked(tmp_path / "record", {"p": self.kind(target.port)}) as asking,
+                asked(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
             ):
-                await asking.next(OK)
+                await probing.next(OK)
                 await target.stop()
-                await asking.next(FAILED)
+                await probing.next(FAILED)
                 await target.start()
-                await asking.next(OK)
+                await probing.next(OK)
 
         asyncio.run(scenario())
 
 
 class TestHttp(KindSuite):
-    """A page."""
 
     error = "503"
 
     def target(self) -> Target:
-        """Without TLS."""
         return Target(targets.web)
 
     def kind(self, port: int) -> Kind:
-        """By its address."""
         return HttpKind(Http(f"http://127.0.0.1:{port}/health?deep=1"), WAYS)
 
     @pytest.mark.parametrize(
@@ -165,123 +156,106 @@ class TestHttp(KindSuite):
     def test_an_ingress_that_sends_to_https_says_nothing_of_a_page(
         self, tmp_path: Path, location: str, outcome: str
     ) -> None:
-        """Traefik does so for a service without a single pod; an application that wants a login runs."""
+        """Traefik redirects to HTTPS even without a backend. A login redirect comes from a running app."""
 
         async def scenario() -> None:
             async with (
                 Target(targets.leading_to(location)) as target,
-                asked(tmp_path / "record", {"p": self.kind(target.port)}) as asking,
+                asked(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
             ):
-                found = await asking.next(outcome)
-                assert {each.said for each in found} == {"" if outcome == OK else "301 to https"}
+                results = await probing.next(outcome)
+                assert {result.said for result in results} == {"" if outcome == OK else "301 to https"}
 
         asyncio.run(scenario())
 
 
 class TestHttps(KindSuite):
-    """A page over TLS, whose name no DNS server knows."""
+    """HTTPS with a host name that does not resolve."""
 
     error = "503"
 
     def target(self) -> Target:
-        """With a certificate."""
         return Target(targets.web, self.context)
 
     def kind(self, port: int) -> Kind:
-        """By its name, with the address given."""
         return HttpKind(Http(f"https://{NAME}/health", Place("127.0.0.1", port), self.authority), WAYS)
 
 
 class TestKubeApi(KindSuite):
-    """An API server, as a kubeconfig leads to it."""
 
     error = "503"
 
     def target(self) -> Target:
-        """What answers ``/readyz``."""
         return Target(targets.web, self.context)
 
     def kind(self, port: int) -> Kind:
-        """Through another address than the one that its certificate is for, as through a way."""
+        """Connect to an address that the certificate does not name, as through a tunnel."""
         access = Access(f"https://127.0.0.1:{port}", self.authority.encode(), NAME, Credentials(token="a-token"))
         return kube_api(KubeApi(access, Place("127.0.0.1", port)), WAYS)
 
 
 class TestTcp(KindSuite):
-    """A port, with what has to come back."""
+    """TCP with an expected response."""
 
-    error = "another answer"
+    error = "unexpected response"
 
     def target(self) -> Target:
-        """Which says what it is told."""
         return Target(targets.echo)
 
     def kind(self, port: int) -> Kind:
-        """With a line to say."""
         return TcpKind(Tcp(Place("127.0.0.1", port), "ping\n", "ping\n"), WAYS, TIMEOUT)
 
 
 class TestControl(KindSuite):
-    """The prober's parent."""
+    """The control probe, which targets the prober's parent process."""
 
-    error = "another answer"
+    error = "unexpected response"
 
     def target(self) -> Target:
-        """Which says what it is told."""
         return Target(targets.echo)
 
     def kind(self, port: int) -> Kind:
-        """As it is asked."""
         return control(("127.0.0.1", port), WAYS, TIMEOUT)
 
 
 class TestDnsOverTcp(KindSuite):
-    """A DNS server, over TCP."""
 
     error = "SERVFAIL"
 
     def target(self) -> Target:
-        """Which knows every name."""
         return Target(targets.names)
 
     def kind(self, port: int) -> Kind:
-        """For some name."""
         return DnsKind(Dns(Place("127.0.0.1", port), "kubernetes.default.svc.cluster.local.", tcp=True), WAYS)
 
 
 class TestDnsOverUdp(KindSuite):
-    """A DNS server, over UDP."""
 
     error = "SERVFAIL"
 
     def target(self) -> DnsOverUdp:
-        """Which knows every name."""
         return DnsOverUdp()
 
     def kind(self, port: int) -> Kind:
-        """For some name."""
         return DnsKind(Dns(Place("127.0.0.1", port), "docfast.example"), WAYS)
 
 
 class TestSqlRead(KindSuite):
-    """A database that is read."""
 
     error = "25006 cannot execute in a read-only transaction"
 
     def target(self) -> Target:
-        """A stand-in; see ``test_sql`` for the real one."""
+        """Return a fake server. The SQL client tests use real PostgreSQL."""
         return Target(targets.postgresql)
 
     def kind(self, port: int) -> Kind:
-        """Without TLS."""
         return sql_read(Sql(f"postgresql://me@127.0.0.1:{port}/drkit_drill?sslmode=disable", "run"), WAYS)
 
 
 class TestSqlWrite(TestSqlRead):
-    """A database that is written: what was sent and not answered may have been done."""
+    """A write that was sent but not answered may have been committed."""
 
     in_the_middle = UNKNOWN
 
     def kind(self, port: int) -> Kind:
-        """Without TLS."""
         return sql_write(Sql(f"postgresql://me@127.0.0.1:{port}/drkit_drill?sslmode=disable", "run"), "p", WAYS)

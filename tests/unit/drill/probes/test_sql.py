@@ -1,4 +1,4 @@
-"""Probes of a real PostgreSQL: what is acknowledged is there, and what is in doubt is said to be."""
+"""SQL probes against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -32,101 +32,95 @@ WAITING = f"select pid from pg_stat_activity where application_name = '{APPLICAT
 
 
 def waiting(connection: psycopg.Connection[tuple[int]]) -> list[int]:
-    """The backends that wait for a lock."""
+    """Return the probe backends that are waiting for a lock."""
     return [pid for (pid,) in connection.execute(WAITING)]
 
 
 def rows(server: LabPostgres) -> list[int]:
-    """The numbers that are there."""
     with server.dsn(DATABASE).connect() as connection:
         query = f"select number from {TABLE} where run = 'run 1' and probe = %s order by number"
         return [number for (number,) in connection.execute(query, (PROBE,))]
 
 
 def test_what_is_acknowledged_is_there(probed: LabPostgres, tmp_path: Path) -> None:
-    """Each acknowledged row is in the table, and who took it is known: the server's address and its timeline."""
     address = Sql(probed.address(DATABASE), "run 1")
 
     async def scenario() -> list[Asked]:
         kinds = {PROBE: sql_write(address, PROBE, WAYS), "read": sql_read(address, WAYS)}
-        async with asked(tmp_path / "record", kinds, every=0.1, timeout=20.0) as asking:
-            await asking.next(OK, 10)
-        return asking.answers()
+        async with asked(tmp_path / "record", kinds, every=0.1, timeout=20.0) as probing:
+            await probing.next(OK, 10)
+        return probing.answers()
 
-    answers = asyncio.run(scenario())
-    assert {each.outcome for each in answers} == {OK}
-    assert rows(probed) == sorted(each.row for each in answers if each.row is not None)
-    assert {(each.server, each.timeline) for each in answers} == {("127.0.0.1", 1)}
+    results = asyncio.run(scenario())
+    assert {result.outcome for result in results} == {OK}
+    assert rows(probed) == sorted(result.row for result in results if result.row is not None)
+    assert {(result.server, result.timeline) for result in results} == {("127.0.0.1", 1)}
 
 
 def test_a_write_that_was_sent_and_not_answered_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
-    """A server that dies while it commits leaves the outcome open; it is ok again when it has recovered."""
     kind = sql_write(Sql(probed.address(DATABASE), "run 1"), PROBE, WAYS)
 
     async def scenario() -> list[Asked]:
-        async with asked(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as asking:
-            await asking.next(OK)
-            with psycopg.connect(probed.address(DATABASE)) as holding, probed.dsn(DATABASE).connect() as looking:
-                holding.execute(f"lock table {TABLE} in exclusive mode")
-                await asking.until(lambda: len(waiting(looking)) >= 3)
-                os.kill(waiting(looking)[0], signal.SIGKILL)  # at which PostgreSQL ends all sessions, and recovers
-                await asking.until(lambda: [each for each in asking.answers() if each.outcome == UNKNOWN])
-                holding.close()
-            await asking.next(OK)
-        return asking.answers()
+        async with asked(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as probing:
+            await probing.next(OK)
+            with psycopg.connect(probed.address(DATABASE)) as blocker, probed.dsn(DATABASE).connect() as observer:
+                blocker.execute(f"lock table {TABLE} in exclusive mode")
+                await probing.until(lambda: len(waiting(observer)) >= 3)
+                os.kill(waiting(observer)[0], signal.SIGKILL)  # triggers crash recovery
+                await probing.until(lambda: [result for result in probing.answers() if result.outcome == UNKNOWN])
+                blocker.close()
+            await probing.next(OK)
+        return probing.answers()
 
-    answers = asyncio.run(scenario())
-    unknown = [each for each in answers if each.outcome == UNKNOWN]
-    assert any(each.said in {"closed", "reset"} or each.said.startswith("57P02") for each in unknown)
-    assert {True, False} == {each.session for each in unknown}
-    there = set(rows(probed))
-    assert {each.row for each in answers if each.outcome == OK} <= there
-    assert there <= {each.row for each in answers if each.outcome in {OK, UNKNOWN}}
+    results = asyncio.run(scenario())
+    unknown = [result for result in results if result.outcome == UNKNOWN]
+    assert any(result.said in {"closed", "reset"} or result.said.startswith("57P02") for result in unknown)
+    assert {True, False} == {result.session for result in unknown}
+    stored = set(rows(probed))
+    assert {result.row for result in results if result.outcome == OK} <= stored
+    assert stored <= {result.row for result in results if result.outcome in {OK, UNKNOWN}}
 
 
 def test_a_write_that_times_out_after_it_was_sent_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
-    """A commit that is waited for in vain may come about yet."""
+    """The commit may still complete."""
     kind = sql_write(Sql(probed.address(DATABASE), "run 1"), PROBE, WAYS)
 
     async def scenario() -> list[Asked]:
-        async with asked(tmp_path / "record", {PROBE: kind}, every=0.5, timeout=2.0, session=False) as asking:
-            with psycopg.connect(probed.address(DATABASE)) as holding:
-                holding.execute(f"lock table {TABLE} in exclusive mode")
-                await asking.until(lambda: [each for each in asking.answers() if each.outcome == UNKNOWN])
-            await asking.next(OK)
-        return asking.answers()
+        async with asked(tmp_path / "record", {PROBE: kind}, every=0.5, timeout=2.0, session=False) as probing:
+            with psycopg.connect(probed.address(DATABASE)) as blocker:
+                blocker.execute(f"lock table {TABLE} in exclusive mode")
+                await probing.until(lambda: [result for result in probing.answers() if result.outcome == UNKNOWN])
+            await probing.next(OK)
+        return probing.answers()
 
-    answers = asyncio.run(scenario())
-    assert {each.said for each in answers if each.outcome == UNKNOWN} == {"timeout"}
-    assert {each.row for each in answers if each.outcome == OK} <= set(rows(probed))
+    results = asyncio.run(scenario())
+    assert {result.said for result in results if result.outcome == UNKNOWN} == {"timeout"}
+    assert {result.row for result in results if result.outcome == OK} <= set(rows(probed))
 
 
 def refused(path: Path, kind_of: Sql) -> set[str]:
-    """What is said by questions that fail."""
+    """Run a read probe until it fails, and return the error messages."""
 
     async def scenario() -> list[Asked]:
-        async with asked(path, {"p": sql_read(kind_of, WAYS)}, every=0.2, timeout=20.0) as asking:
-            return await asking.next(FAILED, 1)
+        async with asked(path, {"p": sql_read(kind_of, WAYS)}, every=0.2, timeout=20.0) as probing:
+            return await probing.next(FAILED, 1)
 
-    return {each.said for each in asyncio.run(scenario())}
+    return {result.said for result in asyncio.run(scenario())}
 
 
 def test_a_wrong_password_is_a_failure(probed: LabPostgres, tmp_path: Path) -> None:
-    """Who is not let in is told by the server's own word."""
     wrong = Sql(probed.address(DATABASE, password="another"), "run")
     assert refused(tmp_path / "record", wrong) == {'28P01 password authentication failed for user "postgres"'}
 
 
 def test_an_unknown_table_is_a_failure(probed: LabPostgres, tmp_path: Path) -> None:
-    """A database that was not prepared is told by the server's own word."""
-    (found,) = refused(tmp_path / "record", Sql(probed.address("postgres"), "run"))
-    assert found.startswith("42P01 ")
+    (error,) = refused(tmp_path / "record", Sql(probed.address("postgres"), "run"))
+    assert error.startswith("42P01 ")
 
 
 def test_tls_that_is_required_and_not_there_is_a_failure(
     postgres: LabPostgres, database: object, tmp_path: Path
 ) -> None:
-    """A server without TLS is not talked to where the connection string requires it."""
     assert refused(tmp_path / "record", Sql(postgres.address("postgres") + "?sslmode=require", "run")) == {"no TLS"}
 
 
@@ -136,14 +130,13 @@ def test_tls_that_is_required_and_not_there_is_a_failure(
 def test_the_servers_certificate_is_verified(
     probed: LabPostgres, tls: tuple[Path, Path], tmp_path: Path, name: str, expected: set[str]
 ) -> None:
-    """``verify-full`` takes the server whose name it is, through whatever address, and no other."""
     dsn = probed.address(DATABASE).replace("127.0.0.1", name) + f"?sslmode=verify-full&sslrootcert={tls[0]}"
     kind = sql_read(Sql(dsn, "run", Place("127.0.0.1", probed.port)), WAYS)
 
     async def scenario() -> list[Asked]:
-        async with asked(tmp_path / "record", {"p": kind}, every=0.2, timeout=20.0) as asking:
-            return await asking.next(FAILED if expected else OK, 1)
+        async with asked(tmp_path / "record", {"p": kind}, every=0.2, timeout=20.0) as probing:
+            return await probing.next(FAILED if expected else OK, 1)
 
-    found = asyncio.run(scenario())
-    for each in expected:
-        assert all(answer.said.startswith(each) for answer in found)
+    results = asyncio.run(scenario())
+    for prefix in expected:
+        assert all(answer.said.startswith(prefix) for answer in results)

@@ -1,1 +1,1 @@
-"""Reports of drills."""
+"""Tests for drill reports."""

@@ -1,4 +1,4 @@
-"""An example of a drill, made up: its entries and the verdict that belongs to them. No measurement."""
+"""An example drill record with matching verdicts. The figures are invented, not measured."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ _OUTAGES = {PAGE.name: (30.6, 44.8), WRITE.name: (30.4, 54.2)}
 
 
 def _outcome(probe: Probe, number: int, due: float) -> str:
-    """A page behind two targets fails every other time, a database each time, and what was on its way is unknown."""
+    """During an outage, fail about half of the page requests and all writes, the first as unknown."""
     first, end = _OUTAGES.get(probe.name, (0.0, 0.0))
     if not first - 1e-6 <= due < end - 1e-6:
         return OK
@@ -71,19 +71,18 @@ def _outcome(probe: Probe, number: int, due: float) -> str:
 
 
 def asked(probe: Probe, *, session: bool = False) -> Iterator[Asked]:
-    """All questions of a probe."""
     for number in range(round(LENGTH / probe.every)):
         due = round(number * probe.every, 6)
         outcome = _outcome(probe, number, due)
-        took = (0.004 if session else 0.011) + 0.0007 * ((number * 7919) % 17) + (0.2 if number % 211 == 70 else 0)
-        took = 2.0 if outcome != OK else took
-        said = "" if outcome == OK else "timeout" if number % 5 else "refused"
-        yield Asked(round(due + took, 6), probe.name, number, due, due + 0.0004, outcome, session, said)
+        latency = (0.004 if session else 0.011) + 0.0007 * ((number * 7919) % 17) + (0.2 if number % 211 == 70 else 0)
+        latency = 2.0 if outcome != OK else latency
+        error = "" if outcome == OK else "timeout" if number % 5 else "refused"
+        yield Asked(round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session, error)
 
 
 def events() -> list[Event]:
-    """What changed in the cluster, as a watcher would tell it."""
-    seen = [
+    """Return the cluster events that a watcher would record."""
+    timeline = [
         (40.8, record.NODE_NOT_READY, "k3s-w2", {}),
         (41.0, record.ENDPOINT_REMOVED, "docfast/web", {"address": "10.42.2.14"}),
         (41.1, record.ENDPOINT_REMOVED, "kube-system/traefik", {"address": "10.42.2.3"}),
@@ -100,22 +99,22 @@ def events() -> list[Event]:
         (107.0, record.TARGET_HEALTHY, "k3s-w2:443", {}),
         (112.4, record.POD_READY, "postgres/main-db-1", {"node": "k3s-w2"}),
     ]
-    return [Event(at, what, who, more) for at, what, who, more in seen]
+    return [Event(at, event_kind, subject, details) for at, event_kind, subject, details in timeline]
 
 
 def entries() -> list[Entry]:
-    """The whole record, in the order of its times."""
-    found: list[Entry] = [*asked(PAGE), *asked(WRITE), *asked(WRITE, session=True), *asked(API), *asked(CONTROL)]
+    """Return the complete record in chronological order."""
+    body: list[Entry] = [*asked(PAGE), *asked(WRITE), *asked(WRITE, session=True), *asked(API), *asked(CONTROL)]
     phases = ((29.2, record.ARMED), (FAULT, record.SENT), (30.4, record.ACKNOWLEDGED), (31.2, record.CONFIRMED))
-    found += [Phase(at, 0, phase) for at, phase in phases]
-    found += [Phase(94.1, 0, record.UNDOING), Phase(UNDONE, 0, record.UNDONE)]
+    body += [Phase(at, 0, phase) for at, phase in phases]
+    body += [Phase(94.1, 0, record.UNDOING), Phase(UNDONE, 0, record.UNDONE)]
     begin = Begin(0.0, RUN, "2026-11-22T02:45:00.000Z", DRILL.as_json(), "0", "docfast", lab=True, predicted=PREDICTED)
-    return [begin, *sorted([*found, *events()], key=lambda entry: entry.at)]
+    return [begin, *sorted([*body, *events()], key=lambda entry: entry.at)]
 
 
 def _series(probe: Probe, *, session: bool = False) -> Series:
-    all_of = list(asked(probe, session=session))
-    outages = _outages(probe, all_of)
+    requests = list(asked(probe, session=session))
+    outages = _outages(probe, requests)
     longest = outages[0].seconds if outages else 0.0
     expected = PREDICTED.get(probe.name, {})
     return Series(
@@ -125,9 +124,9 @@ def _series(probe: Probe, *, session: bool = False) -> Series:
         session,
         probe.every,
         probe.window,
-        len(all_of),
-        sum(each.outcome == FAILED for each in all_of),
-        sum(each.outcome == UNKNOWN for each in all_of),
+        len(requests),
+        sum(request.outcome == FAILED for request in requests),
+        sum(request.outcome == UNKNOWN for request in requests),
         outages,
         longest,
         None if probe.window is None else round(longest - probe.window, 3),
@@ -143,8 +142,8 @@ def _outages(probe: Probe, all_of: list[Asked]) -> tuple[Outage, ...]:
     if probe.name not in _OUTAGES:
         return ()
     first, end = _OUTAGES[probe.name]
-    within = [each for each in all_of if first - 1e-6 <= each.due < end - 1e-6]
-    failed = [each for each in within if each.outcome != OK]
+    within = [request for request in all_of if first - 1e-6 <= request.due < end - 1e-6]
+    failed = [request for request in within if request.outcome != OK]
     counts = (len(failed), len(within), len(within) - len(failed))
     return (Outage(first, failed[-1].due, end, round(end - first, 3), probe.every, *counts, _PARTS[probe.name]),)
 
@@ -164,9 +163,9 @@ _PARTS = {
 
 
 def kept() -> Verdict:
-    """Every window kept, nothing lost."""
+    """Return a verdict with all windows met and no lost writes."""
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))
-    written = [each for session in (False, True) for each in asked(WRITE, session=session)]
+    writes = [request for session in (False, True) for request in asked(WRITE, session=session)]
     return Verdict(
         RUN,
         SCENARIO,
@@ -185,9 +184,9 @@ def kept() -> Verdict:
         (
             Ledger(
                 WRITE.name,
-                sum(each.outcome == OK for each in written),
-                sum(each.outcome == FAILED for each in written),
-                sum(each.outcome == UNKNOWN for each in written),
+                sum(write.outcome == OK for write in writes),
+                sum(write.outcome == FAILED for write in writes),
+                sum(write.outcome == UNKNOWN for write in writes),
                 unknown_done=2,
                 missing=(("main-db-1", 0), ("main-db-2", 0)),
             ),
@@ -199,43 +198,43 @@ def kept() -> Verdict:
 
 
 def exceeded() -> Verdict:
-    """The page's window was ten seconds."""
-    made = kept()
-    page = replace(made.series[0], window=10.0, beyond=4.2)
-    reasons = (f"{PAGE.name} was out for 14.2 s, more than 10 s",)
-    return replace(made, outcome=EXCEEDED, reasons=reasons, series=(page, *made.series[1:]))
+    """Return a verdict in which the page exceeded a window of 10 s."""
+    verdict = kept()
+    page = replace(verdict.series[0], window=10.0, beyond=4.2)
+    reasons = (f"{PAGE.name} was down for 14.2 s, more than 10 s",)
+    return replace(verdict, outcome=EXCEEDED, reasons=reasons, series=(page, *verdict.series[1:]))
 
 
 def lost() -> Verdict:
-    """Three acknowledged writes are on no instance."""
-    made = kept()
-    ledger = replace(made.ledgers[0], lost=(120, 121, 122), missing=(("main-db-1", 3), ("main-db-2", 3)))
-    return replace(made, outcome=LOST, reasons=("3 acknowledged writes were lost",), ledgers=(ledger,))
+    """Return a verdict with three lost writes."""
+    verdict = kept()
+    ledger = replace(verdict.ledgers[0], lost=(120, 121, 122), missing=(("main-db-1", 3), ("main-db-2", 3)))
+    return replace(verdict, outcome=LOST, reasons=("3 acknowledged writes were lost",), ledgers=(ledger,))
 
 
 def invalid() -> Verdict:
-    """Nobody saw the fault."""
-    made = kept()
-    faults = (replace(made.faults[0], observed=None, said="not seen within 20 s"),)
+    """Return a verdict with an unconfirmed fault."""
+    verdict = kept()
+    faults = (replace(verdict.faults[0], observed=None, said="not seen within 20 s"),)
     reasons = ("power-off of k3s-w2 could not be confirmed", "the prober was late: 41 ms at the 99th percentile")
-    return replace(made, outcome=INVALID, reasons=reasons, faults=faults)
+    return replace(verdict, outcome=INVALID, reasons=reasons, faults=faults)
 
 
 def month() -> list[Verdict]:
-    """Thirteen nights: the page's window was tightened, one run was invalid, one exceeded both windows."""
+    """Return 13 verdicts that include a tightened window, an invalid run and exceeded windows."""
     lengths = (12.1, 13.4, 11.8, 14.2, 12.9, 31.0, 12.2, 13.8, 12.4, 14.9, 12.0, 13.1, 12.7)
-    found = []
+    verdicts = []
     for night, seconds in enumerate(lengths):
-        made = invalid() if night == 8 else kept()
-        series = list(made.series)
-        for place, factor in ((0, 1.0), (1, 1.7)):
-            window = 14.0 if place == 0 and night >= 9 else series[place].window or 0.0
-            out = replace(series[place].outages[0], seconds=round(seconds * factor, 1))
-            beyond = round(out.seconds - window, 3)
-            series[place] = replace(series[place], outages=(out,), longest=out.seconds, window=window, beyond=beyond)
-        worst = max(each.beyond or 0.0 for each in series[:2])
-        outcome = EXCEEDED if worst > 0 and made.outcome == KEPT else made.outcome
+        verdict = invalid() if night == 8 else kept()
+        series = list(verdict.series)
+        for index, factor in ((0, 1.0), (1, 1.7)):
+            window = 14.0 if index == 0 and night >= 9 else series[index].window or 0.0
+            outage = replace(series[index].outages[0], seconds=round(seconds * factor, 1))
+            beyond = round(outage.seconds - window, 3)
+            series[index] = replace(series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=beyond)
+        worst = max(measured.beyond or 0.0 for measured in series[:2])
+        outcome = EXCEEDED if worst > 0 and verdict.outcome == KEPT else verdict.outcome
         day = f"202611{night + 10:02}T024500Z"
         run, started = f"{day}-{SCENARIO}", f"2026-11-{night + 10:02}T02:45:00.000Z"
-        found.append(replace(made, run=run, started=started, outcome=outcome, series=tuple(series)))
-    return found
+        verdicts.append(replace(verdict, run=run, started=started, outcome=outcome, series=tuple(series)))
+    return verdicts

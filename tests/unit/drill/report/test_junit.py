@@ -1,4 +1,4 @@
-"""JUnit XML: of the form that its readers know, and never greener than the verdict."""
+"""The JUnit report follows the schema and never passes when the verdict does not."""
 
 from __future__ import annotations
 
@@ -39,15 +39,17 @@ _FORM: dict[str, tuple[tuple[str, ...], frozenset[str], frozenset[str]]] = {
     "skipped": ((), frozenset(), frozenset()),
     "system-out": ((), frozenset(), frozenset()),
 }
-"""Of each element what may be in it, in this order, the attributes that it needs and those that it may have: as the
-junit-4 schema of Jenkins' xunit plugin has it, the narrowest that is in use."""
+"""For each element: its children in order, its required attributes and its optional attributes.
+
+Taken from the junit-4 schema of the Jenkins xunit plugin, the strictest in use.
+"""
 
 
 def _check(element: ET.Element) -> None:
-    inside, needed, allowed = _FORM[element.tag]
-    assert needed <= element.attrib.keys() <= needed | allowed
-    places = [inside.index(child.tag) for child in element]
-    assert all(before <= after for before, after in pairwise(places))
+    children, required, allowed = _FORM[element.tag]
+    assert required <= element.attrib.keys() <= required | allowed
+    positions = [children.index(child.tag) for child in element]
+    assert all(before <= after for before, after in pairwise(positions))
     for child in element:
         _check(child)
 
@@ -62,8 +64,7 @@ def _results(xml: str, kind: type[Error | Failure | Skipped]) -> list[str]:
 
 @pytest.mark.parametrize("made", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
 def test_it_has_the_form_that_readers_know(made: Verdict) -> None:
-    """No element and no attribute is where a strict reader does not expect it, and the counts agree."""
-    root = ET.fromstring(junit.xml([made, made], [Unrun("disk-full", "refused")]))  # noqa: S314 - made just now
+    root = ET.fromstring(junit.xml([made, made], [Unrun("disk-full", "refused")]))  # noqa: S314 - our own XML
     _check(root)
     suites = root.findall("testsuite")
     for suite in suites:
@@ -75,7 +76,6 @@ def test_it_has_the_form_that_readers_know(made: Verdict) -> None:
 
 
 def test_each_demand_is_a_case() -> None:
-    """Every window, expectation and hold is there by name, met or not."""
     assert [case.name for case in _cases(junit.xml([example.kept()]))] == [
         "the drill as a whole",
         "page/docfast.example within 15 s",
@@ -90,7 +90,6 @@ def test_each_demand_is_a_case() -> None:
 
 
 def test_what_was_not_met_fails() -> None:
-    """A window exceeded and a write lost are failures of their cases, each with its figures."""
     exceeded, lost = junit.xml([example.exceeded()]), junit.xml([example.lost()])
     assert _results(exceeded, Failure) == ["the drill as a whole", "page/docfast.example within 10 s"]
     assert _results(lost, Failure) == ["the drill as a whole", "no acknowledged write lost"]
@@ -98,37 +97,33 @@ def test_what_was_not_met_fails() -> None:
 
 
 def test_an_invalid_drill_proves_nothing() -> None:
-    """It is an error, and no window of it counts as kept or exceeded."""
     xml = junit.xml([example.invalid()])
     assert _results(xml, Error) == ["the drill as a whole"]
     assert len(_results(xml, Skipped)) == len(_cases(xml)) - 1
 
 
 def test_what_the_judge_calls_bad_is_never_green() -> None:
-    """Whatever the demands say, a verdict that is not kept has a failure or an error."""
-    for made in (example.exceeded(), example.lost(), example.invalid()):
-        xml = junit.xml([replace(made, expect=(), hold=(), series=())])
+    for verdict in (example.exceeded(), example.lost(), example.invalid()):
+        xml = junit.xml([replace(verdict, expect=(), hold=(), series=())])
         assert _results(xml, Failure) + _results(xml, Error)
     assert not _results(junit.xml([replace(example.kept(), outcome=KEPT)]), Failure)
 
 
 def test_a_scenario_that_was_not_run_is_an_error() -> None:
-    """A suite that was refused in part is not green."""
     assert _results(junit.xml([], [Unrun("disk-full", "no verified backup")]), Error) == ["the drill as a whole"]
 
 
 def test_names_cannot_break_the_document() -> None:
-    """Markup and control characters in names and in what servers say are text, which XML can hold."""
-    made = example.lost()
+    verdict = example.lost()
     evil = replace(
-        made,
+        verdict,
         scenario=EVIL + "\x00\ud800\uffff",
         title=EVIL,
         reasons=(EVIL, EVIL),
-        series=(replace(made.series[0], probe=EVIL, beyond=1.0),),
-        ledgers=(replace(made.ledgers[0], probe=EVIL, two_primaries=EVIL),),
+        series=(replace(verdict.series[0], probe=EVIL, beyond=1.0),),
+        ledgers=(replace(verdict.ledgers[0], probe=EVIL, two_primaries=EVIL),),
     )
     xml = junit.xml([evil], [Unrun(EVIL, EVIL)])
-    _check(ET.fromstring(xml))  # noqa: S314 - made just now
+    _check(ET.fromstring(xml))  # noqa: S314 - our own XML
     assert "\x1b" not in xml
     assert any("<script>alert(1)</script>&" in str(case.name) for case in _cases(xml))

@@ -1,4 +1,4 @@
-"""Trends and files: the last valid runs count, and what was written is read back as it was."""
+"""Trends over past drills, and the report files that they are computed from."""
 
 from __future__ import annotations
 
@@ -28,17 +28,16 @@ if TYPE_CHECKING:
 
 
 def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:
-    made = example.kept()
-    out = replace(made.series[0].outages[0], seconds=seconds)
-    page = replace(made.series[0], outages=(out,), longest=seconds, beyond=seconds - 15)
+    verdict = example.kept()
+    outage = replace(verdict.series[0].outages[0], seconds=seconds)
+    page = replace(verdict.series[0], outages=(outage,), longest=seconds, beyond=seconds - 15)
     started = f"2026-11-22T02:45:00.{number:03}Z"
     outcome = KEPT if valid else INVALID
-    return replace(made, run=f"run-{number}", started=started, outcome=outcome, series=(page, *made.series[1:]))
+    return replace(verdict, run=f"run-{number}", started=started, outcome=outcome, series=(page, *verdict.series[1:]))
 
 
 @given(st.lists(st.tuples(st.floats(0.1, 100), st.booleans()), min_size=1, max_size=12), st.randoms())
 def test_median_and_worst_are_of_the_last_valid_runs(runs: list[tuple[float, bool]], random: object) -> None:
-    """Whatever order the verdicts are found in, the newest five that prove something count, and no others."""
     verdicts = [_run(number, seconds, valid=valid) for number, (seconds, valid) in enumerate(runs)]
     random.shuffle(verdicts)  # type: ignore[attr-defined]  # hypothesis gives a random.Random
     line = trend.of(example.SCENARIO, verdicts).lines[0]
@@ -46,14 +45,13 @@ def test_median_and_worst_are_of_the_last_valid_runs(runs: list[tuple[float, boo
     assert line.of == len(counted)
     assert line.median == (median(counted) if counted else None)
     assert line.worst == max(counted, default=None)
-    assert [each.seconds for each in line.points] == [seconds for seconds, _ in runs]
+    assert [point.seconds for point in line.points] == [seconds for seconds, _ in runs]
 
 
 def test_other_scenarios_and_unjudged_probes_are_left_out() -> None:
-    """A trend is of one scenario, and of the probes that have a window."""
-    made = trend.of(example.SCENARIO, [*example.month(), replace(example.kept(), scenario="another")])
-    assert len(made.runs) == 13
-    assert [line.probe for line in made.lines] == [
+    result = trend.of(example.SCENARIO, [*example.month(), replace(example.kept(), scenario="another")])
+    assert len(result.runs) == 13
+    assert [line.probe for line in result.lines] == [
         "page/docfast.example",
         "sql-write/main-db",
         "sql-write/main-db (session)",
@@ -62,7 +60,6 @@ def test_other_scenarios_and_unjudged_probes_are_left_out() -> None:
 
 
 def test_a_terminal_shows_each_run() -> None:
-    """A row for each run, then median, worst and window."""
     lines = [" ".join(line.split()) for line in trend.text(trend.of(example.SCENARIO, example.month()))]
     assert lines[0].startswith("worker-with-primary-down on docfast: 13 runs: 10 kept, 2 exceeded, 1 invalid")
     assert any("exceeded 31.0 ± 0.1 s exceeded 52.7 ± 0.2 s exceeded 23.8 ± 0.2 s no outage" in line for line in lines)
@@ -70,8 +67,7 @@ def test_a_terminal_shows_each_run() -> None:
 
 
 def test_windows_of_stand_ins_are_labelled() -> None:
-    """A trend of a cluster with stand-ins says beside its figures that they prove nothing of the real ones."""
-    verdicts = [replace(each, stand_ins=("CloudNativePG's operator",)) for each in example.month()]
+    verdicts = [replace(verdict, stand_ins=("CloudNativePG's operator",)) for verdict in example.month()]
     label = "these windows neither prove nor refute what is claimed of the reference cluster"
     assert trend.text(trend.of(example.SCENARIO, verdicts))[1] == f"stand-ins: CloudNativePG's operator: {label}"
     assert label in trend_page.html(trend.of(example.SCENARIO, verdicts))
@@ -79,9 +75,8 @@ def test_windows_of_stand_ins_are_labelled() -> None:
 
 
 def test_a_trend_has_a_page() -> None:
-    """It needs nothing else, and names are text."""
     verdicts = [*example.month(), replace(example.kept(), run=EVIL, started=EVIL)]
-    series = tuple(replace(each, probe=f"{each.probe}{EVIL}") for each in verdicts[-1].series)
+    series = tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdicts[-1].series)
     html = trend_page.html(trend.of(example.SCENARIO, [*verdicts, replace(verdicts[-1], series=series)]))
     assert "\x1b" not in html
     assert any("<script>alert(1)</script>&" in data for data in pages.self_contained(html).shown)
@@ -90,63 +85,59 @@ def test_a_trend_has_a_page() -> None:
 @pages.browser_needed
 @pytest.mark.parametrize(("nights", "width"), [(1, 1280), (13, 820), (130, 1280)])
 def test_a_browser_shows_a_trend_so(tmp_path: Path, width: int, nights: int) -> None:
-    """One run or many: no text meets another, nothing leaves its picture or the page."""
     verdicts = (example.month() * 10)[:nights]
     verdicts = [
-        replace(made, run=f"{made.run}-{number}", started=f"2026-{1 + number // 28:02}-{1 + number % 28:02}T02:45:00Z")
-        for number, made in enumerate(verdicts)
+        replace(verdict, run=f"{verdict.run}-{number}", started=f"2026-{1 + number // 28:02}-{1 + number % 28:02}T02:45:00Z")
+        for number, verdict in enumerate(verdicts)
     ]
-    said = pages.measured(trend_page.html(trend.of(example.SCENARIO, verdicts)), MEASURE, width, tmp_path)
-    assert said.pop("texts") > 20
-    assert said == {"doubled": [], "outside": [], "unseen": [], "wide": False, "cut": []}
+    layout = pages.measured(trend_page.html(trend.of(example.SCENARIO, verdicts)), MEASURE, width, tmp_path)
+    assert layout.pop("texts") > 20
+    assert layout == {"doubled": [], "outside": [], "unseen": [], "wide": False, "cut": []}
 
 
 def test_reports_lie_beside_the_record(tmp_path: Path) -> None:
-    """Verdict, page and JUnit XML are written for their owner alone, and the verdict is read back as it was."""
     path = tmp_path / f"{example.RUN}.jsonl"
     path.write_bytes(b"".join(map(record.to_line, example.entries())))
-    made = example.lost()
-    written = files.write(path, made)
-    assert sorted(each.name for each in tmp_path.iterdir()) == [
+    verdict = example.lost()
+    written = files.write(path, verdict)
+    assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
         f"{example.RUN}.junit.xml",
         f"{example.RUN}.verdict.json",
     ]
-    assert all(stat.S_IMODE(each.stat().st_mode) == 0o600 for each in (written.verdict, written.page, written.junit))
-    assert files.read(written.verdict) == made
-    document = json.loads(json.dumps(files.document(made, written)))
+    assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page, written.junit))
+    assert files.read(written.verdict) == verdict
+    document = json.loads(json.dumps(files.document(verdict, written)))
     assert document["files"]["page"] == str(written.page)
     assert (document["outcome"], document["exit_code"]) == ("lost", 21)
     assert "77 of 1500" in written.page.read_text(encoding="utf-8")
 
 
 def test_a_broken_file_does_not_hide_the_others(tmp_path: Path) -> None:
-    """Verdicts that cannot be read are named; the others make the trend."""
-    for number, made in enumerate(example.month()):
-        (tmp_path / f"{number}.verdict.json").write_text(json.dumps(made.as_json()), encoding="utf-8")
+    for number, verdict in enumerate(example.month()):
+        (tmp_path / f"{number}.verdict.json").write_text(json.dumps(verdict.as_json()), encoding="utf-8")
     (tmp_path / "cut.verdict.json").write_text('{"run": ', encoding="utf-8")
     (tmp_path / "odd.verdict.json").write_text(
         json.dumps({**example.kept().as_json(), "outcome": "fine"}), encoding="utf-8"
     )
-    found, wrong = files.past(tmp_path)
-    assert len(found) == 13
-    assert [each.split(" has no verdict")[0] for each in wrong] == ["cut.verdict.json", "odd.verdict.json"]
-    page = files.write_trend(tmp_path, trend.of(example.SCENARIO, found))
+    verdicts, errors = files.past(tmp_path)
+    assert len(verdicts) == 13
+    assert [error.split(" has no verdict")[0] for error in errors] == ["cut.verdict.json", "odd.verdict.json"]
+    page = files.write_trend(tmp_path, trend.of(example.SCENARIO, verdicts))
     assert page.name == "worker-with-primary-down.trend.html"
-    as_json, xml = files.write_total(tmp_path, "20261122T024500Z-nightly", Total("nightly", tuple(found)))
+    as_json, xml = files.write_total(tmp_path, "20261122T024500Z-nightly", Total("nightly", tuple(verdicts)))
     assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
     assert xml.name == "20261122T024500Z-nightly.junit.xml"
 
 
 def test_what_the_judge_says_of_a_record_is_reported_whole(tmp_path: Path) -> None:
-    """From the record's file to its reports: what was expected and had to hold is a case of the JUnit XML, and met."""
-    story = records.typical()
-    path = story.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
-    made = judge(record.read(path))
-    written = files.write(path, made)
-    assert files.read(written.verdict) == made
-    assert [(each.name, each.met) for each in demands.of(made)][-3:] == [
+    builder = records.typical()
+    path = builder.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
+    verdict = judge(record.read(path))
+    written = files.write(path, verdict)
+    assert files.read(written.verdict) == verdict
+    assert [(requirement.name, requirement.met) for requirement in demands.of(verdict)][-3:] == [
         ("promoted", True),
         ("no acknowledged write lost", True),
         ("one primary", True),
@@ -158,9 +149,8 @@ def test_what_the_judge_says_of_a_record_is_reported_whole(tmp_path: Path) -> No
 
 
 def test_an_outage_that_did_not_end_is_never_called_kept() -> None:
-    """A probe that was out when the probes stopped exceeded its window, however short it was out by then."""
-    made = judge(records.Story().probe("page/a", "http", every=0.1, window=15, out=[(55, 5)]).entries())
-    assert words.verdict(made) == "exceeded: page/a was out for 4.9 ± 0.1 s, not over"
-    assert words.by_how_much(made.series[0]) == "not over at the end"
-    assert not demands.of(made)[0].met
-    assert not trend.of(made.scenario, [made]).lines[0].points[0].kept
+    verdict = judge(records.Story().probe("page/a", "http", every=0.1, window=15, out=[(55, 5)]).entries())
+    assert words.verdict(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
+    assert words.by_how_much(verdict.series[0]) == "ongoing at the end"
+    assert not demands.of(verdict)[0].met
+    assert not trend.of(verdict.scenario, [verdict]).lines[0].points[0].kept

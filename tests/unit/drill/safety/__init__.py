@@ -1,1 +1,1 @@
-"""The pure core and the small shells around it, each alone."""
+"""Tests for the safety checks that run before a drill."""

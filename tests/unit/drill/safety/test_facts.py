@@ -1,4 +1,4 @@
-"""What is found out before a drill: of backups, etcd, budgets and the Lease."""
+"""Collection of drill preconditions: backups, etcd members, disruption budgets and the Lease."""
 
 from __future__ import annotations
 
@@ -49,93 +49,83 @@ HOUR = timedelta(hours=1)
 
 
 def listed(*points: Point) -> Catalogue:
-    """What the vaults hold, newest first."""
-    return Catalogue(tuple(sorted(points, key=lambda each: each.summary.created, reverse=True)))
+    return Catalogue(tuple(sorted(points, key=lambda candidate: candidate.summary.created, reverse=True)))
 
 
 def test_every_source_has_a_verified_backup() -> None:
-    """A daily point of the cluster and later ones of the databases are relied on together: the oldest counts."""
     cluster = point(NOON - 9 * HOUR, [source("manifests"), source("datastore")], verified="checksums")
     databases = point(NOON - 3 * HOUR, [source()], verified="restored", tail="def456")
     assert relied_on(listed(cluster, databases), 1.0) == Backup(NOON - 9 * HOUR, limit=1.0)
 
 
 def test_a_newer_point_that_nobody_verified_does_not_count() -> None:
-    """What was not verified is not relied on; the one before is."""
     old, new = point(NOON - 9 * HOUR, verified="checksums"), point(NOON, tail="def456")
     assert relied_on(listed(old, new), None).created == NOON - 9 * HOUR
 
 
 def test_a_point_is_relied_on_for_what_was_verified_of_it() -> None:
-    """For its other sources an older one counts."""
     both = [source(), source("database/other")]
     old, new = point(NOON - 9 * HOUR, both, verified="checksums"), point(NOON, both, verified="restored", taken=(0,))
     assert relied_on(listed(old, new), None).created == NOON - 9 * HOUR
-    assert "database/other is in no verified one" in relied_on(listed(new), None).said
+    assert "database/other has no verified recovery point" in relied_on(listed(new), None).said
 
 
 @pytest.mark.parametrize("newest", [[source(), source("database/other")], [source(), failed("database/other")]])
 def test_a_source_without_a_verified_backup_is_named(newest: list[Any]) -> None:
-    """A source that is backed up now, or should be, and is in no verified point, is not there to be brought back."""
     old = point(NOON - HOUR, verified="checksums")
-    found = relied_on(listed(old, point(NOON, newest, verified="checksums" if newest[1].ok else None, tail="d")), 1.0)
+    backup = relied_on(listed(old, point(NOON, newest, verified="checksums" if newest[1].ok else None, tail="d")), 1.0)
     if newest[1].ok:
-        assert found.created == NOON
+        assert backup.created == NOON
     else:
-        assert "database/other" in found.said
+        assert "database/other" in backup.said
 
 
 def test_a_source_that_is_gone_is_not_waited_for() -> None:
-    """A database that the newest point does not have any more makes no backup old."""
     old = point(NOON - 90 * HOUR, [source(), source("database/gone")], verified="checksums")
     new = point(NOON, [source()], verified="checksums", tail="def456")
     assert relied_on(listed(old, new), None).created == NOON
 
 
 def test_an_archive_that_is_gone_does_not_count() -> None:
-    """A verified point that has since lost its archive is not relied on."""
     assert relied_on(listed(point(missing=["database/billing"], verified="checksums")), None).created is None
 
 
 def test_nothing_to_rely_on() -> None:
-    """Without points there is none; what kept them from being listed is said."""
     assert relied_on(Catalogue(), 1.0).said == "there is no recovery point"
     silent = Catalogue(problems=(VaultUnreachable("no route"),))
     assert relied_on(silent, 1.0).said == "there is no recovery point: no route"
 
 
 def test_what_is_configured_and_in_no_point_is_not_relied_on() -> None:
-    """A vault that was wiped, or does not answer, has no points that could say what is missing."""
-    known = ("datastore", "database/postgres/main-db")
+    """A wiped or unreachable vault has no points that would reveal the missing source."""
+    configured = ("datastore", "database/postgres/main-db")
     cluster = point(NOON, [source("datastore")], verified="checksums")
-    assert relied_on(listed(cluster), 1.0, known).said == "database/postgres/main-db is in no recovery point"
+    assert relied_on(listed(cluster), 1.0, configured).said == "database/postgres/main-db is not in any recovery point"
     silent = replace(listed(cluster), problems=(VaultUnreachable("no route"),))
-    assert relied_on(silent, 1.0, known).said.endswith("is in no recovery point: no route")
+    assert relied_on(silent, 1.0, configured).said.endswith("is not in any recovery point: no route")
     databases = point(NOON, [source("database/postgres/main-db/docfast")], verified="checksums", tail="def456")
-    assert relied_on(listed(cluster, databases), 1.0, known).created == NOON
+    assert relied_on(listed(cluster, databases), 1.0, configured).created == NOON
 
 
 def test_a_backup_in_a_vault_that_does_not_answer_is_not_relied_on() -> None:
-    """That it was verified once helps nobody who needs it now."""
-    there = point(NOON, verified="checksums")
-    away = replace(there, silent=frozenset({there.summary.sources[0].vault}))
-    assert relied_on(listed(there), 1.0).created == NOON
-    assert "is in no vault that answers" in relied_on(listed(away), 1.0).said
+    reachable = point(NOON, verified="checksums")
+    offline = replace(reachable, silent=frozenset({reachable.summary.sources[0].vault}))
+    assert relied_on(listed(reachable), 1.0).created == NOON
+    assert "is not in a reachable vault" in relied_on(listed(offline), 1.0).said
 
 
 def test_a_cluster_that_is_being_brought_back_is_known_by_what_is_held_in_it() -> None:
-    """Whoever restores it, from whichever machine: what must not wake before its data is there says so itself."""
+    """This also detects a restore that was started on another machine."""
     names = ("api", "mail", "shop", "web")
     objects = [{"kind": DEPLOYMENT, "metadata": {"namespace": "shop", "name": name}, "spec": {}} for name in names]
     assert not unfinished({DEPLOYMENT: objects})
-    (said,) = unfinished({DEPLOYMENT: [holds.hold(each) for each in objects], POOLER: []})
-    assert said.endswith("it holds Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 1 more")
-    (refusal,) = refusals(Drill("d", "", 1.0, (), (), 3, 60.0), Facts(NOON, lab=True, restores=(said,)))
+    (message,) = unfinished({DEPLOYMENT: [holds.hold(obj) for obj in objects], POOLER: []})
+    assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 1 more")
+    (refusal,) = refusals(Drill("d", "", 1.0, (), (), 3, 60.0), Facts(NOON, lab=True, restores=(message,)))
     assert (refusal.name, refusal.may_be_forced) == ("restoring", True)
 
 
 def node(name: str, *conditions: tuple[str, str], etcd: bool = True) -> dict[str, Any]:
-    """A node."""
     return {
         "metadata": {"name": name, "labels": {"node-role.kubernetes.io/etcd": "true"} if etcd else {}},
         "status": {"conditions": [{"type": kind, "status": status} for kind, status in conditions]},
@@ -143,7 +133,6 @@ def node(name: str, *conditions: tuple[str, str], etcd: bool = True) -> dict[str
 
 
 def test_members_of_etcd_are_told_by_their_nodes() -> None:
-    """A member is well where its node is ready and, where k3s says so, a voter; nodes without etcd are none."""
     nodes = [
         node("s1", ("Ready", "True"), ("EtcdIsVoter", "True")),
         node("s2", ("Ready", "True"), ("EtcdIsVoter", "False")),
@@ -160,7 +149,6 @@ def test_members_of_etcd_are_told_by_their_nodes() -> None:
 
 
 def pod(name: str, where: str, app: str, **metadata: Any) -> dict[str, Any]:
-    """A pod."""
     return {
         "metadata": {"namespace": "a", "name": name, "labels": {"app": app}, **metadata},
         "spec": {"nodeName": where},
@@ -177,8 +165,7 @@ def pod(name: str, where: str, app: str, **metadata: Any) -> dict[str, Any]:
     ],
 )
 def test_where_a_budgets_pods_are(selector: dict[str, Any] | None, where: dict[str, int]) -> None:
-    """The pods that a budget means are counted by node, those alone that a drain would take away."""
-    thing = {
+    manifest = {
         "metadata": {"namespace": "a", "name": "web"},
         "spec": {"selector": selector},
         "status": {"disruptionsAllowed": 1},
@@ -195,8 +182,8 @@ def test_where_a_budgets_pods_are(selector: dict[str, Any] | None, where: dict[s
         pod("8", "", "web"),
         pod("9", "w2", "web", annotations={"kubernetes.io/config.mirror": "x"}),
     ]
-    found = budget(thing, pods)
-    assert (found.name, found.allowed, found.pods) == ("a/web", 1, where)
+    parsed = budget(manifest, pods)
+    assert (parsed.name, parsed.allowed, parsed.pods) == ("a/web", 1, where)
 
 
 @pytest.mark.parametrize(
@@ -210,12 +197,12 @@ def test_where_a_budgets_pods_are(selector: dict[str, Any] | None, where: dict[s
     ],
 )
 def test_a_machine_is_told_by_its_addresses(own: set[str], theirs: set[str], same: bool) -> None:
-    """A name alone may be that of a machine in another project: of the cluster that this one was rebuilt from."""
+    """A rebuilt cluster has the same node names as the original."""
     assert same_machine(own, theirs) is same
 
 
 def postgres(name: str, instances: int = 2, **spec: Any) -> dict[str, Any]:
-    """A cluster of CloudNativePG whose primary is its first instance."""
+    """Return a CloudNativePG cluster whose first instance is the primary."""
     return {
         "metadata": {"namespace": "a", "name": name},
         "spec": {"instances": instances, **spec},
@@ -224,43 +211,40 @@ def postgres(name: str, instances: int = 2, **spec: Any) -> dict[str, Any]:
 
 
 def test_clusters_whose_commits_no_replica_has() -> None:
-    """Not those that wait for one, nor those that have none; nor one whose primary is nowhere."""
-    waits = {"synchronous": {"method": "any", "number": 1}}
+    synchronous = {"synchronous": {"method": "any", "number": 1}}
     clusters = [
         postgres("fast"),
-        postgres("safe", postgresql=waits),
+        postgres("safe", postgresql=synchronous),
         postgres("older", minSyncReplicas=1),
         postgres("alone", 1),
         postgres("away"),
     ]
-    pods = [pod(f"{each}-1", "w1", "db") for each in ("fast", "safe", "older", "alone")]
+    pods = [pod(f"{name}-1", "w1", "db") for name in ("fast", "safe", "older", "alone")]
     assert asynchronous(clusters, pods) == {"a/fast": "w1"}
 
 
 @pytest.fixture
 def memory() -> Iterator[MemoryApi]:
-    """A cluster of which only the Lease is asked."""
-    with memory_api() as made:
-        made.resources = [LEASES]
-        yield made
+    """Serve an API that has only Leases."""
+    with memory_api() as api:
+        api.resources = [LEASES]
+        yield api
 
 
 def test_the_node_that_drkit_runs_on() -> None:
-    """It is known by how it is reached, or by the pod that has this host's name."""
-    away = cast("Node", object())
+    remote = cast("Node", object())
     pods = [{"metadata": {"name": "drkit-drills-1-x"}, "spec": {"nodeName": "w2"}}]
-    assert own_node({"w1": away, "w2": away}, pods, "drkit-drills-1-x") == "w2"
-    assert own_node({"w1": LocalNode("w1"), "w2": away}, pods, "") == "w1"
-    assert own_node({"w1": away}, pods, "") == ""
+    assert own_node({"w1": remote, "w2": remote}, pods, "drkit-drills-1-x") == "w2"
+    assert own_node({"w1": LocalNode("w1"), "w2": remote}, pods, "") == "w1"
+    assert own_node({"w1": remote}, pods, "") == ""
 
 
 def unread() -> Catalogue:
-    """Vaults that nobody may have to ask."""
+    """Fail the test if the vaults are read."""
     raise AssertionError
 
 
 def unreachable() -> Catalogue:
-    """Vaults that do not answer."""
     raise VaultUnreachable("the box does not answer")
 
 
@@ -273,7 +257,7 @@ def found_out(
     holder: str = "",
     nodes: Sequence[Object] = (),
 ) -> Facts:
-    """The facts of a drill on a cluster that has nodes at the most."""
+    """Collect the preconditions on a cluster that has no objects except ``nodes``."""
     return gather(
         now=NOON,
         drills=drills,
@@ -288,11 +272,10 @@ def found_out(
 
 
 def test_the_age_of_the_backup_counts_outside_of_labs(memory: MemoryApi) -> None:
-    """A lab asks no vault, unless it was told a limit; any other cluster does, with a day and two hours by default."""
-    ask = partial(listed, point(verified="checksums"))
+    load_catalog = partial(listed, point(verified="checksums"))
     assert found_out(memory, Drills(), unread, lab=True).backup == Backup()
-    assert found_out(memory, Drills(backup_limit=60.0), ask, lab=True).backup == Backup(NOON, limit=60.0)
-    assert found_out(memory, Drills(), ask, lab=False).backup == Backup(NOON, limit=BACKUP_LIMIT)
+    assert found_out(memory, Drills(backup_limit=60.0), load_catalog, lab=True).backup == Backup(NOON, limit=60.0)
+    assert found_out(memory, Drills(), load_catalog, lab=False).backup == Backup(NOON, limit=BACKUP_LIMIT)
     assert found_out(memory, Drills(), unreachable, lab=False).backup == Backup(
         said="the box does not answer", limit=BACKUP_LIMIT
     )
@@ -300,17 +283,15 @@ def test_the_age_of_the_backup_counts_outside_of_labs(memory: MemoryApi) -> None
 
 @pytest.mark.parametrize(("watchdog", "named"), [("10.0.0.3", True), ("w1", True), ("10.0.0.4", False), (None, False)])
 def test_a_watchdog_that_is_hit_is_known_by_its_address_too(watchdog: str | None, named: bool) -> None:
-    """What waited there would be lost with it, whatever the configuration calls the machine."""
     node = {"metadata": {"name": "w1"}, "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]}}
     drill = Drill("d", "", 1.0, (), (Injection("power-off", "w1", 0.0, 1.0),), 3, 60.0)
-    found = hit_by(drill, watchdog, [node])
-    assert "w1" in found
-    assert (watchdog in found) is named
+    affected = hit_by(drill, watchdog, [node])
+    assert "w1" in affected
+    assert (watchdog in affected) is named
 
 
 @pytest.mark.parametrize("watchdog", ["w1", "10.0.0.3", "198.51.100.3"])
 def test_a_watchdog_is_known_by_any_of_its_addresses(memory: MemoryApi, watchdog: str) -> None:
-    """The machine that loses its power cannot give it back to itself, whatever it is called in drkit.yaml."""
     addresses = [{"type": "InternalIP", "address": "10.0.0.3"}, {"type": "ExternalIP", "address": "198.51.100.3"}]
     node = {"metadata": {"name": "w1"}, "status": {"addresses": addresses}}
     assert found_out(memory, Drills(watchdog=watchdog), unread, lab=True, nodes=[node]).watchdog == "w1"
@@ -318,10 +299,9 @@ def test_a_watchdog_is_known_by_any_of_its_addresses(memory: MemoryApi, watchdog
 
 
 def test_who_holds_the_lease_is_not_in_his_own_way(memory: MemoryApi) -> None:
-    """The Lease that this drill holds is none of another's."""
-    with hold(connect(memory.access, PROMPT), "drill", timing=Timing(look=0.02)) as holding:
-        assert found_out(memory, Drills(), unread, lab=True, holder=holding.identity).held is None
+    with hold(connect(memory.access, PROMPT), "drill", timing=Timing(look=0.02)) as held:
+        assert found_out(memory, Drills(), unread, lab=True, holder=held.identity).held is None
         other = found_out(memory, Drills(), unread, lab=True).held
         assert other is not None
-        assert other.holder == holding.identity
+        assert other.holder == held.identity
     assert found_out(memory, Drills(), unread, lab=True).held is None

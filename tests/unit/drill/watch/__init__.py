@@ -1,1 +1,1 @@
-"""The pure core and the small shells around it, each alone."""
+"""Tests for watching a cluster during a drill."""

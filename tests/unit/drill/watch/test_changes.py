@@ -1,4 +1,4 @@
-"""What changed between two looks at a cluster."""
+"""Computing the changes between two observed states of a cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NAMES = st.sampled_from(["a", "b", "c"])
 TEXT = st.sampled_from(["", "x", "y"])
 STAMPS = st.sampled_from(["", "2026-03-01T12:00:00Z"])
 TAINTS = st.dictionaries(st.sampled_from(["t:NoExecute", "u:NoSchedule"]), STAMPS).map(
-    lambda found: frozenset(found.items())
+    lambda taints: frozenset(taints.items())
 )
 NODES = st.builds(NodeView, NAMES, st.booleans(), STAMPS, TAINTS)
 PODS = st.builds(PodView, NAMES, st.sampled_from(["1", "2"]), TEXT, st.booleans(), STAMPS, TEXT, st.booleans(), STAMPS)
@@ -45,8 +45,8 @@ TARGETS = st.builds(TargetView, NAMES, st.sampled_from([HEALTHY, UNHEALTHY, UNKN
 
 
 def looks(views: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, View]]:
-    """Looks at one kind."""
-    return st.lists(views, max_size=4).map(lambda found: {each.name: each for each in found})
+    """Return a strategy for the observed states of one object kind."""
+    return st.lists(views, max_size=4).map(lambda drawn: {view.name: view for view in drawn})
 
 
 KINDS = [NODES, PODS, SLICES, POSTGRES, TARGETS]
@@ -55,23 +55,23 @@ PAIRS = st.one_of(*[st.tuples(looks(kind), looks(kind)) for kind in KINDS])
 
 
 def essence(look: Mapping[str, View]) -> Essence:
-    """What of a look the words of the record can tell."""
-    found: Essence = {}
+    """Reduce a state to the facts that record events can express."""
+    state: Essence = {}
     for view in look.values():
         match view:
             case NodeView():
-                found["node", view.name] = view.ready
-                found |= {("taint", view.name, taint): True for taint, _ in view.taints}
+                state["node", view.name] = view.ready
+                state |= {("taint", view.name, taint): True for taint, _ in view.taints}
             case PodView():
-                found["pod", view.name] = (view.uid, view.node, view.ready, view.leaving)
+                state["pod", view.name] = (view.uid, view.node, view.ready, view.leaving)
             case SliceView():
-                found |= {("endpoint", view.service, *_of(each)): True for each in view.endpoints}
+                state |= {("endpoint", view.service, *_of(endpoint)): True for endpoint in view.endpoints}
             case PostgresView():
-                found["primary", view.name] = view.primary
-                found["phase", view.name] = (view.phase, view.ready)
+                state["primary", view.name] = view.primary
+                state["phase", view.name] = (view.phase, view.ready)
             case TargetView():
-                found["target", view.name] = view.status == HEALTHY
-    return found
+                state["target", view.name] = view.status == HEALTHY
+    return state
 
 
 def _of(endpoint: Endpoint) -> tuple[str, str, str]:
@@ -79,12 +79,12 @@ def _of(endpoint: Endpoint) -> tuple[str, str, str]:
 
 
 def replayed(before: Essence, told: list[Change]) -> Essence:
-    """``before``, with the changes made to it."""
-    found = dict(before)
-    for each in told:
-        kind = each.what.partition("-")[0]
-        {"node": _replay_node, "pod": _replay_pod, "endpoint": _replay_endpoint}.get(kind, _replay_word)(found, each)
-    return found
+    """Return a copy of ``before`` with the changes applied."""
+    state = dict(before)
+    for change in told:
+        kind = change.what.partition("-")[0]
+        {"node": _replay_node, "pod": _replay_pod, "endpoint": _replay_endpoint}.get(kind, _replay_word)(state, change)
+    return state
 
 
 def _replay_node(found: Essence, change: Change) -> None:
@@ -101,8 +101,8 @@ def _replay_node(found: Essence, change: Change) -> None:
 
 
 def _replay_endpoint(found: Essence, change: Change) -> None:
-    more = change.more
-    key = ("endpoint", change.who, more["address"], more.get("pod", ""), more.get("node", ""))
+    details = change.more
+    key = ("endpoint", change.who, details["address"], details.get("pod", ""), details.get("node", ""))
     assert (key in found) == (change.what == record.ENDPOINT_REMOVED)
     found[key] = True
     if change.what == record.ENDPOINT_REMOVED:
@@ -123,34 +123,33 @@ def _replay_word(found: Essence, change: Change) -> None:
 
 
 def _replay_pod(found: Essence, change: Change) -> None:
-    key, more = ("pod", change.who), change.more
+    key, details = ("pod", change.who), change.more
     if change.what == record.POD_CREATED:
         assert key not in found
-        found[key] = (more["uid"], more.get("node", ""), False, False)
+        found[key] = (details["uid"], details.get("node", ""), False, False)
         return
-    uid, where, ready, leaving = found[key]
-    assert uid == more["uid"]
+    uid, node_name, ready, terminating = found[key]
+    assert uid == details["uid"]
     match change.what:
         case record.POD_GONE:
             del found[key]
         case record.POD_SCHEDULED:
-            found[key] = (uid, more.get("node", ""), ready, leaving)
+            found[key] = (uid, details.get("node", ""), ready, terminating)
         case record.POD_READY | record.POD_NOT_READY:
-            found[key] = (uid, where, change.what == record.POD_READY, leaving)
+            found[key] = (uid, node_name, change.what == record.POD_READY, terminating)
         case record.POD_DELETED:
-            found[key] = (uid, where, ready, True)
+            found[key] = (uid, node_name, ready, True)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(data=st.data())
 def test_equal_looks_differ_in_nothing(kind: st.SearchStrategy[Any], data: st.DataObject) -> None:
-    """Where nothing changed, nothing is told."""
-    look = data.draw(looks(kind))
-    assert changes(look, dict(look)) == []
+    state = data.draw(looks(kind))
+    assert changes(state, dict(state)) == []
 
 
 def _tellable(pair: tuple[dict[str, View], dict[str, View]]) -> bool:
-    """What Kubernetes never does: a pod that was to go is kept, a database cluster is taken back or goes silently."""
+    """Exclude transitions without an event: a revoked pod deletion or a removed PostgreSQL cluster."""
     before, after = pair
     for name, old in before.items():
         new = after.get(name)
@@ -163,28 +162,25 @@ def _tellable(pair: tuple[dict[str, View], dict[str, View]]) -> bool:
 
 @given(pair=PAIRS.filter(_tellable))
 def test_the_changes_lead_from_one_look_to_the_other(pair: tuple[dict[str, View], dict[str, View]]) -> None:
-    """Whoever makes the changes that were told to what was there before has what is there after."""
     before, after = pair
-    told = changes(before, after)
-    assert _spoken(replayed(_spoken(essence(before)), told)) == _spoken(essence(after))
+    events = changes(before, after)
+    assert _spoken(replayed(_spoken(essence(before)), events)) == _spoken(essence(after))
 
 
 def _spoken(found: Essence) -> Essence:
-    """The same, without what says nothing: a database cluster as it is before anything is known of it."""
+    """Drop the empty values of PostgreSQL clusters that have no status yet."""
     blank: Essence = {("primary",): "", ("phase",): ("", "")}
     return {key: value for key, value in found.items() if blank.get(key[:1]) != value}
 
 
 def test_a_service_keeps_its_endpoint_in_another_slice() -> None:
-    """An endpoint that moves from one slice of its service to another was neither removed nor added."""
-    one = Endpoint("10.42.1.5", "web-1", "w1")
-    before: dict[str, View] = {"s-1": SliceView("s-1", "a/web", frozenset({one})), "s-2": SliceView("s-2", "a/web")}
-    after: dict[str, View] = {"s-1": SliceView("s-1", "a/web"), "s-2": SliceView("s-2", "a/web", frozenset({one}))}
+    endpoint = Endpoint("10.42.1.5", "web-1", "w1")
+    before: dict[str, View] = {"s-1": SliceView("s-1", "a/web", frozenset({endpoint})), "s-2": SliceView("s-2", "a/web")}
+    after: dict[str, View] = {"s-1": SliceView("s-1", "a/web"), "s-2": SliceView("s-2", "a/web", frozenset({endpoint}))}
     assert changes(before, after) == []
 
 
 def test_a_nodes_story() -> None:
-    """A node that is lost: not ready since when, its taints and when they came."""
     ready = _node("True", "2026-03-01T11:00:00Z")
     lost = _node("Unknown", "2026-03-01T12:00:10Z", ("node.kubernetes.io/unreachable", "NoExecute"))
     assert changes(_named(node(ready)), _named(node(lost))) == [
@@ -193,7 +189,7 @@ def test_a_nodes_story() -> None:
             record.NODE_TAINTED, "w1", {"taint": "node.kubernetes.io/unreachable:NoExecute"}, "2026-03-01T12:00:15Z"
         ),
     ]
-    assert [each.what for each in changes(_named(node(lost)), _named(node(ready)))] == [
+    assert [change.what for change in changes(_named(node(lost)), _named(node(ready)))] == [
         record.NODE_READY,
         record.NODE_UNTAINTED,
     ]
@@ -214,8 +210,8 @@ def _named(view: View) -> dict[str, View]:
 
 
 def test_when_a_deletion_was_asked_for() -> None:
-    """The API notes when a pod is to be gone: the time that it gets to end is taken off; its Deployment is named."""
-    thing: dict[str, Any] = {
+    """``deletionTimestamp`` is the deadline, not the time of the request."""
+    manifest: dict[str, Any] = {
         "metadata": {
             "namespace": "docfast",
             "name": "docfast-5d9-x1",
@@ -226,9 +222,9 @@ def test_when_a_deletion_was_asked_for() -> None:
         "spec": {"nodeName": "w1"},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-03-01T11:00:00Z"}]},
     }
-    before = pod(thing)
-    thing["metadata"] |= {"deletionTimestamp": "2026-03-01T12:00:45Z", "deletionGracePeriodSeconds": 30}
-    assert changes(_named(before), _named(pod(thing))) == [
+    before = pod(manifest)
+    manifest["metadata"] |= {"deletionTimestamp": "2026-03-01T12:00:45Z", "deletionGracePeriodSeconds": 30}
+    assert changes(_named(before), _named(pod(manifest))) == [
         Change(
             record.POD_DELETED,
             "docfast/docfast-5d9-x1",
@@ -239,7 +235,6 @@ def test_when_a_deletion_was_asked_for() -> None:
 
 
 def test_an_endpoint_that_is_not_ready_leads_nowhere() -> None:
-    """An endpoint counts while it is ready, and where nobody says otherwise; a removal has the slice's own time."""
     ready = endpoint_slice(_slice([{"addresses": ["10.42.1.5"]}, {"addresses": ["10.42.2.6"]}], "12:00:00"))
     fewer: list[dict[str, Any]] = [
         {"addresses": ["10.42.1.5"], "conditions": {"ready": False}},
@@ -263,7 +258,6 @@ def _slice(endpoints: list[dict[str, Any]], written: str) -> dict[str, Any]:
 
 
 def test_a_promotions_story() -> None:
-    """A failover: its operator wants another primary, then there is one, then the cluster is whole again."""
     steps = [
         ("main-db-1", "main-db-1", "Cluster in healthy state", 2),
         ("main-db-1", "pending", "Failing over", 1),
@@ -271,14 +265,14 @@ def test_a_promotions_story() -> None:
         ("main-db-2", "main-db-2", "Failing over", 1),
         ("main-db-2", "main-db-2", "Cluster in healthy state", 2),
     ]
-    seen = [postgres(_cluster(*step)) for step in steps]
-    told = [
-        (each.what, each.more.get("from"), each.more.get("to"), each.stamp)
-        for before, after in pairwise(seen)
-        for each in changes(_named(before), _named(after))
-        if each.what != record.CLUSTER_PHASE
+    views = [postgres(_cluster(*step)) for step in steps]
+    events = [
+        (change.what, change.more.get("from"), change.more.get("to"), change.stamp)
+        for before, after in pairwise(views)
+        for change in changes(_named(before), _named(after))
+        if change.what != record.CLUSTER_PHASE
     ]
-    assert told == [
+    assert events == [
         (record.FAILING_OVER, "main-db-1", "pending", "of pending"),
         (record.FAILING_OVER, "main-db-1", "main-db-2", "of main-db-2"),
         (record.NEW_PRIMARY, "main-db-1", "main-db-2", "of main-db-2"),
@@ -301,11 +295,10 @@ def _cluster(primary: str, target: str, phase: str, ready: int) -> dict[str, Any
 
 
 def test_a_target_that_was_not_asked_yet_is_not_healthy() -> None:
-    """Only a balancer's own word makes a target healthy; from unknown to unhealthy is no change of that."""
-    found = [targets([TargetHealth("w1", 443, status)]) for status in (UNKNOWN, UNHEALTHY, HEALTHY)]
-    assert changes(found[0], found[1]) == []
-    assert [each.what for each in changes(found[1], found[2])] == [record.TARGET_HEALTHY]
-    assert changes(found[2], {}) == [Change(record.TARGET_UNHEALTHY, "w1:443", {GONE: "yes"})]
+    observed = [targets([TargetHealth("w1", 443, status)]) for status in (UNKNOWN, UNHEALTHY, HEALTHY)]
+    assert changes(observed[0], observed[1]) == []
+    assert [change.what for change in changes(observed[1], observed[2])] == [record.TARGET_HEALTHY]
+    assert changes(observed[2], {}) == [Change(record.TARGET_UNHEALTHY, "w1:443", {GONE: "yes"})]
 
 
 @given(
@@ -325,6 +318,5 @@ def test_a_target_that_was_not_asked_yet_is_not_healthy() -> None:
     )
 )
 def test_a_malformed_object_is_an_empty_one(thing: Any) -> None:
-    """Whatever the API hands over becomes a view: a drill does not end by an object that is not as documented."""
     for view in (node, pod, endpoint_slice, postgres):
         view(thing if isinstance(thing, dict) else {})

@@ -1,4 +1,4 @@
-# Written by drkit's stand-in for k3s, which remembers as k3s does what it has deployed.
+# Written by drkit's stand-in for k3s. As in k3s, an Addon records each applied manifest.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -61,7 +61,7 @@ metadata:
     k8s-app: kube-dns
     kubernetes.io/name: CoreDNS
 spec:
-  # No replicas here, as in k3s: whoever scales it keeps that until the file changes.
+  # As in k3s, replicas is not set, so manual scaling is preserved.
   revisionHistoryLimit: 0
   strategy:
     type: RollingUpdate
@@ -72,7 +72,7 @@ spec:
     metadata:
       labels: {k8s-app: kube-dns}
       annotations:
-        # Another release of k3s mostly brings another image; the stand-in has but one, and rolls its pods by this.
+        # A k3s upgrade usually changes the image. The stand-in has only one, so this annotation rolls the pods.
         drkit.dev/packaged-by: "@VERSION@"
     spec:
       priorityClassName: system-cluster-critical
