@@ -16,15 +16,25 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
-from bench import applies, backups, clusters, exports, listings, probes, rebuilds, restores
-from bench.figures import RESULTS, Book, Figure, keep, machine, print_table
-from bench.tools import BORGMATIC, ROOT, install_borgmatic, run
-from bench.world import SETTINGS, World, borg, world
+from bench import (
+    cluster_backup,
+    cluster_restore,
+    database_backup,
+    database_restore,
+    listings,
+    manifest_apply,
+    manifest_export,
+    probes,
+)
+from bench.backup_tools import BORGMATIC, ROOT, install_borgmatic, run
+from bench.figures import RESULTS, Figure, Results, describe_machine, print_table, save_report
+from bench.testbed import SETTINGS, Testbed, borg, start_testbed
 from drkit import __version__
-from drkit.errors import DrkitError
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
 
 PARTS = ("help", "backup", "restore", "points", "manifests", "apply", "cluster", "rebuild", "probes")
 KUBERNETES_PARTS = ("manifests", "apply", "cluster", "rebuild")
@@ -35,7 +45,7 @@ _FEW_ROWS = 1000
 
 
 @dataclass(frozen=True)
-class Extent:
+class Scale:
     """Data sizes and repetitions of a run. The field names are stored in the results."""
 
     rounds: int
@@ -51,10 +61,10 @@ class Extent:
     """Maximum seconds to wait for an idle machine before each run."""
 
 
-def _extent(arguments: argparse.Namespace) -> Extent:
+def _choose_scale(arguments: argparse.Namespace) -> Scale:
     idle_timeout = arguments.patience
     if arguments.quick:
-        return Extent(
+        return Scale(
             arguments.rounds or 1,
             10_000,
             archives=6,
@@ -63,7 +73,7 @@ def _extent(arguments: argparse.Namespace) -> Extent:
             probing=3,
             patience=0 if idle_timeout is None else idle_timeout,
         )
-    return Extent(
+    return Scale(
         arguments.rounds or 3,
         4_500_000,
         archives=500,
@@ -74,7 +84,7 @@ def _extent(arguments: argparse.Namespace) -> Extent:
     )
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--rounds", type=int, help="repetitions of each benchmark (default: 3; 1 with --quick)")
     parser.add_argument(
@@ -86,18 +96,20 @@ def _arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str], baseline: Path | None) -> dict[str, str]:
+def _run_benchmarks(
+    testbed: Testbed, results: Results, scale: Scale, parts: Sequence[str], baseline: Path | None
+) -> dict[str, str]:
     """Run the selected benchmarks, continuing after a failure, and return the errors by benchmark."""
     benchmarks: dict[str, Callable[[], None]] = {
-        "help": lambda: listings.measure_help(here, book, extent.helps),
-        "backup": lambda: backups.measure(here, book, extent.rounds, baseline),
-        "restore": lambda: restores.measure(here, book, extent.rounds),
-        "points": lambda: listings.measure(here, book, extent.rounds, extent.archives),
-        "manifests": lambda: exports.measure(here, book, extent.rounds, *extent.objects),
-        "apply": lambda: applies.measure(here, book, extent.rounds, *extent.objects),
-        "cluster": lambda: clusters.measure(here, book, extent.rounds),
-        "rebuild": lambda: rebuilds.measure(here, book, extent.rounds),
-        "probes": lambda: probes.measure(here, book, extent.rounds, extent.probing),
+        "help": lambda: listings.measure_help(testbed, results, scale.helps),
+        "backup": lambda: database_backup.measure(testbed, results, scale.rounds, baseline),
+        "restore": lambda: database_restore.measure(testbed, results, scale.rounds),
+        "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
+        "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
+        "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
+        "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds),
+        "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
+        "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probing),
     }
     failed: dict[str, str] = {}
     for part in parts:
@@ -109,24 +121,26 @@ def _measure(here: World, book: Book, extent: Extent, parts: Sequence[str], base
     return failed
 
 
-def _versions(here: World) -> dict[str, str]:
+def _versions(testbed: Testbed) -> dict[str, str]:
     return {
         "drkit": __version__,
-        "borg": run([borg(), "--version"], here.environment("by-hand")).split()[-1],
+        "borg": run([borg(), "--version"], testbed.environment("by-hand")).split()[-1],
         "borgmatic": BORGMATIC,
-        "pg_dump": run([here.client("pg_dump"), "--version"], here.environment("by-hand")).split()[2],
+        "pg_dump": run([testbed.client("pg_dump"), "--version"], testbed.environment("by-hand")).split()[2],
     }
 
 
-def _document(here: World, book: Book, figures: Sequence[Figure], extent: Extent, began: datetime) -> dict[str, Any]:
+def _build_report(
+    testbed: Testbed, results: Results, figures: Sequence[Figure], scale: Scale, started: datetime
+) -> dict[str, Any]:
     return {
-        "began": began.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "began": started.strftime("%Y-%m-%dT%H:%M:%SZ"),
         "ended": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
-        "machine": machine(_versions(here)),
-        "extent": {**vars(extent), "postgresql_settings": SETTINGS},
+        "machine": describe_machine(_versions(testbed)),
+        "extent": {**vars(scale), "postgresql_settings": SETTINGS},
         "figures": [figure.as_json() for figure in figures],
-        "processor_seconds_of_others_per_second": round(book.disturbance(), 3),
-        "raw": book.raw,
+        "processor_seconds_of_others_per_second": round(results.background_load(), 3),
+        "raw": results.raw,
     }
 
 
@@ -137,8 +151,8 @@ def _interrupt(_signal: int, _frame: object) -> None:
 def main() -> int:
     """Run the benchmark."""
     signal.signal(signal.SIGTERM, _interrupt)
-    arguments = _arguments()
-    scale, started, results = _extent(arguments), datetime.now(UTC), Book()
+    arguments = _parse_arguments()
+    scale, started, results = _choose_scale(arguments), datetime.now(UTC), Results()
     install_borgmatic()
     skipped = KUBERNETES_PARTS if arguments.quick and not arguments.only else ()
     if skipped:
@@ -146,24 +160,24 @@ def main() -> int:
     parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
     rows = scale.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
     print(f"creating two databases of {rows} rows", flush=True)
-    with world(rows, scale.patience) as testbed:
-        failed = _measure(testbed, results, scale, parts, arguments.baseline)
+    with start_testbed(rows, scale.patience) as testbed:
+        failed = _run_benchmarks(testbed, results, scale, parts, arguments.baseline)
         figures = [
-            *backups.figures(results),
-            *restores.figures(results),
+            *database_backup.figures(results),
+            *database_restore.figures(results),
             *listings.figures(results),
-            *exports.figures(results),
-            *applies.figures(results),
-            *clusters.figures(results),
-            *rebuilds.figures(results),
+            *manifest_export.figures(results),
+            *manifest_apply.figures(results),
+            *cluster_backup.figures(results),
+            *cluster_restore.figures(results),
             *probes.figures(results),
         ]
-        document = {**_document(testbed, results, figures, scale, started), "failed": sorted(failed)}
+        document = {**_build_report(testbed, results, figures, scale, started), "failed": sorted(failed)}
     print()
     print_table(figures)
-    print(f"\nbackground load: {results.disturbance():.2f} CPU cores")
+    print(f"\nbackground load: {results.background_load():.2f} CPU cores")
     directory = ROOT / "build" / "bench" if arguments.quick else RESULTS
-    print(f"results saved to {keep(document, started, directory)}")
+    print(f"results saved to {save_report(document, started, directory)}")
     if failed:
         print(f"FAILED: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0

@@ -11,22 +11,21 @@ from pathlib import Path
 
 import urllib3
 
-from drkit.clock import SystemClock
-from drkit.cluster.credentials import Identity
-from drkit.cluster.kubeconfig import read
-from drkit.errors import DrkitError
+from drkit.cluster.kube.kubeconfig import CredentialProvider, load_kubeconfig
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError
 
-_AT_ONCE = 8
+_CONCURRENCY = 8
 
 
 def main() -> None:
     """Apply all objects and print their number."""
-    access = read(Path(sys.argv[1]))
-    identity = Identity(access, SystemClock())
+    access = load_kubeconfig(Path(sys.argv[1]))
+    identity = CredentialProvider(access, SystemClock())
     headers = {"Content-Type": "application/apply-patch+yaml", **identity.headers()}
     url = urllib3.util.parse_url(access.server)
     pool = urllib3.HTTPSConnectionPool(
-        str(url.host), url.port, maxsize=_AT_ONCE, block=True, ssl_context=identity.context()
+        str(url.host), url.port, maxsize=_CONCURRENCY, block=True, ssl_context=identity.ssl_context()
     )
 
     def send(path: bytes, body: bytes) -> None:
@@ -39,7 +38,7 @@ def main() -> None:
     # Namespaces first.
     namespace_count = sum(path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4 for path in paths)
     for start, end in ((0, namespace_count), (namespace_count, len(paths))):
-        with ThreadPoolExecutor(_AT_ONCE) as workers:
+        with ThreadPoolExecutor(_CONCURRENCY) as workers:
             list(workers.map(send, paths[start:end], bodies[start:end]))
     print(len(paths))
 

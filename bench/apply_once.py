@@ -6,21 +6,21 @@ import json
 import sys
 from pathlib import Path
 
-from drkit.cluster.api import connect
-from drkit.cluster.kubeconfig import read as read_kubeconfig
-from drkit.cluster.transport import ALONE
-from drkit.manifests import read
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.cluster.kube.transport import BULK_LIMITS
+from drkit.cluster.manifests import read_export
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.gather import gather
+from drkit.restore.objects.object_selection import gather
 
 
 def main() -> None:
     """Apply the objects and print their number."""
-    api = connect(read_kubeconfig(Path(sys.argv[1])), ALONE)
+    api = connect(load_kubeconfig(Path(sys.argv[1])), BULK_LIMITS)
     details = json.loads(Path(sys.argv[3]).read_text(encoding="utf-8"))
     with (
         Path(sys.argv[2]).open("rb") as archive,
-        gather(read.wished(read.objects(archive.read, details))) as objects,
+        gather(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))) as objects,
     ):
         print(apply(api, objects).applied)
 

@@ -10,24 +10,25 @@ from typing import TYPE_CHECKING
 from pydantic import TypeAdapter
 
 from bench.figures import RESULTS
-from drkit import state
-from drkit.drill.values import CONTROL
+from drkit.common import state
+from drkit.drill.resolved_scenario import CONTROL
 from drkit.drill.verdict import INVALID
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from drkit.drill.verdict import Series, Verdict
+    from drkit.drill.verdict import ProbeSeries, Verdict
 
-_KEPT = RESULTS / "drills.json"
-ASKED = {"http": "HTTP", "sql-write": "write", "sql-read": "read", "dns": "DNS", "kube-api": "API", "tcp": "TCP"}
+
+_RESULTS_FILE = RESULTS / "drills.json"
+PROBE_LABELS = {"http": "HTTP", "sql-write": "write", "sql-read": "read", "dns": "DNS", "kube-api": "API", "tcp": "TCP"}
 """Table labels of the probe kinds, in display order."""
 _BUSY_SECONDS = 0.5
 """Half the control probe's timeout. Below this latency, machine load adds at most a second to an outage."""
 
 
 @dataclass(frozen=True)
-class Worst:
+class WorstProbe:
     """The probe with the longest outage among those of one kind. Times are in seconds.
 
     Attributes:
@@ -46,7 +47,7 @@ class Worst:
 
 
 @dataclass(frozen=True)
-class Measured:
+class DrillRunSummary:
     """The stored result of one drill.
 
     Attributes:
@@ -61,68 +62,70 @@ class Measured:
     outcome: str
     checks: str
     lost: int
-    worst: dict[str, Worst]
+    worst: dict[str, WorstProbe]
     control: float = 0.0
 
     @property
-    def counts(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether the run is valid and the machine was not overloaded."""
         return self.outcome != INVALID and self.control < _BUSY_SECONDS
 
 
-_RUNS = TypeAdapter(dict[str, Measured])
+_RUNS = TypeAdapter(dict[str, DrillRunSummary])
 
 
-def measured(made: Verdict, checks: str) -> Measured:
+def summarize_verdict(verdict: Verdict, checks: str) -> DrillRunSummary:
     """Summarize the verdict of a drill that ran with the health check setting ``checks``."""
-    by_kind: dict[str, list[Series]] = defaultdict(list)
-    for series in made.series:
+    by_kind: dict[str, list[ProbeSeries]] = defaultdict(list)
+    for series in verdict.series:
         if series.window is not None and not series.session:
             by_kind[series.kind].append(series)
     longest = {kind: max(group, key=lambda series: series.longest) for kind, group in by_kind.items()}
     worst = {
-        kind: Worst(
+        kind: WorstProbe(
             series.window or 0.0,
             series.longest,
             series.predicted,
             series.predicted_error,
-            _error(series),
-            tuple(other.probe for other in by_kind[kind] if _is_off(other)),
+            _measurement_error(series),
+            tuple(other.probe for other in by_kind[kind] if _misses_prediction(other)),
         )
         for kind, series in longest.items()
     }
-    lost = sum(len(ledger.lost) for ledger in made.ledgers)
-    control = max((series.latency_p99 for series in made.series if series.kind == CONTROL), default=0.0)
-    outcome = made.outcome if made.proves else INVALID
-    return Measured(made.scenario, made.started, outcome, checks, lost, worst, control)
+    lost = sum(len(ledger.lost) for ledger in verdict.ledgers)
+    control = max((series.latency_p99 for series in verdict.series if series.kind == CONTROL), default=0.0)
+    outcome = verdict.outcome if verdict.is_valid else INVALID
+    return DrillRunSummary(verdict.scenario, verdict.started, outcome, checks, lost, worst, control)
 
 
-def _error(found: Series) -> float:
+def _measurement_error(series: ProbeSeries) -> float:
     """Return the measurement error of the longest outage, in either direction."""
-    return max((outage.error for outage in found.outages), default=found.every)
+    return max((outage.error for outage in series.outages), default=series.every)
 
 
-def _is_off(found: Series) -> bool:
-    if found.predicted is None or found.predicted_error is None:
+def _misses_prediction(series: ProbeSeries) -> bool:
+    if series.predicted is None or series.predicted_error is None:
         return False
-    return abs(found.longest - found.predicted) > found.predicted_error + _error(found)
+    return abs(series.longest - series.predicted) > series.predicted_error + _measurement_error(series)
 
 
-def by_interval(checks: str) -> float:
+def check_interval(checks: str) -> float:
     """Return the interval of a health check setting in seconds."""
     return float(checks.partition("/")[0])
 
 
-def kept() -> dict[str, Measured]:
+def load_runs() -> dict[str, DrillRunSummary]:
     """Return the stored runs by name."""
-    return _RUNS.validate_json(_KEPT.read_bytes()) if _KEPT.exists() else {}
+    return _RUNS.validate_json(_RESULTS_FILE.read_bytes()) if _RESULTS_FILE.exists() else {}
 
 
-def keep(verdicts: Iterable[Verdict], checks: str, lab: str) -> None:
+def save_runs(verdicts: Iterable[Verdict], checks: str, lab: str) -> None:
     """Add verdicts to the results file. Callers must not run concurrently: the file is read and replaced."""
-    runs = kept()
-    new_runs = {f"{verdict.run} {lab}": measured(verdict, checks) for verdict in verdicts}
+    runs = load_runs()
+    new_runs = {f"{verdict.run} {lab}": summarize_verdict(verdict, checks) for verdict in verdicts}
     merged = dict(sorted((runs | new_runs).items()))
     state.write_durably(
-        _KEPT, json.dumps({run: asdict(summary) for run, summary in merged.items()}, indent=1) + "\n", mode=0o644
+        _RESULTS_FILE,
+        json.dumps({run: asdict(summary) for run, summary in merged.items()}, indent=1) + "\n",
+        mode=0o644,
     )

@@ -20,14 +20,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from bench import drill_results
+from bench.backup_tools import ROOT, run
 from bench.labs import DRKIT
-from bench.tools import ROOT, run
-from drkit import process
-from drkit.drill.report import files
-from drkit.drill.report.trend import LAST
-from drkit.drill.scenario.listing import shipped
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.drill.report import report_files
+from drkit.drill.report.trend import RECENT_RUNS
+from drkit.drill.scenario.scenario_files import bundled_dir
 from drkit.drill.verdict import EXIT_CODES
-from drkit.errors import DrkitError, PreflightFailed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -35,9 +35,10 @@ if TYPE_CHECKING:
 
     from drkit.drill.verdict import Verdict
 
+
 SETTINGS = ("15/10/3", "3/1/3")
 """Health checks as ``interval/timeout/retries``: Hetzner's default, and the fastest that Hetzner accepts."""
-_CHECKED = frozenset(
+_TARGET_LOSS_SCENARIOS = frozenset(
     {
         "balancer-target-removed",
         "control-plane-down",
@@ -54,85 +55,91 @@ _THREE_SERVERS = ("--servers", "3", "--agents", "1")
 _SHAPES = {"one-server-down": _THREE_SERVERS, "one-server-unreachable-for-client": _THREE_SERVERS}
 """Lab options for scenarios that cannot run on the reference cluster."""
 _LAB_SECONDS, _DRILL_SECONDS = 3600.0, 1200.0
-_SETTLED_SECONDS, _LOOK_SECONDS = 300.0, 5.0
+_SETTLE_SECONDS, _RETRY_SECONDS = 300.0, 5.0
 """How long to retry a drill whose preflight fails, and the pause between attempts."""
-_MOST_TRIES = 3
+_MAX_ATTEMPTS_PER_RUN = 3
 
 
-class Pair(NamedTuple):
+class DrillCase(NamedTuple):
     """A scenario with one health check setting."""
 
     scenario: str
     checks: str
 
     @property
-    def matters(self) -> bool:
+    def is_essential(self) -> bool:
         """Whether the README needs this case. The setting has little effect unless a target is lost."""
-        return self.checks == SETTINGS[0] or self.scenario in _CHECKED
+        return self.checks == SETTINGS[0] or self.scenario in _TARGET_LOSS_SCENARIOS
 
 
-def pairs(scenarios: Iterable[str]) -> list[Pair]:
+def drill_cases(scenarios: Iterable[str]) -> list[DrillCase]:
     """Return every combination of scenario and setting, the essential ones first."""
-    cases = [Pair(scenario, checks) for scenario in scenarios for checks in SETTINGS]
-    return sorted(cases, key=lambda case: not case.matters)
+    cases = [DrillCase(scenario, checks) for scenario in scenarios for checks in SETTINGS]
+    return sorted(cases, key=lambda case: not case.is_essential)
 
 
-def least_known(known: Counter[Pair], tried: Counter[Pair], asked: Sequence[Pair], wanted: int) -> Pair | None:
+def least_measured(
+    runs: Counter[DrillCase], attempts: Counter[DrillCase], cases: Sequence[DrillCase], required_runs: int
+) -> DrillCase | None:
     """Return the first case with the fewest runs, or None if all have enough runs or no attempts left.
 
     Args:
         runs: usable and still running drills by case.
         attempts: started drills by case.
     """
-    remaining = [case for case in asked if known[case] < wanted and tried[case] < wanted * _MOST_TRIES]
-    return min(remaining, key=lambda case: (not case.matters, known[case], tried[case]), default=None)
+    remaining = [
+        case for case in cases if runs[case] < required_runs and attempts[case] < required_runs * _MAX_ATTEMPTS_PER_RUN
+    ]
+    return min(remaining, key=lambda case: (not case.is_essential, runs[case], attempts[case]), default=None)
 
 
-class Plan:
+class DrillQueue:
     """A thread-safe queue that gives each worker the next case to measure."""
 
-    def __init__(self, asked: Sequence[Pair], wanted: int, lanes: int) -> None:
-        self.over = threading.Event()
-        self._first_labs = threading.Barrier(lanes)
-        self._asked, self._wanted = asked, wanted
-        self._tried, self._running = Counter[Pair](), Counter[Pair]()
+    def __init__(self, cases: Sequence[DrillCase], required_runs: int, workers: int) -> None:
+        self.stopped = threading.Event()
+        self._first_labs = threading.Barrier(workers)
+        self._cases, self._required_runs = cases, required_runs
+        self._attempts, self._running = Counter[DrillCase](), Counter[DrillCase]()
         self._lock = threading.Lock()
 
-    def take(self, shape: Sequence[str] | None = None) -> Pair | None:
+    def take(self, shape: Sequence[str] | None = None) -> DrillCase | None:
         """Return the next case for a lab of this shape, or None if none is left."""
         with self._lock:
-            if self.over.is_set():
+            if self.stopped.is_set():
                 return None
             runs = self._running + Counter(
-                Pair(result.scenario, result.checks) for result in drill_results.kept().values() if result.counts
+                DrillCase(result.scenario, result.checks)
+                for result in drill_results.load_runs().values()
+                if result.is_usable
             )
-            candidates = [case for case in self._asked if shape in {None, _shape(case)}]
-            chosen = least_known(runs, self._tried, candidates, self._wanted)
+            candidates = [case for case in self._cases if shape in {None, _lab_shape(case)}]
+            chosen = least_measured(runs, self._attempts, candidates, self._required_runs)
             if chosen is not None:
-                self._tried[chosen] += 1
+                self._attempts[chosen] += 1
                 self._running[chosen] += 1
             return chosen
 
-    def begin(self, *, ready: bool = True) -> None:
+    def wait_for_labs(self, *, ready: bool = True) -> None:
         """Wait until every worker has its first lab or one has failed. Starting a lab loads the machine fully."""
         with suppress(threading.BrokenBarrierError):
             if ready:
                 self._first_labs.wait()
         self._first_labs.abort()
 
-    def give(self, pair: Pair, verdicts: Iterable[Verdict], lab: str) -> None:
+    def complete(self, case: DrillCase, verdicts: Iterable[Verdict], lab: str) -> None:
         """Save the verdicts of a finished case."""
         with self._lock:
-            self._running[pair] -= 1
-            drill_results.keep(verdicts, pair.checks, lab)
+            self._running[case] -= 1
+            drill_results.save_runs(verdicts, case.checks, lab)
 
 
 @dataclass
-class Lane:
+class DrillWorker:
     """A worker that runs drills one at a time and replaces its lab when needed."""
 
     name: str
-    plan: Plan
+    queue: DrillQueue
     failed: str = ""
 
     @property
@@ -142,27 +149,27 @@ class Lane:
     def run(self) -> None:
         """Run drills until the queue is empty."""
         try:
-            while case := self.plan.take():
-                self._in_lab(case)
+            while case := self.queue.take():
+                self._run_in_new_lab(case)
         except DrkitError as error:
             self.failed = f"{self.name}: {error.message}"
         finally:
-            self.plan.begin(ready=False)
+            self.queue.wait_for_labs(ready=False)
 
-    def _in_lab(self, first: Pair) -> None:
+    def _run_in_new_lab(self, first: DrillCase) -> None:
         """Run drills in a new lab until the lab breaks or no case fits its shape."""
-        case: Pair | None = first
-        shape = _shape(first)
+        case: DrillCase | None = first
+        shape = _lab_shape(first)
         env = {"DRKIT_LAB_REGISTRY": "none", **os.environ, "XDG_STATE_HOME": str(self._state)}
         try:
-            config = self._ready(shape, env)
-            self.plan.begin()
-            while case and self._drill(case, config, env):
-                case = self.plan.take(shape)
+            config = self._prepare_lab(shape, env)
+            self.queue.wait_for_labs()
+            while case and self._run_drill(case, config, env):
+                case = self.queue.take(shape)
         finally:
             run([DRKIT, "lab", "down", "--name", self.name], env, _LAB_SECONDS)
 
-    def _ready(self, shape: Sequence[str], env: dict[str, str]) -> str:
+    def _prepare_lab(self, shape: Sequence[str], env: dict[str, str]) -> str:
         """Start a lab, take and verify a backup, and return the path of the lab's configuration."""
         up = [DRKIT, "lab", "up", "--name", self.name, "--workload", *shape, "--json"]
         config = str(json.loads(run(up, env, _LAB_SECONDS))["config"])
@@ -170,42 +177,44 @@ class Lane:
         run([DRKIT, "verify", "--deep", "--config", config], env)
         return config
 
-    def _drill(self, pair: Pair, config: str, env: dict[str, str]) -> bool:
+    def _run_drill(self, case: DrillCase, config: str, env: dict[str, str]) -> bool:
         """Run one drill, save its result, and return whether the lab is still usable."""
-        interval, timeout, retries = pair.checks.split("/")
+        interval, timeout, retries = case.checks.split("/")
         checks = ["--interval", interval, "--timeout", timeout, "--retries", retries]
         run([DRKIT, "lab", "balancer", "--name", self.name, *checks], env)
         started = time.monotonic()
         directory = self._state / "drkit" / "drills"
-        before = {verdict.run for verdict in files.past(directory)[0]}
-        argv = [DRKIT, "drill", "run", pair.scenario, "--config", config]
+        before = {verdict.run for verdict in report_files.read_verdicts(directory)[0]}
+        argv = [DRKIT, "drill", "run", case.scenario, "--config", config]
         try:
             result = process.run(argv, deadline=_DRILL_SECONDS, env=env)
-            while result.status == PreflightFailed.exit_code and time.monotonic() < started + _SETTLED_SECONDS:
+            while result.status == PreflightFailed.exit_code and time.monotonic() < started + _SETTLE_SECONDS:
                 # The load balancer is rechecking its targets, or the lab is recovering from the previous drill.
-                time.sleep(_LOOK_SECONDS)
+                time.sleep(_RETRY_SECONDS)
                 result = process.run(argv, deadline=_DRILL_SECONDS, env=env)
             judged, message = result.status in EXIT_CODES.values(), process.tail(result.stderr)
         except process.DeadlineExceeded as error:
             judged, message = False, str(error)
-        verdicts = [verdict for verdict in files.past(directory)[0] if verdict.run not in before]
-        self.plan.give(pair, verdicts, self.name)
+        verdicts = [verdict for verdict in report_files.read_verdicts(directory)[0] if verdict.run not in before]
+        self.queue.complete(case, verdicts, self.name)
         message = verdicts[-1].outcome if verdicts else message
         seconds = time.monotonic() - started
-        print(f"{self.name}  {pair.checks:>8}  {pair.scenario:<28} {seconds:4.0f} s  {message}", flush=True)
+        print(f"{self.name}  {case.checks:>8}  {case.scenario:<28} {seconds:4.0f} s  {message}", flush=True)
         return judged
 
 
-def _shape(pair: Pair) -> Sequence[str]:
-    return _SHAPES.get(pair.scenario, _REFERENCE)
+def _lab_shape(case: DrillCase) -> Sequence[str]:
+    return _SHAPES.get(case.scenario, _REFERENCE)
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench.drill_runs", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--minutes", type=float, default=float("inf"), help="start no drill after this many minutes")
-    parser.add_argument("--runs", type=int, default=LAST, help=f"runs per scenario and setting (default: {LAST})")
+    parser.add_argument(
+        "--runs", type=int, default=RECENT_RUNS, help=f"runs per scenario and setting (default: {RECENT_RUNS})"
+    )
     parser.add_argument("--labs", type=int, default=2, help="number of parallel labs (default: 2, for two cores)")
     parser.add_argument("--only", action="append", metavar="SCENARIO", help="run only this scenario; may be repeated")
     return parser.parse_args()
@@ -213,20 +222,24 @@ def _arguments() -> argparse.Namespace:
 
 def main() -> int:
     """Run the drills. Return exit status 1 if a lab failed."""
-    arguments = _arguments()
-    names = sorted(path.stem for path in shipped().glob("*.yaml"))
-    queue = Plan(pairs(name for name in names if not arguments.only or name in arguments.only), arguments.runs, arguments.labs)
+    arguments = _parse_arguments()
+    names = sorted(path.stem for path in bundled_dir().glob("*.yaml"))
+    queue = DrillQueue(
+        drill_cases(name for name in names if not arguments.only or name in arguments.only),
+        arguments.runs,
+        arguments.labs,
+    )
     for number in (signal.SIGINT, signal.SIGTERM):
         # Let running drills finish, so that they are not recorded as interrupted.
-        signal.signal(number, lambda *_: queue.over.set())
-    workers = [Lane(f"drills-{number}", queue) for number in range(1, arguments.labs + 1)]
+        signal.signal(number, lambda *_: queue.stopped.set())
+    workers = [DrillWorker(f"drills-{number}", queue) for number in range(1, arguments.labs + 1)]
     threads = [threading.Thread(target=worker.run) for worker in workers]
     deadline = time.monotonic() + arguments.minutes * 60
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
         if time.monotonic() > deadline:
-            queue.over.set()
+            queue.stopped.set()
         time.sleep(1)
     failed = [worker.failed for worker in workers if worker.failed]
     print("\n".join(failed), file=sys.stderr)

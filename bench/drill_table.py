@@ -10,30 +10,30 @@ from __future__ import annotations
 from statistics import median
 from typing import TYPE_CHECKING
 
-from bench.drill_results import ASKED, by_interval, kept
-from drkit.drill.report.trend import LAST
+from bench.drill_results import PROBE_LABELS, check_interval, load_runs
+from drkit.drill.report.trend import RECENT_RUNS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from bench.drill_results import Measured
+    from bench.drill_results import DrillRunSummary
 
 
-def rows(runs: Iterable[Measured]) -> Iterator[str]:
+def rows(runs: Iterable[DrillRunSummary]) -> Iterator[str]:
     """Yield the lines of the table. Probe kinds that no scenario judges get no column."""
-    valid = sorted((run for run in runs if run.counts), key=lambda run: run.started)
-    kinds = [kind for kind in ASKED if any(kind in run.worst for run in valid)]
-    yield f"| scenario | checks | {' | '.join(ASKED[kind] for kind in kinds)} | runs | writes lost |"
+    valid = sorted((run for run in runs if run.is_usable), key=lambda run: run.started)
+    kinds = [kind for kind in PROBE_LABELS if any(kind in run.worst for run in valid)]
+    yield f"| scenario | checks | {' | '.join(PROBE_LABELS[kind] for kind in kinds)} | runs | writes lost |"
     yield "|---" * (len(kinds) + 4) + "|"
     pairs = dict.fromkeys((run.scenario, run.checks) for run in valid)
-    for scenario, checks in sorted(pairs, key=lambda pair: (pair[0], -by_interval(pair[1]))):
-        latest = [run for run in valid if (run.scenario, run.checks) == (scenario, checks)][-LAST:]
+    for scenario, checks in sorted(pairs, key=lambda pair: (pair[0], -check_interval(pair[1]))):
+        latest = [run for run in valid if (run.scenario, run.checks) == (scenario, checks)][-RECENT_RUNS:]
         cells = (_cell(kind, latest) for kind in kinds)
         lost = sum(run.lost for run in latest)
         yield f"| `{scenario}` | {checks} | {' | '.join(cells)} | {len(latest)} | {lost} |"
 
 
-def _cell(kind: str, runs: Sequence[Measured]) -> str:
+def _cell(kind: str, runs: Sequence[DrillRunSummary]) -> str:
     probes = [run.worst[kind] for run in runs if kind in run.worst]
     if not probes:
         return ""
@@ -43,4 +43,4 @@ def _cell(kind: str, runs: Sequence[Measured]) -> str:
 
 
 if __name__ == "__main__":
-    print("\n".join(rows(kept().values())))
+    print("\n".join(rows(load_runs().values())))

@@ -7,18 +7,19 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.api import connect
-from drkit.cluster.kubeconfig import read
-from drkit.errors import DrkitError
-from drkit.sources.manifests import ManifestsSource
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
-    from drkit.cluster.kubeconfig import Access
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+
 
 _BLOCK = 256 * 1024
 
 
-def export(access: Access, into: Path) -> dict[str, Any]:
+def export(access: ApiAccess, into: Path) -> dict[str, Any]:
     """Export all objects to a file and return the details for the descriptor.
 
     Raises:
@@ -36,7 +37,7 @@ def export(access: Access, into: Path) -> dict[str, Any]:
 
 def main() -> None:
     """Export the objects and print their number."""
-    details = export(read(Path(sys.argv[1])), Path(sys.argv[2]))
+    details = export(load_kubeconfig(Path(sys.argv[1])), Path(sys.argv[2]))
     print(sum(kind["listed"] for kind in details["kinds"].values()))
 
 

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from bench.meter import Measured
+    from bench.meter import Measurement
+
 
 RESULTS = Path(__file__).parent / "results"
 SECONDS = " s"
@@ -62,46 +63,46 @@ class Figure:
 
 
 @dataclass
-class Book:
+class Results:
     """The raw measurements of a benchmark run, in order."""
 
     raw: list[dict[str, Any]] = field(default_factory=list)
-    _seen: dict[tuple[str, str], list[Measured]] = field(default_factory=dict)
+    _measurements: dict[tuple[str, str], list[Measurement]] = field(default_factory=dict)
 
-    def add(self, what: str, who: str, measured: Measured, **more: Any) -> None:
+    def add(self, case: str, tool: str, measured: Measurement, **more: Any) -> None:
         """Record and print one measurement."""
-        self._seen.setdefault((what, who), []).append(measured)
-        number = len(self._seen[what, who])
-        self.raw.append({"what": what, "who": who, "round": number, **measured.as_json(), **more})
+        self._measurements.setdefault((case, tool), []).append(measured)
+        number = len(self._measurements[case, tool])
+        self.raw.append({"what": case, "who": tool, "round": number, **measured.as_json(), **more})
         print(
-            f"  {what:<20} {who:<32} {measured.seconds:7.2f} s  CPU time per core {measured.over_two_cores:6.2f} s"
+            f"  {case:<20} {tool:<32} {measured.seconds:7.2f} s  CPU time per core {measured.over_two_cores:6.2f} s"
             f"  background {measured.others:6.2f} s",
             flush=True,
         )
 
-    def disturbance(self) -> float:
+    def background_load(self) -> float:
         """Return the average number of cores that unrelated processes used: a few hundredths when idle."""
-        seconds = [run.seconds for runs in self._seen.values() for run in runs]
-        others = [run.others for runs in self._seen.values() for run in runs]
+        seconds = [run.seconds for runs in self._measurements.values() for run in runs]
+        others = [run.others for runs in self._measurements.values() for run in runs]
         return sum(others) / sum(seconds) if seconds else 0.0
 
-    def seconds(self, what: str, who: str) -> list[float]:
+    def seconds(self, case: str, tool: str) -> list[float]:
         """Return the duration of each round."""
-        return [run.seconds for run in self.runs(what, who)]
+        return [run.seconds for run in self.runs(case, tool)]
 
-    def runs(self, what: str, who: str) -> list[Measured]:
+    def runs(self, case: str, tool: str) -> list[Measurement]:
         """Return the measurement of each round."""
-        return self._seen.get((what, who), [])
+        return self._measurements.get((case, tool), [])
 
-    def ratio(self, what: str, who: str, against: str, *, title: str, target: float | None = None) -> list[Figure]:
+    def ratio(self, case: str, tool: str, against: str, *, title: str, target: float | None = None) -> list[Figure]:
         """Return a figure of the per-round time ratios of two tools, or none if either was not measured."""
-        pairs = zip(self.seconds(what, who), self.seconds(what, against), strict=False)
+        pairs = zip(self.seconds(case, tool), self.seconds(case, against), strict=False)
         values = [seconds / baseline for seconds, baseline in pairs]
         return [Figure(title, TIMES, values, target)] if values else []
 
-    def times(self, what: str, who: str, *, title: str, target: float | None = None) -> list[Figure]:
+    def times(self, case: str, tool: str, *, title: str, target: float | None = None) -> list[Figure]:
         """Return a figure of a tool's durations, or none if the tool was not measured."""
-        values = self.seconds(what, who)
+        values = self.seconds(case, tool)
         return [Figure(title, SECONDS, values, target)] if values else []
 
 
@@ -113,7 +114,7 @@ def print_table(figures: Sequence[Figure]) -> None:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def machine(versions: Mapping[str, str]) -> dict[str, Any]:
+def describe_machine(versions: Mapping[str, str]) -> dict[str, Any]:
     """Return the hardware and software versions that affect results, without identifying the machine."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     system = {"python": platform.python_version(), "linux": platform.release().partition("-")[0]}
@@ -125,9 +126,9 @@ def machine(versions: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def keep(document: Mapping[str, Any], began: datetime, directory: Path) -> str:
+def save_report(document: Mapping[str, Any], started: datetime, directory: Path) -> str:
     """Write the results of a run and return the file's path relative to the project."""
     directory.mkdir(parents=True, exist_ok=True)
-    file = directory / f"{began.astimezone(UTC).strftime('%Y%m%dT%H%M%SZ')}.json"
+    file = directory / f"{started.astimezone(UTC).strftime('%Y%m%dT%H%M%SZ')}.json"
     file.write_text(json.dumps(document, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     return f"{directory.parent.name}/{directory.name}/{file.name}"

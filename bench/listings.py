@@ -6,32 +6,33 @@ import json
 import shutil
 from typing import TYPE_CHECKING, Any
 
+from bench.backup_tools import Drkit, run
 from bench.meter import Program
-from bench.tools import Drkit, run
-from bench.world import PASSPHRASE, TINY, borg
-from drkit.errors import DrkitError
+from bench.testbed import PASSPHRASE, TINY, borg
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from bench.figures import Book, Figure
-    from bench.world import World
+    from bench.figures import Figure, Results
+    from bench.testbed import Testbed
+
 
 WARM, COLD = "points, warm caches", "points, cold caches"
 HELP = "--help"
 BORG = "borg list --json"
 _TARGET = 2.0
 _HELP_SECONDS = 0.25
-_IN_A_POINT = 3
+_ARCHIVES_PER_POINT = 3
 """The database, the globals and the descriptor."""
 
 
-class _Small(Drkit):
+class _LocalDrkit(Drkit):
     """drkit with one tiny database and a vault in a local directory."""
 
     def vault(self) -> Path:
-        return self.world.directory / "points"
+        return self.testbed.directory / "points"
 
     def _configuration(self) -> dict[str, Any]:
         vault = {"url": str(self.vault()), "passphrase": {"env": "BENCH_PASSPHRASE"}}
@@ -39,60 +40,60 @@ class _Small(Drkit):
         return {"cluster": {"name": "bench"}, "vaults": {"databases": vault}, "databases": databases}
 
 
-def measure(world: World, book: Book, rounds: int, archives: int) -> None:
+def measure(testbed: Testbed, results: Results, rounds: int, archives: int) -> None:
     """Fill a vault with about ``archives`` archives, then list it with cold and warm caches.
 
     Each listing is measured at least three times.
     """
-    drkit = _Small(world, "points")
-    points = -(-archives // _IN_A_POINT)
-    _fill(drkit, points)
-    env = {**world.environment("borg-list"), "BORG_PASSPHRASE": PASSPHRASE}
+    drkit = _LocalDrkit(testbed, "points")
+    points = -(-archives // _ARCHIVES_PER_POINT)
+    _create_points(drkit, points)
+    env = {**testbed.environment("borg-list"), "BORG_PASSPHRASE": PASSPHRASE}
     borg_list = Program([borg(), "list", "--json", str(drkit.vault())], env)
     drkit_points = drkit.program("points", "--json")
     for case in (COLD, WARM):
         for _ in range(max(3, rounds)):
             for tool, program in (("drkit", drkit_points), (BORG, borg_list)):
                 if case == COLD:
-                    _forget(world, "points", "borg-list")
-                measured = world.meter.run([(program,)], world.directory)
+                    _remove_caches(testbed, "points", "borg-list")
+                measured = testbed.meter.run([(program,)], testbed.directory)
                 listed = json.loads(measured.output)
-                book.add(case, tool, measured)
-                _see(len(listed["points" if tool == "drkit" else "archives"]), points, tool)
+                results.add(case, tool, measured)
+                _check_listing(len(listed["points" if tool == "drkit" else "archives"]), points, tool)
 
 
-def _fill(small: _Small, points: int) -> None:
+def _create_points(drkit: _LocalDrkit, points: int) -> None:
     print(f"creating {points} recovery points", flush=True)
-    backup = small.program("backup", "databases", "--json")
+    backup = drkit.program("backup", "databases", "--json")
     for _ in range(points):
         run(list(backup.argv), dict(backup.env))
 
 
-def _forget(world: World, *names: str) -> None:
+def _remove_caches(testbed: Testbed, *names: str) -> None:
     for name in names:
-        for cache in sorted(world.home(name).rglob(".cache")):
+        for cache in sorted(testbed.home(name).rglob(".cache")):
             shutil.rmtree(cache, ignore_errors=True)
 
 
-def _see(found: int, points: int, who: str) -> None:
-    if found != (points if who == "drkit" else points * _IN_A_POINT):
-        raise DrkitError(f"{who} listed {found} of {points} recovery points")
+def _check_listing(listed: int, points: int, tool: str) -> None:
+    if listed != (points if tool == "drkit" else points * _ARCHIVES_PER_POINT):
+        raise DrkitError(f"{tool} listed {listed} of {points} recovery points")
 
 
-def measure_help(world: World, book: Book, times: int) -> None:
+def measure_help(testbed: Testbed, results: Results, times: int) -> None:
     """Measure the run time of ``drkit --help``."""
-    program = Drkit(world).program()
+    program = Drkit(testbed).program()
     argv = [program.argv[0], "--help"]
     for _ in range(times):
-        book.add(HELP, "drkit", world.meter.run([(Program(argv, program.env),)], world.directory))
+        results.add(HELP, "drkit", testbed.meter.run([(Program(argv, program.env),)], testbed.directory))
 
 
-def figures(book: Book) -> Sequence[Figure]:
+def figures(results: Results) -> Sequence[Figure]:
     """Return the time ratios and durations of the listings, and the duration of ``--help``."""
     summary: list[Figure] = []
     for case in (WARM, COLD):
-        summary += book.ratio(case, "drkit", BORG, title=f"{case}: drkit points / {BORG}", target=_TARGET)
+        summary += results.ratio(case, "drkit", BORG, title=f"{case}: drkit points / {BORG}", target=_TARGET)
     for case in (WARM, COLD):
         for tool in ("drkit", BORG):
-            summary += book.times(case, tool, title=f"{case}: {tool}")
-    return [*summary, *book.times(HELP, "drkit", title="drkit --help", target=_HELP_SECONDS)]
+            summary += results.times(case, tool, title=f"{case}: {tool}")
+    return [*summary, *results.times(HELP, "drkit", title="drkit --help", target=_HELP_SECONDS)]

@@ -12,21 +12,22 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import IO, TYPE_CHECKING, Any
 
-from bench.processes import machine_seconds, peak_memory, processor_seconds, tree
-from drkit import process
-from drkit.errors import DrkitError
+from bench.procfs import machine_cpu_seconds, peak_memory, process_tree, tree_cpu_seconds
+from drkit.common import process
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
+
 CORES = 2
 """Total CPU time divided by this number is the ideal duration on two cores."""
 _SAMPLING_SECONDS = 0.25
-_QUIET_SECONDS = 15.0
-_IDLE = 0.15
+_SESSION_EXIT_SECONDS = 15.0
+_IDLE_CORES = 0.15
 """The machine counts as idle if its total load is at most this fraction of one core."""
-_GLANCE_SECONDS = 1.0
+_LOAD_SAMPLE_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -44,7 +45,7 @@ Pipeline = tuple[Program, ...]
 
 
 @dataclass(frozen=True)
-class Measured:
+class Measurement:
     """The resource usage of one run, in seconds and bytes. The field names are stored in the results."""
 
     seconds: float
@@ -79,7 +80,7 @@ class Measured:
 
 
 @dataclass
-class _Peaks:
+class _MemorySampler:
     """Peak memory of a process tree. The kernel tracks each peak, but only until the process exits."""
 
     root: int
@@ -99,7 +100,7 @@ class _Peaks:
 
     def _watch(self) -> None:
         while not self._stop.wait(_SAMPLING_SECONDS):
-            for member in tree(self.root):
+            for member in process_tree(self.root):
                 peak = peak_memory(member.pid)
                 if member.pid == self.root:
                     self.own = max(self.own, peak)
@@ -116,17 +117,17 @@ class Meter:
         idle_timeout: maximum seconds to wait for an idle machine before each run.
     """
 
-    def __init__(self, servers: Mapping[str, int], sessions: str, patience: float) -> None:
+    def __init__(self, servers: Mapping[str, int], sessions: str, idle_timeout: float) -> None:
         self._servers = servers
         self._sessions = servers[sessions]
-        self._patience = patience
+        self._idle_timeout = idle_timeout
 
-    def beside(self, servers: Mapping[str, int]) -> Meter:
+    def with_servers(self, servers: Mapping[str, int]) -> Meter:
         """Return a meter that also counts the CPU time of these servers."""
         sessions = next(name for name, pid in self._servers.items() if pid == self._sessions)
-        return Meter({**self._servers, **servers}, sessions, self._patience)
+        return Meter({**self._servers, **servers}, sessions, self._idle_timeout)
 
-    def run(self, jobs: Sequence[Pipeline], directory: Path) -> Measured:
+    def run(self, jobs: Sequence[Pipeline], directory: Path) -> Measurement:
         """Run pipelines one after the other and measure them as one.
 
         Args:
@@ -136,74 +137,74 @@ class Meter:
         Raises:
             DrkitError: a program failed. The message includes the end of its stderr.
         """
-        self._await_quiet()
+        self._wait_for_sessions()
         os.sync()
-        self._await_idleness()
-        before, machine, started = self._work(), _not_ours(), time.monotonic()
+        self._wait_until_idle()
+        before, machine, started = self._cpu_seconds(), _external_cpu_seconds(), time.monotonic()
         own_peak, output = 0, ""
         peaks: dict[str, int] = {}
         for job in jobs:
-            result = _run(job, directory)
+            result = _run_pipeline(job, directory)
             own_peak = max(own_peak, result.own)
             peaks.update({name: max(peak, peaks.get(name, 0)) for name, peak in result.peaks.items()})
             output += result.output
         seconds = time.monotonic() - started
-        self._await_quiet()
-        after = self._work()
+        self._wait_for_sessions()
+        after = self._cpu_seconds()
         work = {name: after[name] - before[name] for name in after}
-        others = max(0.0, _not_ours() - machine - sum(work.values()))
-        return Measured(seconds, work, others, own_peak, peaks, output)
+        others = max(0.0, _external_cpu_seconds() - machine - sum(work.values()))
+        return Measurement(seconds, work, others, own_peak, peaks, output)
 
-    def watch(self, body: Callable[[], None]) -> Measured:
+    def measure_call(self, function: Callable[[], None]) -> Measurement:
         """Measure a function whose child processes exit before it returns. Memory is not measured."""
-        self._await_idleness()
-        before, machine, started = self._work(), _not_ours(), time.monotonic()
-        body()
+        self._wait_until_idle()
+        before, machine, started = self._cpu_seconds(), _external_cpu_seconds(), time.monotonic()
+        function()
         seconds = time.monotonic() - started
-        after = self._work()
+        after = self._cpu_seconds()
         work = {name: after[name] - before[name] for name in after}
-        return Measured(seconds, work, max(0.0, _not_ours() - machine - sum(work.values())), 0, {})
+        return Measurement(seconds, work, max(0.0, _external_cpu_seconds() - machine - sum(work.values())), 0, {})
 
-    def _work(self) -> dict[str, float]:
+    def _cpu_seconds(self) -> dict[str, float]:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        servers = {name: processor_seconds(pid) for name, pid in self._servers.items()}
+        servers = {name: tree_cpu_seconds(pid) for name, pid in self._servers.items()}
         return {"programs": usage.ru_utime + usage.ru_stime, **servers}
 
-    def _await_idleness(self) -> None:
-        deadline = time.monotonic() + self._patience
+    def _wait_until_idle(self) -> None:
+        deadline = time.monotonic() + self._idle_timeout
         while time.monotonic() < deadline:
-            before = machine_seconds()
-            time.sleep(_GLANCE_SECONDS)  # load can only be measured over an interval
-            if machine_seconds() - before <= _IDLE * _GLANCE_SECONDS:
+            before = machine_cpu_seconds()
+            time.sleep(_LOAD_SAMPLE_SECONDS)  # load can only be measured over an interval
+            if machine_cpu_seconds() - before <= _IDLE_CORES * _LOAD_SAMPLE_SECONDS:
                 return
 
-    def _await_quiet(self) -> None:
+    def _wait_for_sessions(self) -> None:
         """Wait for SSH sessions to end: borg serve exits shortly after its client."""
-        deadline = time.monotonic() + _QUIET_SECONDS
-        while len(tree(self._sessions)) > 1:
+        deadline = time.monotonic() + _SESSION_EXIT_SECONDS
+        while len(process_tree(self._sessions)) > 1:
             if time.monotonic() > deadline:
                 raise DrkitError("timed out waiting for an sshd session to end")
             time.sleep(0.02)  # only the parent is notified when a process exits
 
 
-def _not_ours() -> float:
-    return machine_seconds() - time.process_time()
+def _external_cpu_seconds() -> float:
+    return machine_cpu_seconds() - time.process_time()
 
 
 @dataclass(frozen=True)
-class _Ended:
+class _PipelineResult:
     own: int
     peaks: Mapping[str, int]
     output: str
 
 
-def _run(job: Pipeline, directory: Path) -> _Ended:
+def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
     with tempfile.TemporaryFile(dir=directory) as output, tempfile.TemporaryFile(dir=directory) as stderr:
         children: list[subprocess.Popen[bytes]] = []
         try:
             for program in job:
                 children.append(_start(program, children, job, output, stderr))
-            peaks = _Peaks(children[0].pid)
+            peaks = _MemorySampler(children[0].pid)
             with peaks.watching():
                 statuses = [child.wait() for child in children]
         finally:
@@ -212,25 +213,29 @@ def _run(job: Pipeline, directory: Path) -> _Ended:
         stderr.seek(0)
         if any(statuses):
             raise DrkitError(
-                f"{_shown(job)} exited with {statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
+                f"{_format_pipeline(job)} exited with {statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
             )
         output.seek(0)
-        return _Ended(peaks.own, peaks.children, output.read().decode(errors="replace"))
+        return _PipelineResult(peaks.own, peaks.children, output.read().decode(errors="replace"))
 
 
 def _start(
-    program: Program, before: Sequence[subprocess.Popen[bytes]], job: Pipeline, printed: IO[bytes], said: IO[bytes]
+    program: Program, upstream: Sequence[subprocess.Popen[bytes]], job: Pipeline, output: IO[bytes], stderr: IO[bytes]
 ) -> subprocess.Popen[bytes]:
-    stdin = before[-1].stdout if before else None
-    last = subprocess.DEVNULL if program.discard else printed
-    stdout = last if len(before) + 1 == len(job) else subprocess.PIPE
+    stdin = upstream[-1].stdout if upstream else None
+    last = subprocess.DEVNULL if program.discard else output
+    stdout = last if len(upstream) + 1 == len(job) else subprocess.PIPE
     child = process.spawn(
-        program.argv, env=program.env, stdin=subprocess.DEVNULL if stdin is None else stdin, stdout=stdout, stderr=said
+        program.argv,
+        env=program.env,
+        stdin=subprocess.DEVNULL if stdin is None else stdin,
+        stdout=stdout,
+        stderr=stderr,
     )
     if stdin is not None:
         stdin.close()  # otherwise the upstream program gets no SIGPIPE when the child exits
     return child
 
 
-def _shown(job: Pipeline) -> str:
+def _format_pipeline(job: Pipeline) -> str:
     return " | ".join(" ".join(program.argv[:2]) for program in job)

@@ -10,46 +10,49 @@ from __future__ import annotations
 from statistics import median
 from typing import TYPE_CHECKING
 
-from bench.drill_results import ASKED, by_interval, kept
-from drkit.drill.report.trend import LAST
+from bench.drill_results import PROBE_LABELS, check_interval, load_runs
+from drkit.drill.report.trend import RECENT_RUNS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from bench.drill_results import Measured, Worst
-
-_HEAD = ("scenario", "checks", "probe", "predicted", "measured: median", "worst", "inside the error bar")
+    from bench.drill_results import DrillRunSummary, WorstProbe
 
 
-def rows(runs: Iterable[Measured]) -> Iterator[str]:
+_HEADER = ("scenario", "checks", "probe", "predicted", "measured: median", "worst", "inside the error bar")
+
+
+def rows(runs: Iterable[DrillRunSummary]) -> Iterator[str]:
     """Yield the header, then a row for each scenario, setting and probe kind with a prediction."""
-    valid = sorted((run for run in runs if run.counts), key=lambda run: run.started)
-    yield f"| {' | '.join(_HEAD)} |"
-    yield "|---" * len(_HEAD) + "|"
+    valid = sorted((run for run in runs if run.is_usable), key=lambda run: run.started)
+    yield f"| {' | '.join(_HEADER)} |"
+    yield "|---" * len(_HEADER) + "|"
     for scenario in sorted({run.scenario for run in valid}):
-        for checks in sorted({run.checks for run in valid}, key=by_interval, reverse=True):
+        for checks in sorted({run.checks for run in valid}, key=check_interval, reverse=True):
             matching = [run for run in valid if (run.scenario, run.checks) == (scenario, checks)]
-            for kind, label in ASKED.items():
+            for kind, label in PROBE_LABELS.items():
                 probes = [run.worst[kind] for run in matching if kind in run.worst]
-                probes = [probe for probe in probes if probe.predicted is not None][-LAST:]
+                probes = [probe for probe in probes if probe.predicted is not None][-RECENT_RUNS:]
                 if probes:
-                    yield f"| `{scenario}` | {checks} | {label} | {' | '.join(_compared(probes))} |"
+                    yield f"| `{scenario}` | {checks} | {label} | {' | '.join(_comparison_cells(probes))} |"
 
 
-def _compared(found: Sequence[Worst]) -> Iterator[str]:
+def _comparison_cells(probes: Sequence[WorstProbe]) -> Iterator[str]:
     # Predictions depend on pod placement, so they can differ between runs with the same setting.
-    yield " or ".join(dict.fromkeys(f"{probe.predicted or 0:.1f} ± {probe.predicted_error or 0:.1f} s" for probe in found))
-    seconds = [probe.seconds for probe in found]
+    yield " or ".join(
+        dict.fromkeys(f"{probe.predicted or 0:.1f} ± {probe.predicted_error or 0:.1f} s" for probe in probes)
+    )
+    seconds = [probe.seconds for probe in probes]
     yield f"{median(seconds):.1f} s"
     yield f"{max(seconds):.1f} s"
-    yield f"{sum(map(_inside, found))} of {len(found)} runs"
+    yield f"{sum(map(_matches_prediction, probes))} of {len(probes)} runs"
 
 
-def _inside(found: Worst) -> bool:
-    if found.off is not None:
-        return not found.off
-    return abs(found.seconds - (found.predicted or 0.0)) <= (found.predicted_error or 0.0) + found.error
+def _matches_prediction(probe: WorstProbe) -> bool:
+    if probe.off is not None:
+        return not probe.off
+    return abs(probe.seconds - (probe.predicted or 0.0)) <= (probe.predicted_error or 0.0) + probe.error
 
 
 if __name__ == "__main__":
-    print("\n".join(rows(kept().values())))
+    print("\n".join(rows(load_runs().values())))

@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING, cast
 import dns.message
 import dns.rrset
 
-from drkit.lab.workload.certificate import self_signed
+from drkit.lab.workload.templates import generate_certificate
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+
 NAME = "target.bench"
-_PAGE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 15\r\n\r\n" + b'{"status":"ok"}'
+_HTTP_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 15\r\n\r\n" + b'{"status":"ok"}'
 
 
-class _Page(asyncio.Protocol):
+class _Http(asyncio.Protocol):
     """An HTTP server that sends the same response to every request."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -33,25 +34,24 @@ class _Page(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if data.endswith(b"\r\n\r\n"):
-            self._transport.write(_PAGE)
+            self._transport.write(_HTTP_RESPONSE)
 
 
-class _Echo(_Page):
-
+class _Echo(_Http):
     def data_received(self, data: bytes) -> None:
         self._transport.write(data)
 
 
-def _answer(wire: bytes) -> bytes:
+def _dns_response(wire: bytes) -> bytes:
     query = dns.message.from_wire(wire)
     response = dns.message.make_response(query)
     response.answer.append(dns.rrset.from_text(query.question[0].name, 10, "IN", "A", "192.0.2.7"))
     return response.to_wire()
 
 
-class _DnsOverTcp(_Page):
+class _DnsOverTcp(_Http):
     def data_received(self, data: bytes) -> None:
-        wire = _answer(data[2:])
+        wire = _dns_response(data[2:])
         self._transport.write(len(wire).to_bytes(2, "big") + wire)
 
 
@@ -60,20 +60,20 @@ class _DnsOverUdp(asyncio.DatagramProtocol):
         self._transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._transport.sendto(_answer(data), addr)
+        self._transport.sendto(_dns_response(data), addr)
 
 
 async def _serve(directory: Path) -> None:
     loop = asyncio.get_running_loop()
-    certificate, key = self_signed([NAME])
+    certificate, key = generate_certificate([NAME])
     (directory / "certificate.pem").write_text(certificate, encoding="ascii")
     bundle = directory / "both.pem"
     bundle.write_text(certificate + key, encoding="ascii")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(bundle)
     kinds: list[tuple[str, Callable[[], asyncio.Protocol], ssl.SSLContext | None]] = [
-        ("http", _Page, None),
-        ("https", _Page, context),
+        ("http", _Http, None),
+        ("https", _Http, context),
         ("echo", _Echo, None),
         ("dns", _DnsOverTcp, None),
     ]

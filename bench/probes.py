@@ -17,31 +17,40 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
+from bench.backup_tools import ROOT
 from bench.figures import Figure
 from bench.probe_targets import NAME
-from bench.tools import ROOT
-from drkit import process
-from drkit.cluster.kubeconfig import Access, Credentials
-from drkit.drill import values
-from drkit.drill.probes.ledger import DATABASE, SETUP
-from drkit.drill.probes.prober import start
-from drkit.drill.probes.wanted import Asking, Control, Dns, Http, KubeApi, Place, Sql, Tcp
-from drkit.drill.record import OK, Asked, Recorder, Used, read
-from drkit.drill.values import Probe
-from drkit.errors import DrkitError
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.common import process
+from drkit.common.errors import DrkitError
+from drkit.drill.probes.prober import start_prober
+from drkit.drill.probes.prober_config import (
+    ConfiguredProbe,
+    ControlRequest,
+    DnsRequest,
+    HttpRequest,
+    KubeApiRequest,
+    ProbeAddress,
+    SqlRequest,
+    TcpRequest,
+)
+from drkit.drill.probes.write_ledger import DATABASE, SETUP_STATEMENTS
+from drkit.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_record
+from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from bench.figures import Book
-    from bench.world import World
-    from drkit.drill.probes.wanted import How
+    from bench.figures import Results
+    from bench.testbed import Testbed
+    from drkit.drill.probes.prober_config import AnyRequest
 
-WHAT = "probes"
-_EVERY = 0.02
+
+CASE = "probes"
+_INTERVAL = 0.02
 _TIMEOUT = 5.0
-_LATEST_MS = 10.0
-_MOST_CORES = 0.5
+_TARGET_DELAY_MS = 10.0
+_TARGET_CORES = 0.5
 _MILLISECONDS = " ms"
 
 
@@ -52,7 +61,7 @@ class _Targets(NamedTuple):
 
 
 @contextmanager
-def _targets() -> Iterator[_Targets]:
+def _serve_targets() -> Iterator[_Targets]:
     with TemporaryDirectory(prefix="drkit-bench-targets-") as directory:
         child = process.spawn(
             [sys.executable, "-m", "bench.probe_targets", directory],
@@ -72,52 +81,55 @@ def _targets() -> Iterator[_Targets]:
             process.stop(child)
 
 
-def _asked(world: World, targets: _Targets) -> list[Asking]:
-    def at(name: str) -> Place:
-        return Place("127.0.0.1", targets.ports[name])
+def _configure_probes(testbed: Testbed, targets: _Targets) -> list[ConfiguredProbe]:
+    def at(name: str) -> ProbeAddress:
+        return ProbeAddress("127.0.0.1", targets.ports[name])
 
-    api = Access(f"https://{NAME}:6443", targets.certificate.encode(), "", Credentials())
-    sql = Sql(world.postgres.address(DATABASE), "bench")
-    requests: list[tuple[str, How]] = [
-        (values.HTTP, Http(f"http://{NAME}/health", at("http"))),
-        (values.HTTP, Http(f"http://{NAME}/ready", at("http"))),
-        (values.HTTP, Http(f"https://{NAME}/health", at("https"), targets.certificate)),
-        (values.KUBE_API, KubeApi(api, at("https"))),
-        (values.TCP, Tcp(at("echo"))),
-        (values.TCP, Tcp(at("echo"), "ping\n", "ping\n")),
-        (values.DNS, Dns(at("dns"), "docfast.example", tcp=True)),
-        (values.DNS, Dns(at("dns-udp"), "docfast.example")),
-        (values.SQL_READ, sql),
-        (values.SQL_WRITE, sql),
-        (values.CONTROL, Control()),
+    api = ApiAccess(f"https://{NAME}:6443", targets.certificate.encode(), "", KubeCredentials())
+    sql = SqlRequest(testbed.postgres.address(DATABASE), "bench")
+    requests: list[tuple[str, AnyRequest]] = [
+        (HTTP, HttpRequest(f"http://{NAME}/health", at("http"))),
+        (HTTP, HttpRequest(f"http://{NAME}/ready", at("http"))),
+        (HTTP, HttpRequest(f"https://{NAME}/health", at("https"), targets.certificate)),
+        (KUBE_API, KubeApiRequest(api, at("https"))),
+        (TCP, TcpRequest(at("echo"))),
+        (TCP, TcpRequest(at("echo"), "ping\n", "ping\n")),
+        (DNS, DnsRequest(at("dns"), "docfast.example", tcp=True)),
+        (DNS, DnsRequest(at("dns-udp"), "docfast.example")),
+        (SQL_READ, sql),
+        (SQL_WRITE, sql),
+        (CONTROL, ControlRequest()),
     ]
     numbers = count(1)
-    return [Asking(Probe(f"{kind} {next(numbers)}", kind, NAME, _EVERY, _TIMEOUT, None), request) for kind, request in requests]
+    return [
+        ConfiguredProbe(Probe(f"{kind} {next(numbers)}", kind, NAME, _INTERVAL, _TIMEOUT, None), request)
+        for kind, request in requests
+    ]
 
 
-def measure(world: World, book: Book, rounds: int, seconds: float) -> None:
+def measure(testbed: Testbed, results: Results, rounds: int, seconds: float) -> None:
     """Run the probes for ``seconds`` in each round."""
-    world.recreate(DATABASE)
-    world.execute(DATABASE, *SETUP)
-    with _targets() as targets:
-        probes = _asked(world, targets)
-        meter = world.meter.beside({"targets": targets.pid})
+    testbed.recreate(DATABASE)
+    testbed.execute(DATABASE, *SETUP_STATEMENTS)
+    with _serve_targets() as targets:
+        probes = _configure_probes(testbed, targets)
+        meter = testbed.meter.with_servers({"targets": targets.pid})
         for number in range(rounds):
-            path = world.directory / f"record-{number}"
-            measured = meter.watch(partial(_probe, path, probes, seconds))
-            book.add(WHAT, "drkit", measured, **_seen(path, len(probes)))
+            path = testbed.directory / f"record-{number}"
+            measured = meter.measure_call(partial(_run_probes, path, probes, seconds))
+            results.add(CASE, "drkit", measured, **_summarize_record(path, len(probes)))
 
 
-def _probe(path: Path, askings: Sequence[Asking], seconds: float) -> None:
-    with Recorder(path, time.monotonic()) as recorder, start(path, recorder.start, askings):
+def _run_probes(path: Path, probes: Sequence[ConfiguredProbe], seconds: float) -> None:
+    with Recorder(path, time.monotonic()) as recorder, start_prober(path, recorder.start, probes):
         time.sleep(seconds)  # the probes run in the background
 
 
-def _seen(path: Path, probes: int) -> dict[str, float]:
-    entries = list(read(path))
-    requests = [entry for entry in entries if isinstance(entry, Asked)]
-    usage = [entry for entry in entries if isinstance(entry, Used)][-1]
-    if len({entry.probe for entry in requests}) != probes:
+def _summarize_record(path: Path, probe_count: int) -> dict[str, float]:
+    entries = list(read_record(path))
+    requests = [entry for entry in entries if isinstance(entry, ProbeResult)]
+    usage = [entry for entry in entries if isinstance(entry, ProberUsage)][-1]
+    if len({entry.probe for entry in requests}) != probe_count:
         raise DrkitError("some probes sent no requests")
     failing = {entry.probe for entry in requests} - {entry.probe for entry in requests if entry.outcome == OK}
     if failing:
@@ -135,14 +147,16 @@ def _seen(path: Path, probes: int) -> dict[str, float]:
     }
 
 
-def figures(book: Book) -> Sequence[Figure]:
+def figures(results: Results) -> Sequence[Figure]:
     """Return the scheduling delay and the CPU usage."""
-    rounds = [record for record in book.raw if record["what"] == WHAT]
+    rounds = [record for record in results.raw if record["what"] == CASE]
     if not rounds:
         return []
     title = f"probes: 10 targets, 50/s each, {sum(record['not_ok'] for record in rounds)} failed"
     return [
-        Figure(f"{title}: p99 send delay", _MILLISECONDS, [record["late_p99_ms"] for record in rounds], _LATEST_MS),
+        Figure(
+            f"{title}: p99 send delay", _MILLISECONDS, [record["late_p99_ms"] for record in rounds], _TARGET_DELAY_MS
+        ),
         Figure("probes: median send delay", _MILLISECONDS, [record["late_p50_ms"] for record in rounds]),
-        Figure("probes: CPU", " cores", [record["cores"] for record in rounds], _MOST_CORES),
+        Figure("probes: CPU", " cores", [record["cores"] for record in rounds], _TARGET_CORES),
     ]

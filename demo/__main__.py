@@ -7,99 +7,99 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from demo import acts, cluster, drill, lab, processes
-from demo.play import Act, ActFailed
-from demo.stage import Left, new_directory, stage
+from demo import cluster, drill, lab, processes, shop
+from demo.local_site import Leftovers, new_directory, temporary_site
+from demo.runner import Step, StepFailed
 from demo.terminal import Terminal
-from drkit.errors import DrkitError
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    Scene = Callable[[Left, Terminal, list[Act]], None]
+    DemoFunction = Callable[[Leftovers, Terminal, list[Step]], None]
 
 _INTERRUPTED = 130
 
 
-def _shop(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with stage(left) as site:
-        demo = acts.ShopPlay(site, terminal, played)
-        for step in acts.ALL:
+def _shop(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+    with temporary_site(leftovers) as site:
+        demo = shop.ShopDemo(site, terminal, steps)
+        for step in shop.STEPS:
             step(demo)
 
 
-def _cluster(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with lab.stage(left, terminal) as site:
-        demo = cluster.ClusterPlay(site, terminal, played)
-        for step in cluster.ALL:
+def _cluster(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+    with lab.temporary_lab(leftovers, terminal) as site:
+        demo = cluster.ClusterDemo(site, terminal, steps)
+        for step in cluster.STEPS:
             step(demo)
 
 
-def _drill(left: Left, terminal: Terminal, played: list[Act]) -> None:
-    with lab.stage(left, terminal) as site:
-        demo = cluster.ClusterPlay(site, terminal, played)
-        for step in drill.ALL:
+def _drill(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+    with lab.temporary_lab(leftovers, terminal) as site:
+        demo = cluster.ClusterDemo(site, terminal, steps)
+        for step in drill.STEPS:
             step(demo)
 
 
-SCENES: dict[str, Scene] = {"shop": _shop, "cluster": _cluster, "drill": _drill}
+DEMOS: dict[str, DemoFunction] = {"shop": _shop, "cluster": _cluster, "drill": _drill}
 
 
-def main(scene: Scene) -> int:
+def main(run_demo: DemoFunction) -> int:
     """Run a demo, clean up, print a summary and return the exit code."""
-    _forget_the_users_own()
+    _clear_user_settings()
     processes.adopt_orphans()
-    processes.listen()
+    processes.handle_signals()
     terminal = Terminal()
-    steps: list[Act] = []
-    leftovers = Left(new_directory())
+    steps: list[Step] = []
+    leftovers = Leftovers(new_directory())
     started = time.monotonic()
     status = 0
     try:
-        scene(leftovers, terminal, steps)
+        run_demo(leftovers, terminal, steps)
     except KeyboardInterrupt:
         terminal.line("\ninterrupted", "red")
         status = _INTERRUPTED
-    except ActFailed as error:
+    except StepFailed as error:
         terminal.line(f"\n{error}", "red")
         status = 1
     except DrkitError as error:
         terminal.line(f"\nerror: {error.message}", "red")
         terminal.line(f"hint: {error.hint}" if error.hint else "")
         status = error.exit_code
-    return _summary(terminal, steps, leftovers, time.monotonic() - started, status)
+    return _print_summary(terminal, steps, leftovers, time.monotonic() - started, status)
 
 
-def _forget_the_users_own() -> None:
+def _clear_user_settings() -> None:
     """Unset libpq and Borg variables, which refer to the user's real servers and vaults."""
     for name in [name for name in os.environ if name.startswith(("PG", "BORG_"))]:
         del os.environ[name]
 
 
-def _summary(terminal: Terminal, played: list[Act], left: Left, seconds: float, status: int) -> int:
+def _print_summary(terminal: Terminal, steps: list[Step], leftovers: Leftovers, seconds: float, status: int) -> int:
     """Print the result of each step and of the cleanup, and return the exit code."""
     terminal.line()
     terminal.line("Summary", "bold")
     rows = [["", "STEP", "TIME", "RESULT"]]
-    rows += [["ok" if step.ok else "FAILED", step.title, f"{step.seconds:.1f} s", step.proven] for step in played]
+    rows += [["ok" if step.ok else "FAILED", step.title, f"{step.seconds:.1f} s", step.result] for step in steps]
     rows.append(
         [
-            "ok" if left.nothing else "FAILED",
+            "ok" if leftovers.is_clean else "FAILED",
             "Clean up",
             "",
-            left.said or f"all processes stopped, {left.directory} removed"
-            if left.nothing
-            else f"left behind: {', '.join(left.stubborn) or left.directory}",
+            leftovers.success_message or f"all processes stopped, {leftovers.directory} removed"
+            if leftovers.is_clean
+            else f"left behind: {', '.join(leftovers.survivors) or leftovers.directory}",
         ]
     )
-    terminal.table(rows, numbers=(2,))
-    passed = status == 0 and left.nothing
+    terminal.table(rows, right_aligned=(2,))
+    passed = status == 0 and leftovers.is_clean
     verdict = "all steps passed" if passed else "the demo FAILED"
     terminal.line(f"{verdict} in {seconds:.1f} s", "green" if passed else "red")
-    return status or int(not left.nothing)
+    return status or int(not leftovers.is_clean)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] not in [[name] for name in SCENES]:
-        sys.exit(f"usage: python -m demo {'|'.join(SCENES)}")
-    sys.exit(main(SCENES[sys.argv[1]]))
+    if sys.argv[1:2] not in [[name] for name in DEMOS]:
+        sys.exit(f"usage: python -m demo {'|'.join(DEMOS)}")
+    sys.exit(main(DEMOS[sys.argv[1]]))

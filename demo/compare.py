@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     Connection = psycopg.Connection[tuple[Any, ...]]
 
-Portrait = dict[str, dict[str, str]]
+DatabaseSnapshot = dict[str, dict[str, str]]
 """Object kind → object name → value or digest."""
 
 TABLES = "tables"
@@ -19,11 +19,11 @@ LARGE_OBJECTS = "large objects"
 # A value's text form must depend on the value alone, and a definition must name every schema.
 _SETTINGS = "set search_path = ''; set timezone = 'UTC'; set datestyle = 'ISO, YMD'; set row_security = off"
 
-_OURS = """
+_USER_SCHEMAS = """
     select oid, nspname from pg_catalog.pg_namespace where nspname !~ '^pg_' and nspname <> 'information_schema'
 """
-_WITH_ROWS = f"""
-    select format('%I.%I', s.nspname, c.relname) from pg_catalog.pg_class c join ({_OURS}) s on s.oid = c.relnamespace
+_RELATIONS_WITH_ROWS = f"""
+    select format('%I.%I', s.nspname, c.relname) from pg_catalog.pg_class c join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
      where c.relkind in ('r', 'm') order by 1
 """
 
@@ -39,24 +39,24 @@ _QUERIES = {
                concat_ws(' ', a.attnum, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attidentity,
                          a.attgenerated, pg_get_expr(d.adbin, d.adrelid))
           from pg_catalog.pg_attribute a join pg_catalog.pg_class c on c.oid = a.attrelid
-          join ({_OURS}) s on s.oid = c.relnamespace
+          join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
           left join pg_catalog.pg_attrdef d on d.adrelid = c.oid and d.adnum = a.attnum
          where c.relkind in ('r', 'p', 'v', 'm') and a.attnum > 0 and not a.attisdropped
     """,
     "constraints and indexes": f"""
         select format('%s %I', c.conrelid::regclass, c.conname), pg_get_constraintdef(c.oid)
-          from pg_catalog.pg_constraint c join ({_OURS}) s on s.oid = c.connamespace
+          from pg_catalog.pg_constraint c join ({_USER_SCHEMAS}) s on s.oid = c.connamespace
          union all
         select i.indexrelid::regclass::text, pg_get_indexdef(i.indexrelid)
           from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
-          join ({_OURS}) s on s.oid = c.relnamespace
+          join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
     """,
     "views, functions, triggers": f"""
         select 'view ' || c.oid::regclass, concat_ws(' ', c.reloptions, pg_get_viewdef(c.oid))
-          from pg_catalog.pg_class c join ({_OURS}) s on s.oid = c.relnamespace where c.relkind in ('v', 'm')
+          from pg_catalog.pg_class c join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace where c.relkind in ('v', 'm')
          union all
         select 'function ' || p.oid::regprocedure, pg_get_functiondef(p.oid)
-          from pg_catalog.pg_proc p join ({_OURS}) s on s.oid = p.pronamespace where p.prokind in ('f', 'p')
+          from pg_catalog.pg_proc p join ({_USER_SCHEMAS}) s on s.oid = p.pronamespace where p.prokind in ('f', 'p')
          union all
         select format('trigger %I on %s', tgname, tgrelid::regclass), pg_get_triggerdef(oid)
           from pg_catalog.pg_trigger where not tgisinternal
@@ -71,28 +71,28 @@ _QUERIES = {
           from pg_catalog.pg_enum
          union all
         select 'domain ' || t.oid::regtype, format_type(t.typbasetype, t.typtypmod)
-          from pg_catalog.pg_type t join ({_OURS}) s on s.oid = t.typnamespace where t.typtype = 'd'
+          from pg_catalog.pg_type t join ({_USER_SCHEMAS}) s on s.oid = t.typnamespace where t.typtype = 'd'
          union all
         select 'extension ' || extname, extversion from pg_catalog.pg_extension
          union all
-        select 'comment on schema ' || s.nspname, obj_description(s.oid, 'pg_namespace') from ({_OURS}) s
+        select 'comment on schema ' || s.nspname, obj_description(s.oid, 'pg_namespace') from ({_USER_SCHEMAS}) s
     """,
     "owners and grants": f"""
         with thing (name, owner, acl) as (
             select 'schema ' || s.nspname, n.nspowner, coalesce(n.nspacl, acldefault('n', n.nspowner))
-              from pg_catalog.pg_namespace n join ({_OURS}) s on s.oid = n.oid
+              from pg_catalog.pg_namespace n join ({_USER_SCHEMAS}) s on s.oid = n.oid
              union all
             select c.oid::regclass::text, c.relowner,
                    coalesce(c.relacl, acldefault(case c.relkind when 'S' then 's' else 'r' end::"char", c.relowner))
-              from pg_catalog.pg_class c join ({_OURS}) s on s.oid = c.relnamespace
+              from pg_catalog.pg_class c join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
              where c.relkind in ('r', 'p', 'v', 'm', 'S')
              union all
             select format('%s.%I', c.oid::regclass, a.attname), c.relowner, a.attacl
               from pg_catalog.pg_attribute a join pg_catalog.pg_class c on c.oid = a.attrelid
-              join ({_OURS}) s on s.oid = c.relnamespace where a.attacl is not null
+              join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace where a.attacl is not null
              union all
             select p.oid::regprocedure::text, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner))
-              from pg_catalog.pg_proc p join ({_OURS}) s on s.oid = p.pronamespace
+              from pg_catalog.pg_proc p join ({_USER_SCHEMAS}) s on s.oid = p.pronamespace
              union all
             select 'large object ' || oid, lomowner, coalesce(lomacl, acldefault('L', lomowner))
               from pg_catalog.pg_largeobject_metadata
@@ -127,7 +127,7 @@ _QUERIES = {
 
 
 @dataclass(frozen=True)
-class Compared:
+class Comparison:
     """The result for one kind of object: the original count, and the names of objects that differ."""
 
     kind: str
@@ -135,10 +135,10 @@ class Compared:
     different: tuple[str, ...]
 
 
-def portray(database: Connection) -> Portrait:
+def take_snapshot(database: Connection) -> DatabaseSnapshot:
     """Return a snapshot of a database's data, schema, privileges and roles."""
     database.execute(_SETTINGS)
-    names = [str(name) for (name,) in database.execute(_WITH_ROWS)]
+    names = [str(name) for (name,) in database.execute(_RELATIONS_WITH_ROWS)]
     snapshot = {TABLES: {name: _digest(database, name) for name in names}}
     for kind, query in _QUERIES.items():
         snapshot[kind] = {str(name): str(value) for name, value in database.execute(query)}
@@ -155,22 +155,22 @@ def _digest(database: Connection, table: str) -> str:
     return f"{row[0]} {row[1]}"
 
 
-def rows(portrait: Portrait) -> int:
+def count_rows(snapshot: DatabaseSnapshot) -> int:
     """Return the total number of rows in a snapshot."""
-    return sum(int(value.partition(" ")[0]) for value in portrait[TABLES].values())
+    return sum(int(value.partition(" ")[0]) for value in snapshot[TABLES].values())
 
 
-def compare(was: Portrait, now: Portrait) -> list[Compared]:
+def compare(before: DatabaseSnapshot, after: DatabaseSnapshot) -> list[Comparison]:
     """Return the added, removed and changed objects of each kind."""
     return [
-        Compared(
+        Comparison(
             kind,
-            len(was[kind]),
+            len(before[kind]),
             tuple(
                 name
-                for name in sorted(was[kind].keys() | now[kind].keys())
-                if was[kind].get(name) != now[kind].get(name)
+                for name in sorted(before[kind].keys() | after[kind].keys())
+                if before[kind].get(name) != after[kind].get(name)
             ),
         )
-        for kind in was
+        for kind in before
     ]

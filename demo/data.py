@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
     from drkit.lab.postgres import LabPostgres
 
+
 SHOP = "shop"
 STAGING = "shop_staging"
 APPLICATION = "shop_app"
 """The role that the shop's application logs in with."""
 
 _ROLES = ("shop_owner", APPLICATION, "reporting", "Лена O'Neil")
-_USEFUL_EXTENSIONS = ("citext", "pg_trgm")
+_OPTIONAL_EXTENSIONS = ("citext", "pg_trgm")
 """Contributed modules, which not every machine has."""
 
 Connection = psycopg.Connection[tuple[Any, ...]]
@@ -48,7 +49,7 @@ def build(postgres: LabPostgres) -> Shop:
     """Create the roles and both databases."""
     password = secrets.token_urlsafe(12)
     with connect(postgres, "postgres") as server:
-        _make_roles(server, password)
+        _create_roles(server, password)
         server.execute(f"create database {SHOP} owner shop_owner")
         server.execute(f"revoke connect on database {SHOP} from public")
         server.execute(f"grant connect on database {SHOP} to {APPLICATION}, reporting")
@@ -56,12 +57,12 @@ def build(postgres: LabPostgres) -> Shop:
         server.execute(f"alter database {SHOP} set timezone = 'Europe/Vienna'")
         server.execute(f"create database {STAGING}")
     with connect(postgres, SHOP) as database:
-        extensions = _extend(database)
-        _run(database, "shop.sql")
+        extensions = _create_extensions(database)
+        _run_script(database, "shop.sql")
         if "pg_trgm" in extensions:
             database.execute("create index on catalogue.products using gin (description public.gin_trgm_ops)")
     with connect(postgres, STAGING) as database:
-        _run(database, "staging.sql")
+        _run_script(database, "staging.sql")
     rows, size = _measure(postgres, (SHOP, STAGING))
     return Shop(password, extensions, rows, size)
 
@@ -69,7 +70,7 @@ def build(postgres: LabPostgres) -> Shop:
 def change(postgres: LabPostgres) -> None:
     """Simulate a day of business: change rows and large objects, and add a table."""
     with connect(postgres, SHOP) as database:
-        _run(database, "changes.sql")
+        _run_script(database, "changes.sql")
 
 
 def destroy(postgres: LabPostgres) -> None:
@@ -80,7 +81,7 @@ def destroy(postgres: LabPostgres) -> None:
             server.execute(sql.SQL("drop role {}").format(sql.Identifier(role)))
 
 
-def _make_roles(server: Connection, password: str) -> None:
+def _create_roles(server: Connection, password: str) -> None:
     for role in _ROLES:
         server.execute(sql.SQL("create role {}").format(sql.Identifier(role)))
     server.execute(
@@ -92,10 +93,10 @@ def _make_roles(server: Connection, password: str) -> None:
     server.execute("""grant reporting to "Лена O'Neil" """)
 
 
-def _extend(database: Connection) -> tuple[str, ...]:
+def _create_extensions(database: Connection) -> tuple[str, ...]:
     """Create the available extensions and the email domain that depends on them. Return their names."""
     rows = database.execute(
-        "select name from pg_available_extensions where name = any(%s) order by 1", [list(_USEFUL_EXTENSIONS)]
+        "select name from pg_available_extensions where name = any(%s) order by 1", [list(_OPTIONAL_EXTENSIONS)]
     )
     available = tuple(str(name) for (name,) in rows)
     for name in available:
@@ -105,7 +106,7 @@ def _extend(database: Connection) -> tuple[str, ...]:
     return available
 
 
-def _run(database: Connection, script: str) -> None:
+def _run_script(database: Connection, script: str) -> None:
     database.execute(Path(__file__).with_name(script).read_text(encoding="utf-8"))
 
 

@@ -14,16 +14,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from demo import processes
-from demo.play import ActFailed
-from demo.stage import environment, run
-from drkit.lab import engine, inside
-from drkit.lab.engine import LABEL
+from demo.local_site import environment, run_drkit
+from demo.runner import StepFailed
+from drkit.lab import docker_engine
+from drkit.lab.docker_engine import LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from demo.stage import Left
+    from demo.local_site import Leftovers
     from demo.terminal import Terminal
+
 
 _LAB_SETTINGS = re.compile(r"DRKIT_LAB_\w+|SSL_CERT_\w+|GOPROXY|\w+_(proxy|PROXY)")
 """The variables that choose what a lab runs and how it is downloaded."""
@@ -42,9 +43,9 @@ class Lab:
         return self.directory / "state" / "drkit" / "labs" / self.name
 
     def drkit(self, *arguments: str) -> int:
-        return run(arguments, self.files if self.files.exists() else self.directory, self._environment(arguments))
+        return run_drkit(arguments, self.files if self.files.exists() else self.directory, self._environment(arguments))
 
-    def ask(self, *arguments: str, also: Collection[int] = ()) -> Any:
+    def drkit_json(self, *arguments: str, tolerated: Collection[int] = ()) -> Any:
         """Run a drkit command with ``--json`` and return the parsed output.
 
         Raises:
@@ -54,8 +55,8 @@ class Lab:
         result = subprocess.run(
             argv, env=self._environment(arguments), cwd=self.files, capture_output=True, text=True, check=False
         )
-        if result.returncode != 0 and result.returncode not in also:
-            raise ActFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stderr}")
+        if result.returncode != 0 and result.returncode not in tolerated:
+            raise StepFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stderr}")
         return json.loads(result.stdout)
 
     def in_container(self, member: str, argv: Sequence[str]) -> str:
@@ -64,15 +65,15 @@ class Lab:
         Raises:
             StepFailed: the program failed.
         """
-        container = engine.connect().containers.get(f"drkit-lab-{self.name}-{member}")
-        status, output = inside.run_in(container, *argv)
+        container = docker_engine.connect().containers.get(f"drkit-lab-{self.name}-{member}")
+        status, output = docker_engine.exec_in(container, *argv)
         if status != 0:
-            raise ActFailed(f"`{' '.join(argv)}` exited with code {status}: {output}")
+            raise StepFailed(f"`{' '.join(argv)}` exited with code {status}: {output}")
         return output
 
-    def left(self) -> list[str]:
+    def remaining_resources(self) -> list[str]:
         """Return the names of the containers, volumes and networks with the lab's label."""
-        client = engine.connect()
+        client = docker_engine.connect()
         filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={self.name}"}
         names = [container.name for container in client.containers.list(all=True, filters=filters)]
         names += [volume.name for volume in client.volumes.list(filters=filters)]
@@ -89,16 +90,16 @@ class Lab:
 
 
 @contextmanager
-def stage(left: Left, terminal: Terminal) -> Iterator[Lab]:
+def temporary_lab(leftovers: Leftovers, terminal: Terminal) -> Iterator[Lab]:
     """Yield a lab that has not been started, and always remove it on exit."""
-    lab = Lab(left.directory, f"demo-{os.getpid()}")
-    (left.directory / "tmp").mkdir()
+    lab = Lab(leftovers.directory, f"demo-{os.getpid()}")
+    (leftovers.directory / "tmp").mkdir()
     try:
         yield lab
     finally:
-        processes.shield()
+        processes.ignore_signals()
         terminal.command(f"drkit lab down --name {lab.name}")
         lab.drkit("lab", "down", "--name", lab.name)
-        left.stubborn = (*processes.end_descendants(), *lab.left())
-        shutil.rmtree(left.directory, ignore_errors=True)
-        left.said = f"containers, volumes, networks and {left.directory} removed"
+        leftovers.survivors = (*processes.stop_descendants(), *lab.remaining_resources())
+        shutil.rmtree(leftovers.directory, ignore_errors=True)
+        leftovers.success_message = f"containers, volumes, networks and {leftovers.directory} removed"

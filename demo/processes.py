@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from types import FrameType
 
+
 _PR_SET_CHILD_SUBREAPER = 36
 """Linux, ``prctl(2)``: descendants that lose their parent become our children instead of the init process's."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -25,21 +26,21 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def listen() -> None:
+def handle_signals() -> None:
     """Turn termination signals into ``KeyboardInterrupt``, so that the cleanup runs."""
     for number in _SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # respect nohup
             signal.signal(number, _interrupted)
 
 
-def shield() -> None:
+def ignore_signals() -> None:
     """Ignore termination signals, so that the cleanup is not interrupted."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
 def _interrupted(_: int, __: FrameType | None) -> None:
-    shield()
+    ignore_signals()
     raise KeyboardInterrupt
 
 
@@ -65,19 +66,19 @@ def descendants() -> tuple[int, ...]:
     return tuple(sorted(pids - {os.getpid()}))
 
 
-def end_descendants() -> tuple[str, ...]:
+def stop_descendants() -> tuple[str, ...]:
     """Wait for all descendants to exit. Kill those that do not, and return their ids and names."""
-    if not _gone_within(_GRACE_SECONDS):
+    if not _wait_for_exit(_GRACE_SECONDS):
         killed = tuple(f"{pid} ({_name(pid)})" for pid in descendants())
         for pid in descendants():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        _gone_within(_GRACE_SECONDS)
+        _wait_for_exit(_GRACE_SECONDS)
         return killed
     return ()
 
 
-def _gone_within(seconds: float) -> bool:
+def _wait_for_exit(seconds: float) -> bool:
     deadline = time.monotonic() + seconds
     while descendants():
         if time.monotonic() > deadline:

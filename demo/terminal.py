@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+
 _STYLES = {"bold": "1", "dim": "2", "red": "1;31", "green": "32", "cyan": "36"}
 
 
@@ -16,7 +17,7 @@ class Terminal:
     """A writer that flushes each line to stdout, to keep it in order with the output of child processes."""
 
     def __init__(self) -> None:
-        self._coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+        self._colored = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
         self._headings = 0
 
     def heading(self, text: str) -> None:
@@ -28,17 +29,17 @@ class Terminal:
     def line(self, text: str = "", style: str = "") -> None:
         print(self._styled(text, style) if style else text, flush=True)
 
-    def command(self, words: str) -> None:
+    def command(self, text: str) -> None:
         """Print a command that is about to run."""
         self.line()
-        self.line(self._styled(f"$ {words}", "cyan"))
+        self.line(self._styled(f"$ {text}", "cyan"))
 
     def listing(self, text: str) -> None:
         """Print a file's content, indented and dimmed."""
         for line in text.splitlines():
             self.line(f"    {line}", "dim")
 
-    def table(self, rows: Sequence[Sequence[str]], numbers: Sequence[int] = ()) -> None:
+    def table(self, rows: Sequence[Sequence[str]], right_aligned: Sequence[int] = ()) -> None:
         """Print a table with aligned columns.
 
         Args:
@@ -48,7 +49,7 @@ class Terminal:
         widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
         for number, row in enumerate(rows):
             cells = [
-                cell.rjust(width) if column in numbers else cell.ljust(width)
+                cell.rjust(width) if column in right_aligned else cell.ljust(width)
                 for column, (cell, width) in enumerate(zip(row, widths, strict=True))
             ]
             style = "dim" if number == 0 else {"ok": "green", "FAILED": "red"}.get(row[0], "")
@@ -57,4 +58,4 @@ class Terminal:
             self.line("  " + cells[0] + "  " + (self._styled(rest, "dim") if number == 0 else rest))
 
     def _styled(self, text: str, style: str) -> str:
-        return f"\x1b[{_STYLES[style]}m{text}\x1b[0m" if self._coloured and style else text
+        return f"\x1b[{_STYLES[style]}m{text}\x1b[0m" if self._colored and style else text

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 import pytest
 from psycopg import sql
 
-from drkit import masking, process
-from drkit.lab import box as boxes
-from drkit.lab import engine
+from drkit.common import process, redaction
 from drkit.lab import postgres as servers
-from drkit.restore.aside import working_name
+from drkit.lab.docker_engine import connect
+from drkit.lab.storage_box_server import run_borg_server
+from drkit.restore.databases.staging_database import staging_name
 from tests import hetzner_openapi, stand_in_image
-from tests.lab.labs import LabUser
+from tests.lab.lab_commands import LabUser
 from tests.lab.site import Site
 from tests.security.simulation import Simulation
 
@@ -28,11 +28,12 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.box import LabBox
     from drkit.lab.postgres import LabPostgres
+    from drkit.lab.storage_box_server import BorgServer
+
 
 _numbers = itertools.count(1)
-_OURS = re.compile(r"test-(\d+)(-.*)?")
+_TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")
 
 
 def pytest_configure() -> None:
@@ -57,7 +58,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(autouse=True)
 def _forget_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a secret that one test registers from being masked in the output of later tests."""
-    monkeypatch.setattr(masking, "_secrets", set(masking._secrets))
+    monkeypatch.setattr(redaction, "_secrets", set(redaction._secrets))
 
 
 @pytest.fixture(autouse=True)
@@ -123,7 +124,7 @@ def absent(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
 
     yield name
     with postgres.dsn("postgres").connect() as server:
-        for database_name in itertools.chain(names, map(working_name, names)):
+        for database_name in itertools.chain(names, map(staging_name, names)):
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(database_name)))
 
 
@@ -144,14 +145,14 @@ def own_programs(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
     yield
-    process.start_again()
+    process.allow_spawning()
 
 
 @pytest.fixture
-def box(lab_directory: Path) -> Iterator[LabBox]:
+def box(lab_directory: Path) -> Iterator[BorgServer]:
     """Run a Storage Box stand-in for this test."""
     directory = Path(tempfile.mkdtemp(prefix="box-", dir=lab_directory))
-    with boxes.box(directory) as running:
+    with run_borg_server(directory) as running:
         yield running
     shutil.rmtree(directory, ignore_errors=True)
 
@@ -174,7 +175,7 @@ def small(database: Callable[..., str]) -> str:
 @pytest.fixture(scope="session")
 def docker_engine() -> DockerClient:
     """Connect to Docker. Without an engine, dependent tests fail and are not skipped."""
-    return engine.connect()
+    return connect()
 
 
 @pytest.fixture(scope="session")
@@ -182,14 +183,14 @@ def lab_user(docker_engine: DockerClient, lab_directory: Path) -> Iterator[LabUs
     """Yield a runner for ``drkit lab``, and remove its labs after the session."""
     from drkit.lab import containers  # noqa: PLC0415 - needs the package docker, which the fixture above checks
 
-    for name in containers.labs(docker_engine):
-        match = _OURS.fullmatch(name)
+    for name in containers.list_labs(docker_engine):
+        match = _TEST_LAB_NAME.fullmatch(name)
         if match and not os.path.exists(f"/proc/{match[1]}"):  # noqa: PTH110 - a name, not a file
-            containers.remove(docker_engine, name)
+            containers.remove_all(docker_engine, name)
     user = LabUser(lab_directory / "lab-user", f"test-{os.getpid()}")
     user.home.mkdir()
     yield user
-    for name in containers.labs(docker_engine):
+    for name in containers.list_labs(docker_engine):
         if name == user.prefix or name.startswith(f"{user.prefix}-"):
             user.run("down", name=name)
 

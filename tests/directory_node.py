@@ -9,16 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.local import LocalNode
-from drkit.restore.etcd.values import File, read_files
-from drkit.sources.server_files import ServerFilesSource
-from tests.lab.machines import copied
+from drkit.backup.sources.server_files import ServerFilesSource
+from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.file_archive import NodeFile, read_node_files
+from tests.lab.node_access import read_source
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from drkit.cluster.watched import Running
+    from drkit.cluster.nodes.remote_process import WatchedProcess
+
 
 _UNSHARE = ("unshare", "--map-root-user", "--mount")
 _ENTER = """
@@ -52,10 +53,10 @@ class DirectoryNode(LocalNode):
         """Return where one of the node's files is on this machine."""
         return self.root / name.lstrip("/")
 
-    def back_up(self) -> tuple[dict[str, File], dict[str, Any]]:
+    def back_up(self) -> tuple[dict[str, NodeFile], dict[str, Any]]:
         """Return the files that a restore reads from the node's archive, and the source's details."""
-        content, details = copied(ServerFilesSource(self))
-        return read_files(io.BytesIO(content)), details
+        content, details = read_source(ServerFilesSource(self))
+        return read_node_files(io.BytesIO(content)), details
 
-    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> Running:
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
         return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), *argv], size, deadline)

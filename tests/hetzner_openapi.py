@@ -16,11 +16,12 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from drkit.lab.hcloud.refused import Refused
-from drkit.lab.hcloud.serve import _Handler
+from drkit.lab.hetzner_api.error_responses import ErrorResponse
+from drkit.lab.hetzner_api.http_server import _Handler
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
 
 DOCUMENT = Path(__file__).parents[2] / "shared/data/hetzner-cloud-openapi.json"
 _NOT_COVERED = re.compile(r"/?|/storage_boxes.*|/stand-in/.*")
@@ -48,7 +49,7 @@ def recorded() -> Iterator[list[Exchange]]:
     """Record the traffic of all stand-ins in this process."""
     exchanges: list[Exchange] = []
     pending: dict[_Handler, Exchange] = {}
-    read, answer = _Handler._body, _Handler._answered  # all traffic passes through these two
+    read, answer = _Handler._body, _Handler._dispatch  # all traffic passes through these two
 
     def reading(handler: Any) -> Any:
         body = read(handler)
@@ -61,7 +62,7 @@ def recorded() -> Iterator[list[Exchange]]:
         exchange = pending[handler] = Exchange(method=handler.command, url=handler.path, from_drkit=from_drkit)
         try:
             exchange.status, exchange.answer = answer(handler)
-        except Refused as refused:
+        except ErrorResponse as refused:
             exchange.status, exchange.answer = refused.status, refused.document()
             raise
         finally:

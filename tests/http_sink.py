@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Sent:
+class RecordedRequest:
     """One request."""
 
     method: str
@@ -28,12 +28,12 @@ class Sink(ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.sent: list[Sent] = []
+        self.sent: list[RecordedRequest] = []
         self.status = 200
         self.statuses: list[int] = []
 
     @property
-    def place(self) -> str:
+    def address(self) -> str:
         """The server's ``host:port``."""
         return f"127.0.0.1:{self.server_port}"
 
@@ -41,21 +41,21 @@ class Sink(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     server: Sink
 
-    def _keep(self) -> None:
+    def _record(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0)).decode()
-        self.server.sent.append(Sent(self.command, self.path, body))
+        self.server.sent.append(RecordedRequest(self.command, self.path, body))
         self.send_response(self.server.statuses.pop(0) if self.server.statuses else self.server.status)
         self.send_header("Content-Length", "0")
         self.end_headers()
 
     def do_GET(self) -> None:
-        self._keep()
+        self._record()
 
     def do_POST(self) -> None:
-        self._keep()
+        self._record()
 
     def do_PUT(self) -> None:
-        self._keep()
+        self._record()
 
     def log_message(self, *_: object) -> None:
         """Suppress the request log."""

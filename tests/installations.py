@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+
 CONFIG = "/etc/rancher/k3s/config.yaml"
 ENDPOINT = "postgres://k3s:secret@db.example:5432/k3s"
 ETCD, SQLITE, POSTGRESQL = DATASTORES = ("embedded-etcd", "sqlite", "postgresql")

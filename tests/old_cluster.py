@@ -21,16 +21,17 @@ from hcloud.networks import NetworkSubnet
 from hcloud.server_types import ServerType
 from hcloud.zones import Zone, ZoneRecord
 
-from drkit.config.model import Target
-from drkit.providers.wanted import wanted
-from drkit.topology import hetzner, select
+from drkit.common.config.sections import Target
+from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.resource_planner import plan_resources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.observe.progress import Task
-    from drkit.providers.values import Wanted
+    from drkit.common.progress import Task
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.desired_resources import DesiredResources
+
 
 NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")
 WORKERS = NODES[1:]
@@ -40,7 +41,7 @@ RESTORE = "restore-1"
 
 
 @dataclass
-class Heard:
+class RecordingReporter:
     """A reporter that records task names, notes and warnings."""
 
     notes: list[str] = field(default_factory=list)
@@ -60,18 +61,18 @@ class Heard:
         self.notes.append(text)
 
 
-def client(api: StandIn) -> hcloud.Client:
+def client(api: HetznerStandIn) -> hcloud.Client:
     """Return an ``hcloud`` client for the stand-in."""
     return hcloud.Client(api.token, api.endpoint, poll_interval=0.02)
 
 
-def there(thing: Any) -> Any:
+def not_none(value: Any) -> Any:
     """Assert that an optional ``hcloud`` result is present, and return it."""
-    assert thing is not None
-    return thing
+    assert value is not None
+    return value
 
 
-def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
+def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[str, Any]:
     """Create the reference cluster and return its topology document.
 
     Args:
@@ -117,25 +118,31 @@ def build(api: StandIn, *, by_label: bool = True) -> dict[str, Any]:
     )
     balancer.action.wait_until_finished()
     zone = cloud.zones.create(name="docfast.dev", mode="primary").zone
-    address = str(there(balancer.load_balancer.public_net).ipv4.ip)
+    address = str(not_none(balancer.load_balancer.public_net).ipv4.ip)
     cloud.zones.create_rrset(
         Zone(id=zone.id), name="@", type="A", records=[ZoneRecord(address)]
     ).action.wait_until_finished()
     return topology(api)
 
 
-def topology(api: StandIn) -> dict[str, Any]:
+def topology(api: HetznerStandIn) -> dict[str, Any]:
     """Return the document that the ``topology`` source stores for the cluster."""
-    project = hetzner.read(api.token, api.endpoint)
-    return {"format": 1, "nodes": [], "hosts": {}, "missing": {}, "hetzner": select.belonging(project, NODES, ())}
+    project = read_project(api.token, api.endpoint)
+    return {
+        "format": 1,
+        "nodes": [],
+        "hosts": {},
+        "missing": {},
+        "hetzner": select_cluster_resources(project, NODES, ()),
+    }
 
 
-def lose(api: StandIn, *collections: str) -> None:
+def delete_resources(api: HetznerStandIn, *collections: str) -> None:
     """Delete the cluster's resources in these collections. The unrelated server and the zones remain."""
     cloud = client(api)
     if "servers" in collections:
         for name in NODES:
-            there(cloud.servers.get_by_name(name)).delete().wait_until_finished()
+            not_none(cloud.servers.get_by_name(name)).delete().wait_until_finished()
     for collection in collections:
         if collection not in {"servers", "zones"}:
             for resource in getattr(cloud, collection).get_all():
@@ -144,7 +151,7 @@ def lose(api: StandIn, *collections: str) -> None:
                     response.action.wait_until_finished()
 
 
-def power_off(api: StandIn) -> None:
+def power_off(api: HetznerStandIn) -> None:
     """Power off the servers that restores created, as the user does in Hetzner's console."""
     for server in client(api).servers.get_all(label_selector="drkit-restore"):
         server.power_off().wait_until_finished(max_retries=3000)
@@ -152,23 +159,30 @@ def power_off(api: StandIn) -> None:
 
 def target(**more: Any) -> Target:
     """Return the configuration of a restore target."""
-    defaults = {"provider": "hetzner", "servers": ["k3s-mgr"], "agents": ["k3s-w1", "k3s-w2"], "load_balancer": "k3s-lb"}
+    defaults = {
+        "provider": "hetzner",
+        "servers": ["k3s-mgr"],
+        "agents": ["k3s-w1", "k3s-w2"],
+        "load_balancer": "k3s-lb",
+    }
     return Target.model_validate({**defaults, **more})
 
 
-def asked(document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **more: Any) -> Wanted:
+def requested_resources(
+    document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **more: Any
+) -> DesiredResources:
     """Return the resources that a restore of this topology requests."""
-    return wanted(document, target(**more), restore_id, [KEY], section="clusters.new", replace=replace)
+    return plan_resources(document, target(**more), restore_id, [KEY], section="clusters.new", replace=replace)
 
 
-def state(api: StandIn) -> dict[str, Any]:
+def project_state(api: HetznerStandIn) -> dict[str, Any]:
     """Return a comparable snapshot of the project, without ids, times and random values."""
     project = api.project
     with project.lock:
-        project.settle()
+        project.advance()
         names = {
             collection: {number: resource["name"] for number, resource in resources.items()}
-            for collection, resources in project.things.items()
+            for collection, resources in project.resources.items()
         }
         servers = {
             server["name"]: {
@@ -180,14 +194,15 @@ def state(api: StandIn) -> dict[str, Any]:
                 "firewalls": [names["firewalls"].get(entry["id"]) for entry in server["public_net"]["firewalls"]],
                 "group": (server["placement_group"] or {}).get("name"),
             }
-            for server in project.things["servers"].values()
+            for server in project.resources["servers"].values()
         }
         balancers = {
             balancer["name"]: (
-                balancer["public_net"]["ipv4"]["ip"] and sorted(_target(entry, names["servers"]) for entry in balancer["targets"]),
+                balancer["public_net"]["ipv4"]["ip"]
+                and sorted(_target(entry, names["servers"]) for entry in balancer["targets"]),
                 sorted(key for key in balancer["labels"] if not key.startswith("drkit-before")),
             )
-            for balancer in project.things["load_balancers"].values()
+            for balancer in project.resources["load_balancers"].values()
         }
         records = {
             f"{rrset['name']}.{names['zones'][zone]} {rrset['type']}": [entry["value"] for entry in rrset["records"]]
@@ -198,7 +213,7 @@ def state(api: StandIn) -> dict[str, Any]:
             collection: sorted(names[collection].values())
             for collection in ("networks", "firewalls", "ssh_keys", "placement_groups", "floating_ips")
         }
-        addresses = len(project.things["primary_ips"])
+        addresses = len(project.resources["primary_ips"])
     return {"servers": servers, "balancers": balancers, "records": records, "addresses": addresses, **others}
 
 

@@ -11,25 +11,26 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import urllib3
 
-from drkit import process
+from drkit.common import process
 from drkit.lab.ports import free_port
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_FETCHED = Path(__file__).parents[1] / "build/prometheus"
+
+_DOWNLOAD_DIRECTORY = Path(__file__).parents[1] / "build/prometheus"
 
 
 def program(name: str) -> str:
     """Return the path of a program, or skip the test if it is missing."""
-    found = shutil.which(name) or shutil.which(_FETCHED / name)
+    found = shutil.which(name) or shutil.which(_DOWNLOAD_DIRECTORY / name)
     if found is None:
         pytest.skip(f"no {name} on this machine: tools/prometheus gets it")
     return str(found)
 
 
-def asked(url: str, **fields: str) -> Any:
+def query_api(url: str, **fields: str) -> Any:
     """Query the API of Prometheus or the Pushgateway and return the response's data."""
     response = urllib3.request("GET", url, fields=fields, retries=False)
     assert response.status == 200, response.data
@@ -74,8 +75,8 @@ def _running(name: str, directory: Path, *options: str) -> Iterator[str]:
         process.stop(child)
 
 
-def _is_ready(place: str) -> bool:
+def _is_ready(address: str) -> bool:
     try:
-        return urllib3.request("GET", f"http://{place}/-/ready", retries=False).status == 200
+        return urllib3.request("GET", f"http://{address}/-/ready", retries=False).status == 200
     except urllib3.exceptions.HTTPError:
         return False

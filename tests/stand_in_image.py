@@ -31,7 +31,7 @@ def docker(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["docker", *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
-def need_engine() -> None:
+def require_docker() -> None:
     """Skip the test if no Docker engine is reachable."""
     if shutil.which("docker") is None:
         pytest.skip("no docker command: the scratch server in a container cannot be tried")
@@ -45,18 +45,18 @@ def ensure(major: int) -> str:
 
     A missing image is built first, which takes about two minutes and 450 MB.
     """
-    need_engine()
+    require_docker()
     if major not in _SUITES:
         pytest.skip(f"no Debian suite is known whose own PostgreSQL is {major}")
     recipe = _RECIPE.format(major=major, suite=_SUITES[major], mirror="", tag="")
     version = hashlib.sha256(recipe.encode()).hexdigest()[:12]
     tag = f"{REPOSITORY}:{major}-{version}"
     if docker("image", "inspect", tag).returncode != 0:
-        _make(major, tag)
+        _build_image(major, tag)
     return f"{REPOSITORY}:{{major}}-{version}"
 
 
-def _make(major: int, tag: str) -> None:
+def _build_image(major: int, tag: str) -> None:
     if os.geteuid() != 0 or shutil.which("debootstrap") is None:
         pytest.skip(f"making the image {tag} needs root and debootstrap")
     recipe = _RECIPE.format(major=major, suite=_SUITES[major], mirror=_mirror(), tag=tag)

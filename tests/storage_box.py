@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.lab.box import StorageBox
+    from drkit.lab.storage_box_server import LoopbackStorageBox
 
 
 def client(program: str, key: Path, port: int) -> list[str]:
@@ -29,7 +29,7 @@ def sftp(key: Path, port: int, command: str) -> subprocess.CompletedProcess[str]
     return subprocess.run(argv, input=command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def install_key(account: StorageBox) -> str:
+def install_key(account: LoopbackStorageBox) -> str:
     """Install ``account.key`` as Hetzner documents it, and return the public key."""
     public = account.key.with_suffix(".pub").read_text()
     done = ssh(account.full_key, account.port, "install-ssh-key", public)

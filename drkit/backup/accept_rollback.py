@@ -10,28 +10,29 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from drkit import state
-from drkit.clock import to_text
-from drkit.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed, WrongKey
-from drkit.points import catalogue, names, pins, rollback, signing
-from drkit.sources.port import MemoryStream
-from drkit.vault import borg_state
-from drkit.vault.lock import hold
-from drkit.workspace import workspace
+from drkit.common import state
+from drkit.common.clock import format_timestamp
+from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed, WrongKey
+from drkit.common.state import workspace
+from drkit.common.streams import MemoryStream
+from drkit.points import accepted_losses, archive_names, catalog, signing
+from drkit.points.missing_archives import read_recorded_archives, record_from_listing, write_recorded_archives
+from drkit.vault import local_state
+from drkit.vault.local_state import acquire_vault_lock
 
 if TYPE_CHECKING:
     from collections.abc import Collection
     from datetime import datetime
 
-    from drkit.clock import Clock
-    from drkit.config.model import Config
-    from drkit.observe.progress import Reporter
-    from drkit.points.rollback import Rollback
+    from drkit.common.clock import Clock
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.points.accepted_losses import Rollback
     from drkit.vault.borg import BorgVault
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class RollbackOutcome:
     """The newest recovery point that is left in a vault, and the lost ones that this machine had recorded."""
 
     vault: str
@@ -50,43 +51,47 @@ def is_rolled_back(vault: BorgVault) -> bool:
     return False
 
 
-def accept(config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *, plan: bool) -> Outcome:
+def accept_vault_rollback(
+    config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *, plan: bool
+) -> RollbackOutcome:
     """Accept the vault as it is now; with ``plan``, only report what that means. Safe to repeat.
 
     Raises:
         VerificationFailed: the address holds another repository; nothing was changed.
         DrkitError: the record could not be stored. This machine can read the vault anyway.
     """
-    cluster = names.slug(config.cluster.name)
+    cluster = archive_names.slug(config.cluster.name)
     with (
-        hold(vault, "drkit vault accept-rollback", config.vaults[vault.name].lock_wait, reporter),
+        acquire_vault_lock(vault, "drkit vault accept-rollback", config.vaults[vault.name].lock_wait, reporter),
         workspace(state.state_dir()) as directory,
     ):
         view = vault.with_state_in(directory)
         repository_id = _require_same_repository(view)
-        kept = names.sealed(cluster, (archive.name for archive in view.archives()))
-        recorded = pins.read(vault, cluster)
-        lost = sorted(names.sealed(cluster, recorded.archives) - kept)
+        kept = archive_names.sealed_point_ids(cluster, (archive.name for archive in view.archives()))
+        recorded = read_recorded_archives(vault, cluster)
+        lost = sorted(archive_names.sealed_point_ids(cluster, recorded.archives) - kept)
         if not plan:
             now = clock.now()
-            record = rollback.Rollback(cluster=cluster, vault=vault.name, at=_cutoff(now, lost), kept=sorted(kept))
-            borg_state.skip_used_nonces(vault.places, view.places, repository_id, now)
+            record = accepted_losses.Rollback(
+                cluster=cluster, vault=vault.name, at=_cutoff(now, lost), kept=sorted(kept)
+            )
+            local_state.skip_used_nonces(vault.paths, view.paths, repository_id, now)
             try:
                 signed = _store(config, view, record)
             except DrkitError as error:
-                borg_state.adopt(vault.places, view.places, repository_id)
+                local_state.adopt_state(vault.paths, view.paths, repository_id)
                 error.hint += (
                     "\nthis machine can restore from the vault now; before any backup, fix the error and run:"
                     f" drkit vault accept-rollback {vault.name}"
                 )
                 raise
-            borg_state.adopt(vault.places, view.places, repository_id)
-            _update_pins(vault, record, signed)
-    return Outcome(vault=vault.name, newest=max(kept, default=None), lost=lost)
+            local_state.adopt_state(vault.paths, view.paths, repository_id)
+            _update_recorded_archives(vault, record, signed)
+    return RollbackOutcome(vault=vault.name, newest=max(kept, default=None), lost=lost)
 
 
 def _require_same_repository(vault: BorgVault) -> str:
-    found, known = vault.opened().repository_id, borg_state.known_repositories(vault.identity)
+    found, known = vault.info().repository_id, local_state.known_repositories(vault.identity)
     if known and found not in known:
         raise VerificationFailed(
             f"vault {vault.name} holds another repository ({found}), not an older state of its own",
@@ -97,8 +102,8 @@ def _require_same_repository(vault: BorgVault) -> str:
 
 def _cutoff(now: datetime, lost: Collection[str]) -> str:
     """Return a time after all lost points: the clock that dated them may have been ahead."""
-    times = (time + timedelta(seconds=1) for point in lost if (time := names.time_of(point)))
-    return to_text(min(max([now, *times]), now + timedelta(minutes=5)))
+    times = (time + timedelta(seconds=1) for point in lost if (time := archive_names.point_time(point)))
+    return format_timestamp(min(max([now, *times]), now + timedelta(minutes=5)))
 
 
 def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
@@ -107,16 +112,16 @@ def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
         raise WrongKey(
             "cannot sign the acceptance: main signing key not found", "get it from the escrow: drkit keys open"
         )
-    comment = rollback.encode(record, signer)
+    comment = accepted_losses.encode_rollback(record, signer)
     with MemoryStream(comment.encode()) as stream:
         vault.store(record.archive, stream, file_name="rollback", comment=comment)
     return comment
 
 
-def _update_pins(vault: BorgVault, record: Rollback, signed: str) -> None:
+def _update_recorded_archives(vault: BorgVault, record: Rollback, signed: str) -> None:
     """Record the points that came back and forget the lost ones. Other damage stays on record."""
-    before = pins.read(vault, record.cluster)
-    present = pins.of(record.cluster, catalogue.listing(record.cluster, vault))
+    before = read_recorded_archives(vault, record.cluster)
+    present = record_from_listing(record.cluster, catalog.list_vault(record.cluster, vault))
     archives = {name: archive_id for name, archive_id in before.archives.items() if not record.explains(name)}
     comments = {name: comment for name, comment in before.comments.items() if name in archives}
     after = replace(
@@ -126,4 +131,4 @@ def _update_pins(vault: BorgVault, record: Rollback, signed: str) -> None:
         removed=[point for point in before.removed if point not in record.kept],
         rollbacks=[*before.rollbacks, signed],
     )
-    pins.write(vault, record.cluster, after)
+    write_recorded_archives(vault, record.cluster, after)

@@ -1,79 +1,234 @@
-"""Sealing: one signed descriptor into each vault that has something of the point, and what this machine keeps of it."""
+"""The end of a backup: compare the new point with earlier ones, then sign and store its descriptor.
+
+The comparison detects shrunken data and a clock that went back. It normally needs no Borg call, because the summaries
+and counts of earlier points are in local state files. The vault is read only if those are missing or may be stale.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import json
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from drkit.backup import leftovers
-from drkit.errors import BackupFailed, DrkitError
-from drkit.points import catalogue as catalogues
+from drkit.backup import prepare_vaults
+from drkit.common import state
+from drkit.common.clock import parse_timestamp
+from drkit.common.errors import BackupFailed, DrkitError
+from drkit.common.streams import MemoryStream
+from drkit.points import archive_names, catalog, removed_sources, shrinkage, signing
 from drkit.points import descriptor as descriptors
-from drkit.points import names
-from drkit.points.catalogue import VaultListing
-from drkit.sources.port import MemoryStream
-from drkit.vault.port import Archive
+from drkit.points.descriptor import Shrinkage, Summary
+from drkit.points.missing_archives import read_recorded_archives, record_sealed_point
+from drkit.points.point import Point
+from drkit.vault.vault import Archive, VaultListing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from datetime import datetime
 
-    from drkit.observe.progress import Reporter
-    from drkit.points.descriptor import Descriptor
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.points.shrinkage import Counts, ShrinkageNotice
     from drkit.points.signing import Signer
-    from drkit.vault.port import Vault
+    from drkit.vault.vault import Vault
+
+
+_COMPARED_PERIOD = timedelta(days=31)
+_STALE_AFTER = timedelta(days=2)
+"""If this machine made no backup for so long, another machine probably did."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PointReview:
+    """The descriptor to seal, and all unaccepted shrinkage in its vaults, that of earlier points included."""
+
+    descriptor: Descriptor
+    notices: tuple[ShrinkageNotice, ...] = ()
+
+
+def review_point(
+    config: Config, descriptor: Descriptor, vaults: Iterable[Vault], reporter: Reporter, *, empty: Collection[str] = ()
+) -> PointReview:
+    """Fill in ``shrinkage`` and ``follows``. An unreadable earlier point causes only a warning.
+
+    Args:
+        vaults: the vaults in which the point is about to be sealed. The caller holds their locks.
+        empty: the names of the vaults that are known to hold no earlier point.
+    """
+    losses: list[Shrinkage] = []
+    earlier: list[Point] = []
+    for vault in vaults:
+        history = _VaultHistory(config, descriptor, vault, reporter)
+        points = () if vault.name in empty else history.points()
+        losses += [*history.shrunk_sources(points), *history.removed_sources(points)]
+        earlier += points
+    return PointReview(
+        descriptor=replace(descriptor, shrinkage=tuple(losses), follows=_dated_later(descriptor, earlier)),
+        notices=shrinkage.shrinkage_notices(
+            [*((descriptor.id, loss) for loss in losses), *shrinkage.unaccepted_losses(earlier)]
+        ),
+    )
+
+
+def _dated_later(descriptor: Descriptor, earlier: Iterable[Point]) -> tuple[str, ...]:
+    now = parse_timestamp(max(descriptor.created, descriptor.finished))
+    ids = {point_id for point in earlier for point_id in (point.id, *point.summary.follows)}
+    return tuple(sorted(point_id for point_id in ids if (archive_names.point_time(point_id) or now) > now))
+
+
+class _VaultHistory:
+    """The earlier points of one vault, seen from the new point."""
+
+    def __init__(self, config: Config, new: Descriptor, vault: Vault, reporter: Reporter) -> None:
+        self._config, self._new, self._vault, self._reporter = config, new, vault, reporter
+        self._cluster = archive_names.slug(config.cluster.name)
+        self._verifier = signing.load_verifier(config)
+        self._created = parse_timestamp(new.created)
+        self._sources = [
+            source
+            for source in new.sources
+            if source.vault == vault.name and source.stored and self._is_watched(source.name, source.kind)
+        ]
+
+    def points(self) -> Sequence[Point]:
+        """Return the earlier points that retention keeps, newest first."""
+        points = self._recorded()
+        recent = self._copies(point for point in points if abs(self._created - point.created) < _STALE_AFTER)
+        is_current = recent and all(source.name in recent for source in self._sources)
+        # The user may have accepted shrinkage on another machine.
+        if is_current and not shrinkage.unaccepted_losses(points):
+            return points
+        try:
+            listing = catalog.list_vault(self._cluster, self._vault)
+        except DrkitError as error:
+            self._reporter.warn(f"could not list earlier recovery points to check for shrinkage: {error.message}")
+            return points
+        record_sealed_point(
+            self._vault, self._cluster, listing, self._config.vaults[self._vault.name].keep, self._verifier
+        )
+        return self._recorded()
+
+    def shrunk_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
+        """Yield what the sources of the new point have lost, and record their counts for the next backup."""
+        file = state.state_dir() / "vaults" / f"{self._vault.identity}.{self._cluster}.counts.json"
+        recorded = state.read_strings(file)
+        counts = {point.id: json.loads(recorded[point.id]) for point in points if point.id in recorded}
+        copies = self._copies(points)
+        for source in self._sources:
+            partial = [point.id for point, copy in copies[source.name] if not copy.ok]
+            earlier: dict[str, Counts] = {}
+            for point, _ in copies[source.name]:
+                if earlier and self._created - point.created > _COMPARED_PERIOD:
+                    break
+                if point.id not in counts:
+                    counts[point.id] = self._read_counts(point)
+                if source.name in counts[point.id]:
+                    earlier[point.id] = counts[point.id][source.name]
+            yield from shrinkage.detect_shrinkage(source, earlier, self._config.shrinkage.ignore, partial=partial)
+        counts[self._new.id] = self._measure(self._new)
+        state.write_durably(file, json.dumps({point: json.dumps(sizes) for point, sizes in counts.items() if sizes}))
+
+    def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
+        """Yield the databases and volumes that the new point is the first to find removed."""
+        new, configured = self._new, removed_sources.expected_sources(self._config)
+        with_new = [Point(Summary(new.id, new.cluster, new.created, new.complete, new.sources, ""), {}), *points]
+        seen = {source.name for source in new.sources}
+        for point in points:
+            for source in point.copies_in(self._vault.name):
+                name, kind = source.name, source.kind
+                if name in seen or not self._is_watched(name, kind):
+                    continue
+                seen.add(name)
+                if removed_sources.is_removed(name, kind, with_new, configured) and not removed_sources.is_removed(
+                    name, kind, points, configured
+                ):
+                    yield Shrinkage(source=name, vault=source.vault, last_good=point.id, description="no longer found")
+
+    def _is_watched(self, name: str, kind: str) -> bool:
+        return kind in shrinkage.KINDS and not shrinkage.is_ignored(name, self._config.shrinkage.ignore)
+
+    def _recorded(self) -> Sequence[Point]:
+        listing = read_recorded_archives(self._vault, self._cluster).listing(self._vault.name)
+        return catalog.build_catalog(self._cluster, [listing], self._verifier).points
+
+    def _copies(self, points: Iterable[Point]) -> defaultdict[str, list[tuple[Point, SourceEntry]]]:
+        by_source = defaultdict(list)
+        for point in points:
+            for source in point.summary.stored_sources:
+                if source.vault == self._vault.name:
+                    by_source[source.name].append((point, source))
+        return by_source
+
+    def _read_counts(self, point: Point) -> dict[str, Counts]:
+        try:
+            return self._measure(catalog.open_descriptor(point, {self._vault.name: self._vault}, self._verifier))
+        except DrkitError as error:
+            self._reporter.warn(f"could not compare with an earlier point to check for shrinkage: {error.message}")
+            return {}
+
+    def _measure(self, descriptor: Descriptor) -> dict[str, Counts]:
+        return {
+            source.name: shrinkage.measure_content(source)
+            for source in descriptor.sources
+            if source.vault == self._vault.name and source.stored and source.kind in shrinkage.KINDS
+        }
 
 
 @dataclass(frozen=True)
 class Seal:
     """A signed descriptor, ready to store. ``comment`` is its signed summary."""
 
-    name: names.ArchiveName
+    name: archive_names.ArchiveName
     created: datetime
     full_text: bytes
     comment: str
 
 
-def sign(cluster: str, descriptor: Descriptor, created: datetime, signer: Signer, part: str = names.DESCRIPTOR) -> Seal:
+def sign_descriptor(
+    cluster: str, descriptor: Descriptor, created: datetime, signer: Signer, part: str = archive_names.DESCRIPTOR
+) -> Seal:
     """Sign a descriptor. The same descriptor and key always give the same result.
 
     Args:
         cluster: the cluster's slug.
         part: the last part of the archive name; ``PART`` if another run seals the point.
     """
-    full_text = descriptors.encode(descriptor, signer)
+    full_text = descriptors.encode_descriptor(descriptor, signer)
     comment = descriptors.encode_summary(descriptor, full_text, signer)
-    return Seal(names.ArchiveName(cluster, descriptor.id, part), created, full_text, comment)
+    return Seal(archive_names.ArchiveName(cluster, descriptor.id, part), created, full_text, comment)
 
 
-def store(vault: Vault, seal: Seal) -> Archive:
+def store_seal(vault: Vault, seal: Seal) -> Archive:
     """Store a signed descriptor, record it locally and return its archive."""
     with MemoryStream(seal.full_text) as stream:
         stored = vault.store(str(seal.name), stream, file_name=descriptors.FILE, comment=seal.comment)
-    leftovers.remember_sealed(vault, seal.name.cluster, seal.created)
-    if seal.name.part == names.DESCRIPTOR:
-        catalogues.remember(vault, stored.archive, seal.comment, seal.full_text)
+    prepare_vaults.write_last_sealed(vault, seal.name.cluster, seal.created)
+    if seal.name.part == archive_names.DESCRIPTOR:
+        catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)
     return stored.archive
 
 
-def listing(vault: str, descriptor: Descriptor, seal: Seal, archive: Archive) -> VaultListing:
+def sealed_listing(vault: str, descriptor: Descriptor, seal: Seal, archive: Archive) -> VaultListing:
     """Return the listing that a vault would give for a newly sealed point."""
     sources = (source for source in descriptor.sources if source.stored and source.vault == vault)
     archives = [archive, *(Archive(source.archive, source.archive_id) for source in sources)]
     return VaultListing(vault, archives, {archive.name: seal.comment})
 
 
-def in_each(touched: Iterable[str], put: Callable[[str], None], reporter: Reporter) -> dict[str, DrkitError]:
+def seal_vaults(vaults: Iterable[str], seal_vault: Callable[[str], None], reporter: Reporter) -> dict[str, DrkitError]:
     """Call ``seal_vault`` for every vault name, even after a failure, and return the errors by vault.
 
     Raises:
         BackupFailed: sealing failed in every vault.
     """
-    vault_names = sorted(touched)
+    vault_names = sorted(vaults)
     unsealed: dict[str, DrkitError] = {}
     for name in vault_names:
         try:
-            put(name)
+            seal_vault(name)
         except DrkitError as error:
             unsealed[name] = error
             reporter.warn(f"vault {name}: the recovery point could not be sealed there: {error.message}")

@@ -7,24 +7,36 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, table
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_table,
+    reporter,
+    set_up,
+    show_json,
+)
 
 if TYPE_CHECKING:
-    from drkit.posture.audit import Audit
+    from drkit.audit.evaluate import AuditResult
 
-FINDINGS = 23
+
+FINDINGS_EXIT_CODE = 23
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("audit", epilog=exits(3, 10, 11, 12, 13, 15, 16, FINDINGS))(audit)
+    app.command("audit", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16, FINDINGS_EXIT_CODE))(audit)
 
 
-@handled
+@handle_errors
 def audit(
     point: Annotated[
         str,
-        typer.Option("--point", metavar="ID", help="Audit a recovery point (id or latest) instead of the live cluster."),
+        typer.Option(
+            "--point", metavar="ID", help="Audit a recovery point (id or latest) instead of the live cluster."
+        ),
     ] = "",
     what_if: Annotated[
         str,
@@ -36,7 +48,11 @@ def audit(
     ] = "",
     fail_on: Annotated[
         str,
-        typer.Option("--fail-on", metavar="SEVERITY", help="Exit with 23 at this severity or above: critical, high, medium, low or never."),
+        typer.Option(
+            "--fail-on",
+            metavar="SEVERITY",
+            help="Exit with 23 at this severity or above: critical, high, medium, low or never.",
+        ),
     ] = "high",
     sarif_file: Annotated[
         Path | None, typer.Option("--sarif", metavar="FILE", help="Also write the findings as SARIF 2.1.0.")
@@ -49,78 +65,79 @@ def audit(
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and predict outage windows."""
-    from drkit.errors import UsageError
-    from drkit.posture.rules.rule import SEVERITIES
-    from drkit.posture.whatif import asked
+    from drkit.audit.rules.rule import SEVERITIES
+    from drkit.audit.settings.timing_model import parse_overrides
+    from drkit.common.errors import UsageError
 
     if rules:
-        _rules(as_json=as_json)
+        _print_rules(as_json=as_json)
         return
     if fail_on not in {*SEVERITIES, "never"}:
         raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(SEVERITIES)}, or never")
-    asked(what_if)
-    result = _audited(config_file, point, what_if)
-    _write(result, sarif_file, html_file)
+    parse_overrides(what_if)
+    result = _run_audit(config_file, point, what_if)
+    _write_reports(result, sarif_file, html_file)
     if as_json:
         show_json(result.as_json())
     else:
-        _print(result)
-    if fail_on != "never" and result.at_least(fail_on):
-        raise typer.Exit(FINDINGS)
+        _print_report(result)
+    if fail_on != "never" and result.count_at_least(fail_on):
+        raise typer.Exit(FINDINGS_EXIT_CODE)
 
 
-def _rules(*, as_json: bool) -> None:
-    from drkit.posture.rules import RULES
+def _print_rules(*, as_json: bool) -> None:
+    from drkit.audit.rules import RULES
 
     if as_json:
         show_json({"rules": [rule.as_json() for rule in RULES]})
     else:
-        table(["RULE", "SEVERITY", "DESCRIPTION", "RUNBOOK"], [[r.id, r.severity, r.title, r.runbook] for r in RULES])
+        print_table(
+            ["RULE", "SEVERITY", "DESCRIPTION", "RUNBOOK"], [[r.id, r.severity, r.title, r.runbook] for r in RULES]
+        )
 
 
-def _audited(config_file: Path | None, point: str, what_if: str) -> Audit:
-    from drkit.clock import SystemClock
-    from drkit.points.catalogue import read
-    from drkit.posture.archived import chosen, from_point
-    from drkit.posture.audit import audit as evaluate
-    from drkit.posture.collect import live, with_backups
-    from drkit.posture.lab import checks
+def _run_audit(config_file: Path | None, point: str, what_if: str) -> AuditResult:
+    from drkit.audit.evaluate import run_audit
+    from drkit.audit.from_live_cluster import collect_snapshot, with_backups
+    from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
+    from drkit.common.clock import SystemClock
+    from drkit.lab.balancer_checks import read_lab_health_checks
+    from drkit.points.catalog import read_catalog
 
     setup = set_up(config_file)
     config = setup.config
     if point:
-        catalog = read(config.cluster.name, setup.vaults, setup.verifier)
-        recovery_point = chosen(catalog, point)
+        catalog = read_catalog(config.cluster.name, setup.vaults, setup.verifier)
+        recovery_point = select_audit_point(catalog, point)
         with reporter() as progress:
-            archived = from_point(recovery_point, setup.vaults, setup.verifier, progress.warn)
-        return evaluate(archived, config.cluster.name, recovery_point.id, what_if)
-    snapshot = live(config, SystemClock().now())
+            archived = snapshot_from_point(recovery_point, setup.vaults, setup.verifier, progress.warn)
+        return run_audit(archived, config.cluster.name, recovery_point.id, what_if)
+    snapshot = collect_snapshot(config, SystemClock().now())
     snapshot = with_backups(snapshot, config, setup.vaults, setup.verifier)
-    return evaluate(snapshot, config.cluster.name, "live", what_if, checks(config))
+    return run_audit(snapshot, config.cluster.name, "live", what_if, read_lab_health_checks(config))
 
 
-def _write(found: Audit, sarif_file: Path | None, html_file: Path | None) -> None:
+def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path | None) -> None:
     import json
 
-    from drkit.errors import UsageError
-    from drkit.masking import mask
-    from drkit.posture.report.page import html
-    from drkit.posture.report.sarif import sarif
-    from drkit.runbook.pages import guides, shipped
+    from drkit.audit.audit_report import render_html, render_sarif
+    from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
+    from drkit.common.errors import UsageError
+    from drkit.common.redaction import mask
 
     try:
         if sarif_file is not None:
-            text = json.dumps(sarif(found), indent=2, ensure_ascii=False)
+            text = json.dumps(render_sarif(result), indent=2, ensure_ascii=False)
             sarif_file.write_text(f"{mask(text)}\n", encoding="utf-8")
         if html_file is not None:
-            html_file.write_text(mask(html(found, guides(shipped()))), encoding="utf-8")
+            html_file.write_text(mask(render_html(result, load_pages_by_path(runbook_directory()))), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {error.filename}: {error.strerror}", "choose another path") from error
 
 
-def _print(found: Audit) -> None:
-    from drkit.masking import mask
-    from drkit.posture.report.text import lines
+def _print_report(result: AuditResult) -> None:
+    from drkit.audit.audit_report import render_text
+    from drkit.common.redaction import mask
 
-    for line in lines(found):
+    for line in render_text(result):
         print(mask(line))

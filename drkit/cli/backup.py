@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, show_json, table
-from drkit.observe.text import printable
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.backup.run import Outcome
-    from drkit.cluster.kube import Api
-    from drkit.config.model import Config
-    from drkit.observe.progress import Reporter
-    from drkit.sources.port import Source
+    from drkit.backup.backup_run import BackupOutcome
+    from drkit.backup.sources.source import Source
+    from drkit.cluster.kube.api import KubeApi
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
 
 
-class Group(StrEnum):
+class BackupScope(StrEnum):
     """A group of sources that can be backed up separately."""
 
     CLUSTER = "cluster"
@@ -29,105 +29,111 @@ class Group(StrEnum):
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("backup", epilog=exits(3, 10, 11, 12))(backup)
+    app.command("backup", epilog=exit_codes_help(3, 10, 11, 12))(backup)
 
 
-@handled
+@handle_errors
 def backup(
-    what: Annotated[Group | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
+    what: Annotated[BackupScope | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster and seal a signed recovery point."""
-    config = _load(config_file)
+    config = _read_config(config_file)
     with reporter() as progress:
-        outcome = _together(config, progress) if config.sealing == "together" else _run(what, config, progress)
+        outcome = (
+            _seal_job_archives(config, progress)
+            if config.sealing == "together"
+            else _run_backup(what, config, progress)
+        )
     if outcome is None:
         if as_json:
             show_json({"id": None, "complete": True, "incomplete_in": [], "unsealed": {}, "point": None})
         else:
             print(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
-    _show(outcome, as_json=as_json, sealed=config.sealing != "later")
+    _print_outcome(outcome, as_json=as_json, sealed=config.sealing != "later")
     if outcome.incomplete_in:
         raise typer.Exit(3)
 
 
-def _run(what: Group | None, config: Config, telling: Reporter) -> Outcome | None:
+def _run_backup(scope: BackupScope | None, config: Config, progress: Reporter) -> BackupOutcome | None:
     """Run the backup. Return None if only databases were requested and the cluster has none yet."""
-    from drkit.backup.run import Run
-    from drkit.clock import SystemClock
-    from drkit.cluster import indexed_job
-    from drkit.sources.find import sources
-    from drkit.sources.volumes import uncovered
-    from drkit.vault.configured import vaults
+    from drkit.backup import indexed_job
+    from drkit.backup.backup_run import BackupRun
+    from drkit.backup.sources.from_config import configured_sources
+    from drkit.backup.sources.volumes import find_uncovered_volumes
+    from drkit.common.clock import SystemClock
+    from drkit.vault.configured import open_vaults
 
-    opened = vaults(config)
-    available = sources(config)
-    volumes, warnings = uncovered(available)
-    if what is Group.DATABASES:
+    opened = open_vaults(config)
+    available = configured_sources(config)
+    volumes, warnings = find_uncovered_volumes(available)
+    if scope is BackupScope.DATABASES:
         # A namespaced account cannot list volumes. The cluster backup reports uncovered volumes anyway.
         warnings = []
-    selected = _choose(what, config, available)
+    selected = _select_sources(scope, config, available)
     if not selected:
         return None
-    part_of = indexed_job.point(indexed_job.asked(_own_api())) if config.sealing == "later" else ""
-    run = Run(config, opened, SystemClock(), telling, part_of=part_of)
+    part_of = (
+        indexed_job.shared_point_id(indexed_job.get_job(_connect_in_cluster())) if config.sealing == "later" else ""
+    )
+    run = BackupRun(config, opened, SystemClock(), progress, part_of=part_of)
     return run.execute(selected, volumes=volumes, warnings=warnings)
 
 
-def _together(config: Config, telling: Reporter) -> Outcome:
+def _seal_job_archives(config: Config, progress: Reporter) -> BackupOutcome:
     """Wait for the other pods of the Job, then connect to the vaults and seal their archives as one point."""
-    from drkit.backup.together import seal
-    from drkit.cluster import indexed_job
-    from drkit.config.model import source_names
-    from drkit.vault.configured import vaults
+    from drkit.backup import indexed_job
+    from drkit.backup.merge_runs import seal_merged_point
+    from drkit.common.config.sections import source_names
+    from drkit.vault.configured import open_vaults
 
-    api = _own_api()
-    telling.note("waiting for the other pods of this Job")
-    job = indexed_job.wait_for_others(lambda: indexed_job.asked(api))
+    api = _connect_in_cluster()
+    progress.note("waiting for the other pods of this Job")
+    job = indexed_job.wait_for_others(lambda: indexed_job.get_job(api))
     expected = [name for database in config.databases for name in source_names(database)]
-    shares = {name: vault for name, vault in vaults(config).items() if name != Group.DATABASES}
-    return seal(config, shares, indexed_job.point(job), expected, telling)
+    shares = {name: vault for name, vault in open_vaults(config).items() if name != BackupScope.DATABASES}
+    return seal_merged_point(config, shares, indexed_job.shared_point_id(job), expected, progress)
 
 
-def _own_api() -> Api:
-    from drkit.cluster import api, in_cluster
+def _connect_in_cluster() -> KubeApi:
+    from drkit.cluster.kube import client, kubeconfig
 
-    return api.connect(in_cluster.access())
-
-
-def _load(config_file: ConfigOption) -> Config:
-    from drkit.config.load import find, load
-
-    return load(find(config_file))
+    return client.connect(kubeconfig.load_in_cluster_access())
 
 
-def _choose(what: Group | None, config: Config, found: tuple[Source, ...]) -> tuple[Source, ...]:
-    from drkit.errors import ConfigurationError
-    from drkit.points.select import group
-    from drkit.sources.find import see_vaults
+def _read_config(config_file: ConfigOption) -> Config:
+    from drkit.common.config.loader import find_config, load_config
 
-    selected = tuple(source for source in found if what in (None, group(source.kind), source.kind))
-    if not selected and not (what is Group.DATABASES and config.cluster.kubeconfig is not None):
+    return load_config(find_config(config_file))
+
+
+def _select_sources(scope: BackupScope | None, config: Config, available: tuple[Source, ...]) -> tuple[Source, ...]:
+    from drkit.backup.sources.from_config import require_source_vaults
+    from drkit.common.errors import ConfigurationError
+    from drkit.points.selection import backup_group
+
+    selected = tuple(source for source in available if scope in (None, backup_group(source.kind), source.kind))
+    if not selected and not (scope is BackupScope.DATABASES and config.cluster.kubeconfig is not None):
         name = config.cluster.name
         missing = {
-            Group.DATABASES: (
+            BackupScope.DATABASES: (
                 "databases",
                 "add cluster: {kubeconfig: …} for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]",
             ),
-            Group.MANIFESTS: ("kubeconfig", "add cluster: {kubeconfig: …}"),
-            Group.CLUSTER: ("kubeconfig and no servers", "add cluster: {kubeconfig: …}"),
+            BackupScope.MANIFESTS: ("kubeconfig", "add cluster: {kubeconfig: …}"),
+            BackupScope.CLUSTER: ("kubeconfig and no servers", "add cluster: {kubeconfig: …}"),
         }
-        requirement, hint = missing[what or Group.DATABASES]
+        requirement, hint = missing[scope or BackupScope.DATABASES]
         raise ConfigurationError(f"nothing to back up: cluster {name} has no {requirement}", hint)
-    see_vaults(config, selected)
+    require_source_vaults(config, selected)
     return selected
 
 
-def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
-    from drkit.cluster.volumes import shown
-    from drkit.observe.progress import size
+def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> None:
+    from drkit.cluster.volume_claims import format_volume
+    from drkit.common.text_format import format_size
 
     point = outcome.descriptor
     if as_json:
@@ -147,13 +153,16 @@ def _show(outcome: Outcome, *, as_json: bool, sealed: bool) -> None:
     for source in point.sources:
         tables = source.details.get("proof", {}).get("tables", {})
         row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
-        sizes = [size(source.size), size(source.added)] if source.stored else ["", ""]
+        sizes = [format_size(source.size), format_size(source.added)] if source.stored else ["", ""]
         detail = row_counts or printable(source.error.partition("\n")[0])
-        rows.append([printable(point.called(source)), source.status, *sizes, detail])
-    table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
+        rows.append([printable(point.label(source)), source.status, *sizes, detail])
+    print_table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
     for volume in point.volumes:
-        print(f"not backed up: volume {printable(shown(volume))}")
-    states = ["sealed" if sealed else "stored, to be sealed by the last pod", *(() if outcome.complete else ("INCOMPLETE",))]
+        print(f"not backed up: volume {printable(format_volume(volume))}")
+    states = [
+        "sealed" if sealed else "stored, to be sealed by the last pod",
+        *(() if outcome.complete else ("INCOMPLETE",)),
+    ]
     if outcome.complete:
         states += [f"incomplete in vault {name}" for name in outcome.incomplete_in]
     print(f"recovery point {point.id}: {', '.join(states)}")

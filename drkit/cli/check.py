@@ -6,20 +6,20 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, indented, show_json
-from drkit.masking import mask
-from drkit.observe.text import printable
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, indent_lines, show_json
+from drkit.common.redaction import mask
+from drkit.common.text_format import printable
 
-_SHOWN = {"ok": "ok", "warning": "WARNING", "failed": "FAILED", "skipped": "skipped"}
+_STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "failed": "FAILED", "skipped": "skipped"}
 _INDENT = 9
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("check", epilog=exits(3, 10, 11, 12, 16))(check)
+    app.command("check", epilog=exit_codes_help(3, 10, 11, 12, 16))(check)
 
 
-@handled
+@handle_errors
 def check(
     accept_host_key: Annotated[
         str,
@@ -39,27 +39,27 @@ def check(
     Covers backups, restores and drills, and changes nothing. The exit code is that of the first failed check. Warnings
     and skipped checks do not affect it.
     """
-    from drkit.check import accept, everything, target_offers
-    from drkit.config.load import find, load
+    from drkit.cli.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
+    from drkit.common.config.loader import find_config, load_config
 
-    file = find(config_file)
-    config = load(file)
+    file = find_config(config_file)
+    config = load_config(file)
     if accept_host_key:
-        accepted = accept(config, accept_host_key)
+        accepted = accept_vault_host_keys(config, accept_host_key)
         if as_json:
             show_json({"accepted": accepted})
         else:
             print("\n".join(f"pinned {line}" for line in accepted))
         return
-    results = target_offers(config) if targets else everything(config, file)
+    results = run_target_checks(config) if targets else run_all_checks(config, file)
     if as_json:
         show_json({"ok": all(result.ok for result in results), "checks": [result.as_json() for result in results]})
     else:
         for result in results:
-            print(f"{_SHOWN[result.status]:<{_INDENT}}{printable(result.what)}")
-            print(mask(indented(result.said, _INDENT)))
+            print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.what)}")
+            print(mask(indent_lines(result.said, _INDENT)))
             if result.hint:
-                print(mask(indented(f"hint: {result.hint}", _INDENT)))
+                print(mask(indent_lines(f"hint: {result.hint}", _INDENT)))
     failed = [result for result in results if not result.ok]
     if failed:
         raise typer.Exit(failed[0].exit_code)

@@ -14,20 +14,20 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
 
-from drkit.errors import EXIT_CODES, DrkitError, PreflightFailed, UsageError
-from drkit.masking import mask, mask_document
-from drkit.observe.text import columns, printable
+from drkit.common.errors import EXIT_CODES, DrkitError, PreflightFailed, UsageError
+from drkit.common.redaction import mask, mask_document
+from drkit.common.text_format import format_table, printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from drkit.config.model import Config
-    from drkit.observe.log import JsonReporter
-    from drkit.observe.progress import PlainReporter, TerminalReporter
-    from drkit.observe.standing.judge import Standing
-    from drkit.points.catalogue import Catalogue
+    from drkit.common.config.model import Config
+    from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
+    from drkit.monitor.status.assess import StatusAssessment
+    from drkit.points.catalog import Catalog
     from drkit.points.signing import Verifier
     from drkit.vault.borg import BorgVault
+
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -38,8 +38,13 @@ ConfigOption = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON. Progress stays on stderr.")]
 
+ConfirmOption = Annotated[
+    str,
+    typer.Option("--confirm", metavar="NAME", help="Confirm a destructive action with the cluster's name; no prompt."),
+]
 
-def exits(*codes: int) -> str:
+
+def exit_codes_help(*codes: int) -> str:
     """Return the help epilog that lists the common exit codes and ``codes``."""
     all_codes = (0, *codes, 1, 2, 4, 130)
     listing = " · ".join(f"{code} {EXIT_CODES[code]}" for code in sorted(set(all_codes)))
@@ -47,7 +52,7 @@ def exits(*codes: int) -> str:
 
 
 @dataclass(frozen=True)
-class Setup:
+class CommandSetup:
     """The configuration, vaults and signature verifier that most commands need."""
 
     config: Config
@@ -65,24 +70,25 @@ class Setup:
             raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
         return self.vaults[name]
 
-    def catalogue(self, *, from_vault: str = "") -> Catalogue:
+    def read_catalog(self, *, from_vault: str = "") -> Catalog:
         """Read the catalog, and classify missing archives as pruned or lost.
 
         Args:
             from_vault: use only this vault's copy of the sources that are backed up to it.
         """
-        from drkit.points import pins
-        from drkit.points.catalogue import read
-        from drkit.points.vanished import judged
+        from drkit.points.catalog import read_catalog
+        from drkit.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 
         if from_vault:
             self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
-        listing = read(self.config.cluster.name, self.vaults, self.verifier)
-        listing = judged(listing, self.config.retention, pins.read_all(self.vaults, self.config.cluster.name))
+        listing = read_catalog(self.config.cluster.name, self.vaults, self.verifier)
+        listing = explain_missing_archives(
+            listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
+        )
         return listing.from_vault(from_vault) if from_vault else listing
 
 
-def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> Setup:
+def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> CommandSetup:
     """Load the configuration, vaults and trusted keys without connecting to the vaults.
 
     Args:
@@ -90,49 +96,53 @@ def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float 
         pruning: whether to use each vault's ``prune_key``.
         lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
     """
-    from drkit.config.load import find, load
-    from drkit.points.signing import verifier
-    from drkit.vault.configured import vaults
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.points.signing import load_verifier
+    from drkit.vault.configured import open_vaults
 
-    file = find(config_file)
-    config = load(file)
+    file = find_config(config_file)
+    config = load_config(file)
     if lock_wait is not None:
         capped = {
             name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
             for name, vault in config.vaults.items()
         }
         config = config.model_copy(update={"vaults": capped})
-    return Setup(config, vaults(config, pruning=pruning), verifier(config), file)
+    return CommandSetup(config, open_vaults(config, pruning=pruning), load_verifier(config), file)
 
 
-def standing_of(setup: Setup) -> tuple[Standing, DrkitError | None]:
+def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitError | None]:
     """Return the cluster's status, and the error if no vault could be read."""
-    from drkit.clock import SystemClock
-    from drkit.config.load import read_text
-    from drkit.observe.standing import escrow, jobs
-    from drkit.observe.standing.gather import gather
-    from drkit.observe.standing.judge import judge
-    from drkit.points import catalogue, pins
-    from drkit.points.names import slug
+    from drkit.common.clock import SystemClock
+    from drkit.common.config.loader import read_config_text
+    from drkit.monitor.status import status_facts
+    from drkit.monitor.status.assess import assess_status
+    from drkit.monitor.status.status_facts import gather_facts
+    from drkit.points import catalog
+    from drkit.points.archive_names import slug
+    from drkit.points.missing_archives import read_all_recorded_archives
+    from drkit.schedule import job_status
 
     # Read the records first: a backup sealed after the vaults were listed would look missing.
-    recorded = pins.read_all(setup.vaults, setup.config.cluster.name)
-    listings = catalogue.ask(slug(setup.config.cluster.name), setup.vaults)
+    recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
+    listings = catalog.list_vaults(slug(setup.config.cluster.name), setup.vaults)
     now = SystemClock().now()
-    job_states = jobs.seen(setup.config, setup.file, now)
-    escrow_state = escrow.seen(setup.config, read_text(setup.file))
-    collected = gather(setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state)
-    return judge(collected), listings.refused
+    job_states = job_status.read_job_facts(setup.config, setup.file, now)
+    escrow_state = status_facts.read_escrow_facts(setup.config, read_config_text(setup.file))
+    collected = gather_facts(
+        setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
+    )
+    return assess_status(collected), listings.fatal_error
 
 
 def reporter() -> PlainReporter | TerminalReporter | JsonReporter:
     """Return the progress reporter for this process."""
-    from drkit.observe.progress import make_reporter
+    from drkit.common.progress import make_reporter
 
     return make_reporter()
 
 
-def handled(command: Callable[P, R]) -> Callable[P, R]:
+def handle_errors(command: Callable[P, R]) -> Callable[P, R]:
     """Decorate a command to turn errors into a message, a hint and an exit code."""
 
     @functools.wraps(command)
@@ -146,9 +156,9 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
         except typer.Exit:
             raise
         except DrkitError as error:
-            _fail(error.exit_code, error.message, error.hint, as_json=as_json, passes=error.passes)
+            _fail(error.exit_code, error.message, error.hint, as_json=as_json, transient=error.transient)
         except KeyboardInterrupt:
-            from drkit import process
+            from drkit.common import process
 
             process.stop_all()
             _fail(130, "interrupted", "", as_json=as_json)
@@ -159,7 +169,7 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
             if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 message = f"this machine's disk is full: {error}"
                 _fail(PreflightFailed.exit_code, message, "free disk space; see df -h", as_json=as_json)
-            _say(traceback.format_exc().rstrip())
+            _print_error(traceback.format_exc().rstrip())
             _fail(1, "unexpected error", "please report it with the lines above", as_json=as_json)
 
     return run
@@ -168,29 +178,29 @@ def handled(command: Callable[P, R]) -> Callable[P, R]:
 def _interrupt(number: int, _: object) -> None:
     # A second signal must not interrupt the cleanup after the first.
     signal.signal(number, signal.SIG_IGN)
-    if "drkit.process" in sys.modules:  # otherwise nothing could swallow the exception yet
-        sys.modules["drkit.process"].note_interrupt()
+    if "drkit.common.process" in sys.modules:  # otherwise nothing could swallow the exception yet
+        sys.modules["drkit.common.process"].note_interrupt()
     raise KeyboardInterrupt
 
 
-def _fail(code: int, message: str, hint: str, *, as_json: bool, passes: bool = False) -> NoReturn:
+def _fail(code: int, message: str, hint: str, *, as_json: bool, transient: bool = False) -> NoReturn:
     if as_json:
-        show_json({"error": {"code": code, "message": message, "hint": hint, "passes": passes}})
-    _say(message, hint, prefix="error: ", code=code)
+        show_json({"error": {"code": code, "message": message, "hint": hint, "passes": transient}})
+    _print_error(message, hint, prefix="error: ", code=code)
     raise typer.Exit(code)
 
 
-def _say(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:
+def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:
     """Print an error to stderr in the configured log format."""
-    from drkit.observe import log
-    from drkit.observe.text import lines
+    from drkit.common import progress
+    from drkit.common.text_format import printable_lines
 
-    if log.asked_for_json():
-        log.JsonLog().say(log.Level.ERROR, message, code=code, hint=hint or None)
+    if progress.json_logs_enabled():
+        progress.JsonLog().emit(progress.LogLevel.ERROR, message, code=code, hint=hint or None)
         return
-    print(lines(mask(f"{prefix}{message}")), file=sys.stderr)
+    print(printable_lines(mask(f"{prefix}{message}")), file=sys.stderr)
     if hint:
-        print(lines(mask(f"hint: {hint}")), file=sys.stderr)
+        print(printable_lines(mask(f"hint: {hint}")), file=sys.stderr)
 
 
 def show_json(document: dict[str, Any]) -> None:
@@ -198,13 +208,42 @@ def show_json(document: dict[str, Any]) -> None:
     print(json.dumps(mask_document(document), indent=2, ensure_ascii=False))
 
 
-def table(headings: list[str], rows: list[list[str]]) -> None:
+def print_table(headings: list[str], rows: list[list[str]]) -> None:
     """Print a plain table to stdout, with secrets masked."""
-    for line in columns(headings, rows):
+    for line in format_table(headings, rows):
         print(mask(line))
 
 
-def indented(text: str, indent: int) -> str:
+def indent_lines(text: str, indent: int) -> str:
     """Indent each line of ``text`` and replace its control characters."""
     # libpq indents continuation lines with tabs.
     return "\n".join(" " * indent + printable(line.expandtabs(4)) for line in text.splitlines())
+
+
+def require_cluster_name(cluster: str, *, given: str, consequence: str) -> None:
+    """Return only if the user confirms with the cluster's name. Call this before changing anything.
+
+    Args:
+        cluster: ``cluster.name`` from the configuration.
+        given: the value of ``--confirm``. If it is empty and drkit runs on a terminal, the user is prompted.
+        consequence: what is about to happen, such as "this deletes recovery point X for good".
+
+    Raises:
+        UsageError: the name is missing or wrong.
+    """
+    answer = given
+    if not answer and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+        # On stderr, because stdout is reserved for the --json document.
+        print(printable(consequence), file=sys.stderr)
+        print(f"type the cluster's name ({cluster}) to continue: ", end="", file=sys.stderr, flush=True)
+        answer = sys.stdin.readline().strip()
+    if not answer:
+        raise UsageError(
+            f"not confirmed, nothing was changed: {consequence}",
+            f"to continue, run the command again with --confirm {cluster}",
+        )
+    if answer != cluster:
+        raise UsageError(
+            f"not confirmed, nothing was changed: the configuration is for cluster {cluster}, not {answer}",
+            "check the name, and that --config names the right file",
+        )

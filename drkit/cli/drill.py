@@ -8,29 +8,32 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, show_json, table
-from drkit.observe.text import printable
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from drkit.drill.history import Past
-    from drkit.drill.report.suite import Unrun
-    from drkit.drill.runs import Done, Plan
-    from drkit.drill.scenario.listing import Listed
+    from drkit.drill.history import PastRun
+    from drkit.drill.report.verdict_text import SkippedScenario
+    from drkit.drill.run_suite import DrillPreview, SuiteRun
     from drkit.drill.scenario.model import Scenario
+    from drkit.drill.scenario.scenario_files import ScenarioFile
 
-VERDICTS = (20, 21, 22)
+
+VERDICT_EXIT_CODES = (20, 21, 22)
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(rich_markup_mode=None, epilog=exits(3, 10, 12, 16, *VERDICTS), no_args_is_help=True)
+    group = typer.Typer(
+        rich_markup_mode=None, epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES), no_args_is_help=True
+    )
     group.callback()(drill)
-    group.command("list", epilog=exits())(list_scenarios)
-    group.command("run", epilog=exits(3, 10, 12, 16, *VERDICTS))(run)
-    group.command("undo", epilog=exits(3, 16))(undo)
-    group.command("report", epilog=exits(*VERDICTS))(report)
+    group.command("list", epilog=exit_codes_help())(list_scenarios)
+    group.command("run", epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES))(run)
+    group.command("undo", epilog=exit_codes_help(3, 16))(undo)
+    group.command("report", epilog=exit_codes_help(*VERDICT_EXIT_CODES))(report)
     app.add_typer(group, name="drill")
 
 
@@ -38,7 +41,7 @@ def drill() -> None:
     """Inject faults and measure the impact on users."""
 
 
-@handled
+@handle_errors
 def list_scenarios(
     config_file: ConfigOption = None,
     schema: Annotated[
@@ -53,56 +56,60 @@ def list_scenarios(
     with the same name.
     """
     if schema:
-        from drkit.drill.scenario import schema as schemas
+        from drkit.drill.scenario import scenario_files
 
-        print(schemas.text(), end="")
+        print(scenario_files.schema_text(), end="")
         return
 
     from drkit.drill import history
-    from drkit.drill.scenario.listing import listed, loaded
+    from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios
 
-    scenarios = loaded(listed(_configuration(config_file)))
-    last = history.newest()
+    scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
+    last = history.newest_runs()
     if as_json:
-        show_json({"scenarios": [_as_json(entry, scenario, last.get(entry.name)) for entry, scenario in scenarios]})
+        show_json(
+            {"scenarios": [_scenario_as_json(entry, scenario, last.get(entry.name)) for entry, scenario in scenarios]}
+        )
         return
-    rows = [[entry.name, printable(scenario.title), *_verdict(last.get(entry.name))] for entry, scenario in scenarios]
-    table(["NAME", "TITLE", "LAST VERDICT", "WHEN"], rows)
+    rows = [
+        [entry.name, printable(scenario.title), *_verdict_cells(last.get(entry.name))] for entry, scenario in scenarios
+    ]
+    print_table(["NAME", "TITLE", "LAST VERDICT", "WHEN"], rows)
     for entry, _ in scenarios:
         if entry.replaces:
             print(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
 
 
-def _configuration(explicit: Path | None) -> Path | None:
-    from drkit.config.load import find
-    from drkit.errors import ConfigurationError
+def _find_optional_config(explicit: Path | None) -> Path | None:
+    from drkit.common.config.loader import find_config
+    from drkit.common.errors import ConfigurationError
 
     if explicit is not None and not explicit.is_file():
         raise ConfigurationError(f"{explicit}: no such file", "correct or omit --config")
     try:
-        return find(explicit)
+        return find_config(explicit)
     except ConfigurationError:
         return None
 
 
-def _as_json(each: Listed, scenario: Scenario, last: Past | None) -> dict[str, Any]:
+def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: PastRun | None) -> dict[str, Any]:
     return {
-        "name": each.name,
+        "name": entry.name,
         "title": scenario.title,
-        "file": str(each.file),
+        "file": str(entry.file),
         "last_verdict": None if last is None else last.outcome,
         "last_run": None if last is None else {"run": last.run, "started": last.started, "cluster": last.cluster},
         "suite": list(scenario.suite),
         "lab_only": scenario.lab_only,
-        "replaces_shipped": each.replaces,
+        "replaces_shipped": entry.replaces,
     }
 
 
-def _verdict(last: Past | None) -> list[str]:
+def _verdict_cells(last: PastRun | None) -> list[str]:
     return ["never run", ""] if last is None else [printable(last.outcome), printable(last.started)]
 
 
-@handled
+@handle_errors
 def run(
     names: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]...", help="Scenarios to run; see drkit drill list.")
@@ -121,18 +128,17 @@ def run(
 
     Faults are always reverted. Faults left by an earlier run are reverted first.
     """
-    from drkit.config.load import find
-    from drkit.drill.runs import Runs
-    from drkit.drill.scenario.listing import loaded, named
-    from drkit.drill.scenario.listing import suite as suite_of
-    from drkit.errors import UsageError
+    from drkit.common.config.loader import find_config
+    from drkit.common.errors import UsageError
+    from drkit.drill.run_suite import SuiteRunner
+    from drkit.drill.scenario.scenario_files import find_scenario, load_scenarios, load_suite
 
     if bool(names) == bool(suite):
         raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
-    path = find(config_file)
-    scenarios = suite_of(suite, path) if suite else loaded(named(name, path) for name in names or ())
+    path = find_config(config_file)
+    scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
     with reporter() as progress:
-        runs = Runs(path, progress, force or ())
+        runs = SuiteRunner(path, progress, force or ())
         if plan:
             _show_plans(*runs.plan(scenarios), as_json=as_json)
             return
@@ -141,17 +147,17 @@ def run(
     raise typer.Exit(result.total.exit_code)
 
 
-@handled
+@handle_errors
 def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Revert the faults that earlier drills left behind.
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.config.load import find
-    from drkit.drill.runs import Runs
+    from drkit.common.config.loader import find_config
+    from drkit.drill.run_suite import SuiteRunner
 
     with reporter() as progress:
-        result = Runs(find(config_file), progress).undo()
+        result = SuiteRunner(find_config(config_file), progress).undo()
     if as_json:
         show_json({"undone": result.done, "failed": result.failed})
     else:
@@ -165,7 +171,7 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
         raise typer.Exit(3)
 
 
-@handled
+@handle_errors
 def report(
     record: Annotated[
         Path | None, typer.Argument(metavar="[RECORD]", help="A drill's record file. Default: the newest.")
@@ -177,65 +183,72 @@ def report(
 
     The reports are written next to the record. The same record always gives the same verdict.
     """
-    from drkit.drill import history, rejudge
-    from drkit.drill.report import files, text
+    from drkit.common.errors import UsageError
+    from drkit.drill import history
+    from drkit.drill.judge import record_file
+    from drkit.drill.report import report_files, verdict_text
     from drkit.drill.report import trend as trends
-    from drkit.errors import UsageError
 
     if record is not None and trend:
         raise UsageError("expected either RECORD or --trend SCENARIO")
     if trend:
-        verdicts, unreadable = files.past(history.directory())
-        past_runs = trends.of(trend, verdicts)
+        verdicts, unreadable = report_files.read_verdicts(history.drills_dir())
+        past_runs = trends.build_trend(trend, verdicts)
         if not past_runs.runs:
             available = ", ".join(sorted({past.scenario for past in verdicts})) or "none"
-            raise UsageError(f"no run of {trend} has a verdict on this machine", f"scenarios with verdicts: {available}")
-        page = files.write_trend(history.directory(), past_runs)
+            raise UsageError(
+                f"no run of {trend} has a verdict on this machine", f"scenarios with verdicts: {available}"
+            )
+        page = report_files.write_trend(history.drills_dir(), past_runs)
         if as_json:
             show_json({**past_runs.as_json(), "page": str(page), "unreadable": unreadable})
             return
-        for line in [*trends.text(past_runs), *(f"skipped: {problem}" for problem in unreadable), f"page: {page}"]:
+        for line in [
+            *trends.render_trend(past_runs),
+            *(f"skipped: {problem}" for problem in unreadable),
+            f"page: {page}",
+        ]:
             print(line)
         return
     path = record or history.newest_record()
     if path is None:
         raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
-    verdict = rejudge.read(path)
+    verdict = record_file.judge_file(path)
     try:
-        reports = files.write(path, verdict)
+        reports = report_files.write_reports(path, verdict)
     except OSError as error:
         raise UsageError(
             f"{path}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
         ) from error
     if as_json:
-        show_json(files.document(verdict, reports))
+        show_json(report_files.verdict_json(verdict, reports))
     else:
-        for line in [*text.of_verdict(verdict), f"page: {reports.page}"]:
+        for line in [*verdict_text.render_verdict(verdict), f"page: {reports.page}"]:
             print(line)
     raise typer.Exit(verdict.exit_code)
 
 
-def _show_plans(planned: Sequence[Plan], unrun: Sequence[Unrun], *, as_json: bool) -> None:
+def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario], *, as_json: bool) -> None:
     if as_json:
-        show_json({"plans": [plan.as_json() for plan in planned], "unrun": [asdict(entry) for entry in unrun]})
+        show_json({"plans": [plan.as_json() for plan in plans], "unrun": [asdict(entry) for entry in skipped]})
         return
-    for plan in planned:
+    for plan in plans:
         for line in plan.text():
             print(printable(line))
-    for entry in unrun:
+    for entry in skipped:
         print(printable(f"{entry.scenario}: cannot be run: {entry.why}"))
 
 
-def _show_runs(done: Done, *, as_json: bool) -> None:
-    from drkit.drill.report import files, suite, text
+def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
+    from drkit.drill.report import report_files, verdict_text
 
     if as_json:
-        verdicts = [files.document(verdict, reports) for verdict, reports in done.verdicts]
-        show_json({**done.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in done.reports]})
+        verdicts = [report_files.verdict_json(verdict, reports) for verdict, reports in result.verdicts]
+        show_json({**result.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in result.reports]})
         return
-    for verdict, reports in done.verdicts:
-        for line in [*text.of_verdict(verdict), f"page: {reports.page}", ""]:
+    for verdict, reports in result.verdicts:
+        for line in [*verdict_text.render_verdict(verdict), f"page: {reports.page}", ""]:
             print(line)
-    if len(done.verdicts) != 1 or done.total.unrun:
-        for line in [*suite.text(done.total), *(f"report: {path}" for path in done.reports)]:
+    if len(result.verdicts) != 1 or result.total.not_run:
+        for line in [*verdict_text.render_suite(result.total), *(f"report: {path}" for path in result.reports)]:
             print(line)

@@ -7,74 +7,74 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, show_json
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, show_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from drkit.config.model import Config
-    from drkit.posture.drift import Found
+    from drkit.cluster.patches.apply import PatchResult
+    from drkit.common.config.model import Config
 
-FINDINGS = 23
+
+FINDINGS_EXIT_CODE = 23
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
     meaning = "Exits with 23 if --plan finds patches to apply, and with 3 if a patch cannot be applied. "
-    app.command("harden", epilog=meaning + exits(3, 16, FINDINGS))(harden)
+    app.command("harden", epilog=meaning + exit_codes_help(3, 16, FINDINGS_EXIT_CODE))(harden)
 
 
-@handled
+@handle_errors
 def harden(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
     plan: Annotated[bool, typer.Option("--plan", help="Show what would change, and change nothing.")] = False,
 ) -> None:
     """Apply the patches in drkit.yaml that the cluster has lost."""
-    from drkit.config.load import find, load
-    from drkit.posture.drift import drifted
+    from drkit.cluster.patches.apply import select_drifted
+    from drkit.common.config.loader import find_config, load_config
 
-    config = load(find(config_file))
-    results = _found(config, plan=plan)
-    pending = drifted(results)
+    config = load_config(find_config(config_file))
+    results = _reconcile_patches(config, plan=plan)
+    pending = select_drifted(results)
     if as_json:
         patches = [result.as_json() for result in results]
         show_json({"cluster": config.cluster.name, "plan": plan, "drifted": len(pending), "patches": patches})
     else:
-        _print(results)
+        _print_results(results)
     if pending:
-        raise typer.Exit(FINDINGS if plan else 3)
+        raise typer.Exit(FINDINGS_EXIT_CODE if plan else 3)
 
 
-def _found(config: Config, *, plan: bool) -> Sequence[Found]:
-    from drkit.cluster.transport import PROMPT
-    from drkit.drill import lease
-    from drkit.errors import ConfigurationError
-    from drkit.posture import addons
-    from drkit.posture import harden as hardening
-    from drkit.sources import cluster as clusters
+def _reconcile_patches(config: Config, *, plan: bool) -> Sequence[PatchResult]:
+    from drkit.cluster import lease
+    from drkit.cluster.kube import connect
+    from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+    from drkit.cluster.patches import addons, apply
+    from drkit.common.errors import ConfigurationError
 
     if not config.patches:
         return ()
-    api = clusters.connect(config.cluster)
+    api = connect.connect_cluster(config.cluster)
     if api is None:
         raise ConfigurationError(
             "cluster.kubeconfig is not set, and patches are applied through the cluster's API",
             "set cluster.kubeconfig in drkit.yaml",
         )
     if plan:
-        return (*hardening.look(api, config.patches), *addons.look(config, api))
-    lease_api = clusters.connect(config.cluster, PROMPT)
+        return (*apply.check_patches(api, config.patches), *addons.check_addons(config, api))
+    lease_api = connect.connect_cluster(config.cluster, FAIL_FAST_LIMITS)
     assert lease_api is not None  # noqa: S101 - same configuration as api
-    with lease.hold(lease_api, "harden", say=lambda message: print(message, file=sys.stderr)):
+    with lease.acquire_lease(lease_api, "harden", on_wait=lambda message: print(message, file=sys.stderr)):
         # Make k3s skip its AddOns first, or it could revert the patches.
-        skipped = addons.skip(config, api)
-        return (*hardening.apply(api, config.patches), *skipped, *addons.own(config, api))
+        skipped = addons.skip_packaged_addons(config, api)
+        return (*apply.apply_declared_patches(api, config.patches), *skipped, *addons.install_owned_addons(config, api))
 
 
-def _print(found: Sequence[Found]) -> None:
-    from drkit.masking import mask
-    from drkit.posture.told_patches import lines
+def _print_results(results: Sequence[PatchResult]) -> None:
+    from drkit.cluster.patches.apply import format_patch_results
+    from drkit.common.redaction import mask
 
-    for line in lines(found):
+    for line in format_patch_results(results):
         print(mask(line))

@@ -9,23 +9,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import JsonOption, exits, handled, reporter, show_json
-from drkit.observe.text import printable
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, reporter, show_json
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.setup.found import Found
+    from drkit.cli.setup.discover import DiscoveredCluster
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("init", epilog=exits(10))(init)
+    app.command("init", epilog=exit_codes_help(10))(init)
 
 
-@handled
+@handle_errors
 def init(
-    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Configuration file to write.")] = Path(
-        "drkit.yaml"
-    ),
+    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Configuration file to write.")] = Path("drkit.yaml"),
     name: Annotated[str, typer.Option("--name", help="Name of the cluster in recovery points.")] = "k3s",
     kubeconfig: Annotated[
         Path | None,
@@ -61,26 +59,34 @@ def init(
 
     Looks for nodes, databases, health URLs and the Hetzner project.
     """
-    from drkit.setup.found import AUTHORIZED_KEYS_FILE, STORAGE_BOX, Login
-    from drkit.setup.look import Asked, look
-    from drkit.setup.render import render
-    from drkit.setup.write import make_credentials, refused, write
+    from drkit.cli.setup.config_file import file_exists_error, make_credentials, render_config, write_config
+    from drkit.cli.setup.discover import (
+        AUTHORIZED_KEYS_FILE,
+        PLACEHOLDER_VAULT_URL,
+        InitOptions,
+        SshLogin,
+        discover_cluster,
+    )
 
     if not force and to.exists():
-        raise refused(to)
-    _see_vault(vault)
+        raise file_exists_error(to)
+    _validate_vault_url(vault)
     token = _storage_box_token(vault) if storage_box else ""
-    login = Login(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
-    discovery = look(Asked(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _full(vault)))
+    login = SshLogin(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
+    discovery = discover_cluster(
+        InitOptions(name, kubeconfig, login, vault if vault.startswith("ssh://") or not vault else _absolute_str(vault))
+    )
     if storage_box:
         discovery, credentials = _set_up_storage_box(discovery, storage_box, token, to.parent)
     else:
-        credentials = make_credentials(to.parent, vault or STORAGE_BOX) if make_passphrase else {}
-    write(to, render(discovery), force=force)  # last, so that a failed run can be repeated without --force
+        credentials = make_credentials(to.parent, vault or PLACEHOLDER_VAULT_URL) if make_passphrase else {}
+    write_config(
+        to, render_config(discovery), force=force
+    )  # last, so that a failed run can be repeated without --force
     if as_json:
-        show_json(_document(discovery, to, [path for path, created in credentials.items() if created]))
+        show_json(_as_json(discovery, to, [path for path, created in credentials.items() if created]))
         return
-    _show(discovery)
+    _print_discovery(discovery)
     for path, created in credentials.items():
         advice = "keep a copy outside the cluster"
         if path.name == AUTHORIZED_KEYS_FILE:
@@ -90,8 +96,8 @@ def init(
 
 
 def _storage_box_token(vault: str) -> str:
-    from drkit.errors import UsageError
-    from drkit.masking import register
+    from drkit.common.errors import UsageError
+    from drkit.common.redaction import register_secret
 
     if vault:
         raise UsageError("--storage-box and --vault both set the location of the vaults", "use one of them")
@@ -100,38 +106,40 @@ def _storage_box_token(vault: str) -> str:
             "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
             "create it in a Hetzner project for backups only: every write token of a project can delete them",
         )
-    return register(token)
+    return register_secret(token)
 
 
-def _set_up_storage_box(found: Found, name: str, token: str, directory: Path) -> tuple[Found, dict[Path, bool]]:
-    from drkit.providers.hcloud.storage_box import connect
-    from drkit.setup import storage_box
-    from drkit.setup.found import AUTHORIZED_KEYS_FILE
-    from drkit.setup.write import make_credentials
+def _set_up_storage_box(
+    discovery: DiscoveredCluster, name: str, token: str, directory: Path
+) -> tuple[DiscoveredCluster, dict[Path, bool]]:
+    from drkit.cli.setup.config_file import make_credentials
+    from drkit.cli.setup.create_storage_box import create_account, install_keys
+    from drkit.cli.setup.discover import AUTHORIZED_KEYS_FILE
+    from drkit.providers.hetzner.storage_box import connect
 
     with reporter() as progress:
-        api = connect(token, progress, patience=600)
-        account = storage_box.create_account(api, name, found.name, found.project.location if found.project else "")
+        api = connect(token, progress, timeout=600)
+        account = create_account(api, name, discovery.name, discovery.project.location if discovery.project else "")
         credentials = make_credentials(directory, account.url)
-        storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
+        install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
         progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
     del credentials[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
-    return replace(found, vault=account.url), credentials
+    return replace(discovery, vault=account.url), credentials
 
 
 def _absolute(path: Path | None) -> Path | None:
     return None if path is None else path.expanduser().absolute()
 
 
-def _full(path: str) -> str:
+def _absolute_str(path: str) -> str:
     return str(Path(path).expanduser().absolute())
 
 
-def _see_vault(url: str) -> None:
+def _validate_vault_url(url: str) -> None:
     from pydantic import ValidationError
 
-    from drkit.config.model import Secret, VaultConfig
-    from drkit.errors import UsageError
+    from drkit.common.config.sections import Secret, VaultConfig
+    from drkit.common.errors import UsageError
 
     try:
         _ = VaultConfig(url=url or "/", passphrase=Secret(env="UNUSED"))
@@ -140,27 +148,30 @@ def _see_vault(url: str) -> None:
         raise UsageError(f"--vault: {message}") from None
 
 
-def _show(found: Found) -> None:
-    lines = [f"kubeconfig: {found.kubeconfig}"] if found.kubeconfig else []
-    for node in found.machines:
+def _print_discovery(discovery: DiscoveredCluster) -> None:
+    lines = [f"kubeconfig: {discovery.kubeconfig}"] if discovery.kubeconfig else []
+    for node in discovery.machines:
         role = "server" if node.is_server else "agent"
         lines.append(f"{role}: {node.name} at {node.address}{'' if node.trouble else ', SSH works'}")
-    lines += [f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}" for cluster in found.postgres]
-    lines += [f"health URL: {probe.url}: {probe.said}" for probe in found.pages]
-    if found.project is not None:
-        lines.append(f"Hetzner: {found.project.server_type} in {found.project.location}")
+    lines += [
+        f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
+        for cluster in discovery.postgres
+    ]
+    lines += [f"health URL: {probe.url}: {probe.said}" for probe in discovery.pages]
+    if discovery.project is not None:
+        lines.append(f"Hetzner: {discovery.project.server_type} in {discovery.project.location}")
     for line in lines:
         print(printable(line))
-    for item in found.missing:
+    for item in discovery.missing:
         print(printable(f"not found: {item.what}: {' '.join(item.why.split())}"))
         if item.hint:
             print(printable(f"    hint: {item.hint}"))
 
 
-def _document(found: Found, to: Path, created: list[Path]) -> dict[str, object]:
+def _as_json(discovery: DiscoveredCluster, to: Path, created: list[Path]) -> dict[str, object]:
     from dataclasses import asdict
 
-    document = asdict(found)
+    document = asdict(discovery)
     for section in (document, document["login"]):
         section.update({key: str(value) for key, value in section.items() if isinstance(value, Path)})
     return {"written": str(to), "created": [str(path) for path in created], "found": document}

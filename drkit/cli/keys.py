@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, show_json
-from drkit.observe.text import printable as sanitize
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, show_json
+from drkit.common.text_format import printable as sanitize
 
 if TYPE_CHECKING:
-    from drkit.keys.standing import Standing
+    from drkit.backup.escrow.export_bundle import EscrowComparison
+
 
 BundleOption = Annotated[
     Path | None,
@@ -25,16 +26,16 @@ IdentityOption = Annotated[
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(rich_markup_mode=None, epilog=exits(3, 10, 11, 12, 13, 14), no_args_is_help=True)
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(3, 10, 11, 12, 13, 14), no_args_is_help=True)
     group.callback()(keys)
-    group.command("export", epilog=exits(3, 10, 11, 12))(export)
-    group.command("check", epilog=exits(10, 11, 12, 13))(check)
-    group.command("open", epilog=exits(12, 13, 14))(open_)
-    group.command("delegate", epilog=exits(12))(delegate)
-    rotate_group = typer.Typer(rich_markup_mode=None, epilog=exits(10, 11, 12), no_args_is_help=True)
+    group.command("export", epilog=exit_codes_help(3, 10, 11, 12))(export)
+    group.command("check", epilog=exit_codes_help(10, 11, 12, 13))(check)
+    group.command("open", epilog=exit_codes_help(12, 13, 14))(open_)
+    group.command("delegate", epilog=exit_codes_help(12))(delegate)
+    rotate_group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(10, 11, 12), no_args_is_help=True)
     rotate_group.callback()(rotate)
-    rotate_group.command("passphrase", epilog=exits(10, 11, 12))(rotate_passphrase)
-    rotate_group.command("signing-key", epilog=exits(12))(rotate_signing_key)
+    rotate_group.command("passphrase", epilog=exit_codes_help(10, 11, 12))(rotate_passphrase)
+    rotate_group.command("signing-key", epilog=exit_codes_help(12))(rotate_signing_key)
     group.add_typer(rotate_group, name="rotate")
     app.add_typer(group, name="keys")
 
@@ -43,7 +44,7 @@ def keys() -> None:
     """Export, verify and rotate the keys to the backups."""
 
 
-@handled
+@handle_errors
 def export(
     to: Annotated[
         Path | None, typer.Option("--to", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
@@ -59,14 +60,14 @@ def export(
 
     The bundle contains everything needed to restore from a new machine. Only escrow.recipients can decrypt it.
     """
-    from drkit.clock import SystemClock
-    from drkit.config.load import find, load
-    from drkit.keys import export as exporting
+    from drkit.backup.escrow import export_bundle
+    from drkit.common.clock import SystemClock
+    from drkit.common.config.loader import find_config, load_config
 
-    file = find(config_file)
+    file = find_config(config_file)
     if to is None and printable is None:
-        to = exporting.default_name(load(file))
-    result = exporting.export(file, to, printable, SystemClock().now())
+        to = export_bundle.default_bundle_path(load_config(file))
+    result = export_bundle.export_escrow(file, to, printable, SystemClock().now())
     if as_json:
         show_json(result.as_json())
     else:
@@ -82,7 +83,7 @@ def export(
         raise typer.Exit(3)
 
 
-@handled
+@handle_errors
 def check(
     bundle: BundleOption = None,
     identity: IdentityOption = None,
@@ -93,54 +94,59 @@ def check(
 
     Without --identity, only check that the last export is up to date.
     """
-    from drkit.config.load import find, load, read_text
-    from drkit.errors import UsageError
-    from drkit.keys import record
-    from drkit.keys.opened import decrypted
-    from drkit.keys.prove import prove
-    from drkit.keys.standing import stand
+    from drkit.backup.escrow import export_bundle
+    from drkit.backup.escrow.export_bundle import compare_escrow
+    from drkit.backup.escrow.open_bundle import decrypt_bundle, verify_bundle
+    from drkit.common.config.loader import find_config, load_config, read_config_text
+    from drkit.common.errors import UsageError
 
     if identity is None:
-        file = find(config_file)
-        _tell(stand(load(file), read_text(file)), bundle, as_json=as_json)
+        file = find_config(config_file)
+        _report_escrow_status(compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json)
         return
     if bundle is None:
-        last = record.last(load(find(config_file)).cluster.name)
+        last = export_bundle.read_export_record(load_config(find_config(config_file)).cluster.name)
         if last is None:
             raise UsageError("no export is recorded on this machine", "specify the bundle: --bundle FILE")
         bundle = Path(last.file)
-    contents = decrypted(bundle, identity)
-    results = prove(contents)
+    contents = decrypt_bundle(bundle, identity)
+    results = verify_bundle(contents)
     if as_json:
-        show_json({"ok": True, "made": contents.manifest.get("made"), "vaults": [result.as_json() for result in results]})
+        show_json(
+            {"ok": True, "made": contents.manifest.get("made"), "vaults": [result.as_json() for result in results]}
+        )
         return
     print(f"decrypted the bundle created at {sanitize(str(contents.manifest.get('made')))}")
     for result in results:
         print(f"vault {sanitize(result.vault)}: {sanitize(result.said)}{f' ({result.point})' if result.point else ''}")
 
 
-def _tell(standing: Standing, bundle: Path | None, *, as_json: bool) -> None:
+def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_json: bool) -> None:
     import hashlib
 
-    from drkit.errors import VerificationFailed
-    from drkit.keys.opened import read
+    from drkit.backup.escrow.open_bundle import read_encrypted_bundle
+    from drkit.common.errors import VerificationFailed
 
-    if bundle is not None and standing.last and hashlib.sha256(read(bundle)).hexdigest() != standing.last.sha256:
+    if (
+        bundle is not None
+        and status.last
+        and hashlib.sha256(read_encrypted_bundle(bundle)).hexdigest() != status.last.sha256
+    ):
         raise VerificationFailed(
-            f"{bundle} is not the last export, which was created at {standing.last.made}",
+            f"{bundle} is not the last export, which was created at {status.last.made}",
             "to verify its contents, add --identity FILE",
         )
-    if not standing.ok:
-        raise VerificationFailed(standing.said, standing.hint)
+    if not status.ok:
+        raise VerificationFailed(status.message, status.hint)
     if as_json:
-        assert standing.last is not None  # noqa: S101 - implied by ok
-        show_json({"ok": True, "made": standing.last.made, "file": standing.last.file, "sha256": standing.last.sha256})
+        assert status.last is not None  # noqa: S101 - implied by ok
+        show_json({"ok": True, "made": status.last.made, "file": status.last.file, "sha256": status.last.sha256})
         return
-    print(f"escrow: {sanitize(standing.said)}")
+    print(f"escrow: {sanitize(status.message)}")
     print("decryption was not tested; run: drkit keys check --identity FILE")
 
 
-@handled
+@handle_errors
 def open_(
     bundle: Annotated[
         Path,
@@ -151,7 +157,10 @@ def open_(
         typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key."),
     ],
     into: Annotated[
-        Path, typer.Option("--into", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk.")
+        Path,
+        typer.Option(
+            "--into", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk."
+        ),
     ],
     as_json: JsonOption = False,
 ) -> None:
@@ -159,15 +168,20 @@ def open_(
 
     This is the first step of a recovery on a new machine. The files are written unencrypted.
     """
-    from drkit.keys.bundle import README
-    from drkit.keys.opened import decrypted, programs, write_out
+    from drkit.backup.escrow.bundle import README
+    from drkit.backup.escrow.open_bundle import configured_commands, decrypt_bundle, extract_bundle
 
-    contents = decrypted(bundle, identity)
-    commands = programs(contents)
-    write_out(contents, into)
+    contents = decrypt_bundle(bundle, identity)
+    commands = configured_commands(contents)
+    extract_bundle(contents, into)
     if as_json:
         show_json(
-            {"directory": str(into), "files": sorted(contents.files), "made": contents.manifest.get("made"), "runs": commands}
+            {
+                "directory": str(into),
+                "files": sorted(contents.files),
+                "made": contents.manifest.get("made"),
+                "runs": commands,
+            }
         )
         return
     for command in commands:
@@ -183,7 +197,7 @@ def rotate() -> None:
     """
 
 
-@handled
+@handle_errors
 def rotate_passphrase(
     vault: Annotated[str, typer.Argument(metavar="VAULT", help="The vault's name in drkit.yaml.")],
     config_file: ConfigOption = None,
@@ -193,10 +207,10 @@ def rotate_passphrase(
 
     Other vaults that use the same passphrase file are changed too.
     """
-    from drkit.config.load import find, load
-    from drkit.keys.passphrase import rotate
+    from drkit.backup.escrow.key_rotation import replace_passphrase
+    from drkit.common.config.loader import find_config, load_config
 
-    changed = rotate(load(find(config_file)), vault, reporter())
+    changed = replace_passphrase(load_config(find_config(config_file)), vault, reporter())
     if as_json:
         show_json({"changed": changed})
         return
@@ -204,7 +218,7 @@ def rotate_passphrase(
     print("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
 
 
-@handled
+@handle_errors
 def delegate(
     to: Annotated[Path, typer.Option("--to", metavar="FILE", help="The new key file. It must not exist.")],
     config_file: ConfigOption = None,
@@ -214,14 +228,14 @@ def delegate(
 
     The key can sign only database backups.
     """
-    from drkit.config.load import find, load
-    from drkit.errors import ConfigurationError, UsageError, WrongKey
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.errors import ConfigurationError, UsageError, WrongKey
+    from drkit.common.state import write_durably
     from drkit.points.signing import existing_signer
-    from drkit.state import write_durably
 
     if to.exists():
         raise UsageError(f"cannot create {to}: the file exists", "name another file with --to")
-    signer = existing_signer(load(find(config_file)))
+    signer = existing_signer(load_config(find_config(config_file)))
     if signer is None:
         raise WrongKey("cannot delegate: signing key not found", "the first drkit backup creates it")
     try:
@@ -234,16 +248,16 @@ def delegate(
     print(f"written: {sanitize(str(to))}; valid wherever {signer.public} is trusted")
 
 
-@handled
+@handle_errors
 def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Replace the signing key.
 
     Recovery points signed with the old key remain trusted.
     """
-    from drkit.config.load import find
-    from drkit.keys.signing_key import rotate
+    from drkit.backup.escrow.key_rotation import replace_signing_key
+    from drkit.common.config.loader import find_config
 
-    rotation = rotate(find(config_file), reporter())
+    rotation = replace_signing_key(find_config(config_file), reporter())
     if as_json:
         show_json({"old": rotation.old, "new": rotation.new})
         return

@@ -8,22 +8,22 @@ from typing import Annotated, Any
 
 import typer
 
-from drkit.cli.common import JsonOption, exits, handled, reporter, show_json, table
-from drkit.lab.k3s.given import BINARY_VARIABLE, IMAGES_VARIABLE, given
-from drkit.lab.spec import MOST_AGENTS, MOST_GIB, MOST_SERVERS, Datastore, LabSpec
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
+from drkit.lab.topology import MAX_AGENTS, MAX_GIB, MAX_SERVERS, LabDatastore, LabSpec
 
 NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(rich_markup_mode=None, epilog=exits(14, 16), no_args_is_help=True)
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(14, 16), no_args_is_help=True)
     group.callback()(lab)
-    group.command("up", epilog=exits(14, 16))(up)
-    group.command("status", epilog=exits(16))(status)
-    group.command("down", epilog=exits(16))(down)
-    group.command("balancer", epilog=exits(16))(balancer)
-    group.command("rehearse", epilog=exits(3, 13, 14, 16))(rehearse)
+    group.command("up", epilog=exit_codes_help(14, 16))(up)
+    group.command("status", epilog=exit_codes_help(16))(status)
+    group.command("down", epilog=exit_codes_help(16))(down)
+    group.command("balancer", epilog=exit_codes_help(16))(balancer)
+    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16))(rehearse)
     app.add_typer(group, name="lab")
 
 
@@ -34,12 +34,12 @@ def lab() -> None:
     """
 
 
-@handled
+@handle_errors
 def up(
     name: NameOption = "lab",
-    servers: Annotated[int, typer.Option(help=f"Number of control plane nodes, 1 to {MOST_SERVERS}.")] = 1,
-    agents: Annotated[int, typer.Option(help=f"Number of worker nodes, 0 to {MOST_AGENTS}.")] = 2,
-    datastore: Annotated[Datastore, typer.Option(help="Type of the k3s datastore.")] = Datastore.ETCD,
+    servers: Annotated[int, typer.Option(help=f"Number of control plane nodes, 1 to {MAX_SERVERS}.")] = 1,
+    agents: Annotated[int, typer.Option(help=f"Number of worker nodes, 0 to {MAX_AGENTS}.")] = 2,
+    datastore: Annotated[LabDatastore, typer.Option(help="Type of the k3s datastore.")] = LabDatastore.ETCD,
     k3s: Annotated[
         Path | None,
         typer.Option(
@@ -56,12 +56,8 @@ def up(
             help="The k3s air-gap archive (k3s-airgap-images-….tar.zst), for use without a registry.",
         ),
     ] = None,
-    memory: Annotated[
-        int, typer.Option(help=f"Memory per node in GiB, up to {MOST_GIB}. 0 means no limit.")
-    ] = 0,
-    disk: Annotated[
-        int, typer.Option(help="Disk space for k3s per node in GiB. 0 means no limit.")
-    ] = 0,
+    memory: Annotated[int, typer.Option(help=f"Memory per node in GiB, up to {MAX_GIB}. 0 means no limit.")] = 0,
+    disk: Annotated[int, typer.Option(help="Disk space for k3s per node in GiB. 0 means no limit.")] = 0,
     workload: Annotated[
         bool, typer.Option("--workload", help="Deploy a sample workload: PostgreSQL, PgBouncer, a web application.")
     ] = False,
@@ -72,36 +68,36 @@ def up(
     Images are pulled or built on first use. A new lab runs k3s, CloudNativePG and Traefik if their images can be
     pulled, and stand-ins otherwise. Set DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
     """
-    release = given(k3s, k3s_images)
+    release = load_custom_k3s(k3s, k3s_images)
     spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, memory, disk)
 
-    from drkit.lab import engine
+    from drkit.lab import docker_engine
 
-    client = engine.connect()
+    client = docker_engine.connect()
 
-    from drkit.lab import up as labs
-    from drkit.lab.status import status as get_status
+    from drkit.lab import lifecycle
+    from drkit.lab.lab_status import collect_status
 
     with reporter() as progress:
-        labs.up(client, spec, progress, k3s=release, workload=workload)
-    _show(get_status(client, name), as_json=as_json)
+        lifecycle.up(client, spec, progress, k3s=release, workload=workload)
+    _print_status(collect_status(client, name), as_json=as_json)
 
 
-@handled
+@handle_errors
 def status(name: NameOption = "lab", as_json: JsonOption = False) -> None:
     """Show a lab's nodes, addresses and configuration files."""
     spec = LabSpec(name)
 
-    from drkit.lab import engine
+    from drkit.lab import docker_engine
 
-    client = engine.connect()
+    client = docker_engine.connect()
 
-    from drkit.lab.status import status as get_status
+    from drkit.lab.lab_status import collect_status
 
-    _show(get_status(client, spec.name), as_json=as_json)
+    _print_status(collect_status(client, spec.name), as_json=as_json)
 
 
-@handled
+@handle_errors
 def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
     """Remove a lab's containers, network, volumes and files.
 
@@ -109,21 +105,21 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
     """
     spec = LabSpec(name)
 
-    from drkit.lab import engine
+    from drkit.lab import docker_engine
 
-    client = engine.connect()
+    client = docker_engine.connect()
 
-    from drkit.lab import up as labs
+    from drkit.lab import lifecycle
 
     with reporter() as progress:
-        removed = labs.down(client, spec.name, progress)
+        removed = lifecycle.down(client, spec.name, progress)
     if as_json:
         show_json({"name": spec.name, "removed": removed})
     else:
         print(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
 
 
-@handled
+@handle_errors
 def balancer(
     name: NameOption = "lab",
     interval: Annotated[int, typer.Option(help="Seconds between two checks of a target, at least 3.")] = 15,
@@ -135,40 +131,42 @@ def balancer(
 
     The defaults are those of the reference cluster.
     """
-    from drkit.errors import PreflightFailed, UsageError
-    from drkit.lab.balancer import Check
+    from drkit.common.errors import PreflightFailed, UsageError
+    from drkit.lab.haproxy_config import HaproxyCheck
 
     try:
-        check = Check(interval, timeout, retries)
+        check = HaproxyCheck(interval, timeout, retries)
     except ValueError as error:
         raise UsageError(f"Hetzner does not support this health check: {error}") from error
 
-    from drkit.lab import containers, engine, traffic
-    from drkit.lab.topology import Role
+    from drkit.lab import containers, docker_engine, traffic_routing
+    from drkit.lab.topology import ContainerRole
 
-    client = engine.connect()
-    layout = containers.find(client, name)
-    container = None if layout is None else containers.get(client, layout.the(Role.BALANCER).name)
+    client = docker_engine.connect()
+    layout = containers.find_lab(client, name)
+    container = None if layout is None else containers.get(client, layout.first(ContainerRole.BALANCER).name)
     if container is None:
         raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
-    traffic.check_targets(container, check)
+    traffic_routing.set_health_check(container, check)
     if as_json:
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:
         print(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
 
 
-class Mode(StrEnum):
+class RehearsalMode(StrEnum):
     """The restore mode of a rehearsal."""
 
     ETCD = "etcd"
     MANIFESTS = "manifests"
 
 
-@handled
+@handle_errors
 def rehearse(
     name: NameOption = "rehearsal",
-    mode: Annotated[Mode, typer.Option(help="Keep the cluster's identity (etcd), or create a new one (manifests).")] = Mode.ETCD,
+    mode: Annotated[
+        RehearsalMode, typer.Option(help="Keep the cluster's identity (etcd), or create a new one (manifests).")
+    ] = RehearsalMode.ETCD,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the lab and the restored cluster afterwards.")] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -178,9 +176,9 @@ def rehearse(
     """
     spec = LabSpec(name)
 
-    from drkit.lab import engine
+    from drkit.lab import docker_engine
 
-    client = engine.connect()
+    client = docker_engine.connect()
 
     from drkit.lab.rehearse import rehearse as run_rehearsal
 
@@ -189,13 +187,15 @@ def rehearse(
     if as_json:
         show_json(document)
         return
-    print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match")
+    print(
+        f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match"
+    )
     for host, site in document["sites"].items():
         print(f"http://{host}/health answers {site['health']}, {site['there']} of {site['documents']} documents")
     print(f"report         {document['report']}")
 
 
-def _show(document: dict[str, Any], *, as_json: bool) -> None:
+def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         show_json(document)
         return
@@ -204,7 +204,7 @@ def _show(document: dict[str, Any], *, as_json: bool) -> None:
         [node["name"], node["role"], node["address"], "Ready" if node["ready"] else f"{node['state']}, not Ready"]
         for node in document["nodes"]
     ]
-    table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
+    print_table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
     storage_box = document["box"]
     print(
         f"log in         ssh -i {document['ssh']['key']} -o UserKnownHostsFile={document['ssh']['known_hosts']} root@…"

@@ -28,12 +28,12 @@ from drkit.cli import (
     vault,
     verify,
 )
-from drkit.cli.common import exits
+from drkit.cli.common import exit_codes_help
 
 app = typer.Typer(
     name="drkit",
     help="Backup, disaster recovery and high-availability drills for small k3s clusters.",
-    epilog=exits(),
+    epilog=exit_codes_help(),
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -61,7 +61,7 @@ cronjobs.add_to(app)
 lab.add_to(app)
 
 
-def _version(value: bool) -> None:
+def _print_version(value: bool) -> None:
     if value:
         print(f"drkit {__version__}")
         raise typer.Exit
@@ -70,7 +70,7 @@ def _version(value: bool) -> None:
 @app.callback()
 def _root(
     version: bool = typer.Option(
-        False, "--version", callback=_version, is_eager=True, help="Show the version and exit."
+        False, "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
     ),
 ) -> None:
     pass

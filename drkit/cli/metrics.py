@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, exits, handled, reporter, set_up, standing_of
+from drkit.cli.common import ConfigOption, exit_codes_help, handle_errors, read_cluster_status, reporter, set_up
 
 if TYPE_CHECKING:
-    from drkit.cli.common import Setup
+    from drkit.cli.common import CommandSetup
 
 
 _LOCK_SECONDS = 30.0
@@ -19,16 +19,14 @@ _LOCK_SECONDS = 30.0
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("metrics", epilog=exits(12))(metrics)
+    app.command("metrics", epilog=exit_codes_help(12))(metrics)
 
 
-@handled
+@handle_errors
 def metrics(
     textfile: Annotated[
         Path | None,
-        typer.Option(
-            "--textfile", metavar="FILE", help="Write NAME.prom for node_exporter's textfile collector."
-        ),
+        typer.Option("--textfile", metavar="FILE", help="Write NAME.prom for node_exporter's textfile collector."),
     ] = None,
     push: Annotated[str, typer.Option("--push", metavar="URL", help="Push to a Pushgateway.")] = "",
     serve: Annotated[
@@ -46,9 +44,9 @@ def metrics(
     Prints the metrics by default. If drkit.yaml has a `metrics` section, `drkit schedule` publishes them after each
     job. An unreachable vault is reported as a metric, not as an error. See monitoring/ for alert rules and a dashboard.
     """
-    from drkit.errors import UsageError
-    from drkit.masking import mask
-    from drkit.observe.metrics import exposition
+    from drkit.common.errors import UsageError
+    from drkit.common.redaction import mask
+    from drkit.monitor import metric_export
 
     if serve is not None and (textfile is not None or push):
         raise UsageError("--serve cannot be combined with --textfile or --push")
@@ -56,29 +54,29 @@ def metrics(
     if serve is not None:
         _serve(setup, address, serve, every)
         return
-    status, _ = standing_of(setup)
+    status, _ = read_cluster_status(setup)
     if textfile is None and not push:
-        print(mask(exposition.text(status)), end="")
+        print(mask(metric_export.render_metrics(status)), end="")
     try:
         if textfile is not None:
-            exposition.write(status, textfile)
+            metric_export.write_textfile(status, textfile)
     finally:  # push even if the file cannot be written
         if push:
-            exposition.push(status, push, setup.config.metrics.part)
+            metric_export.push_metrics(status, push, setup.config.metrics.part)
 
 
-def _serve(setup: Setup, address: str, port: int, every: float) -> None:
+def _serve(setup: CommandSetup, address: str, port: int, interval: float) -> None:
     """Serve the last known status, and refresh it every ``interval`` seconds."""
-    from drkit import process
-    from drkit.errors import DrkitError
-    from drkit.observe.metrics import exposition
+    from drkit.common import process
+    from drkit.common.errors import DrkitError
+    from drkit.monitor import metric_export
 
-    status, _ = standing_of(setup)
-    with reporter() as progress, exposition.served(lambda: status, address, port) as bound_port:
+    status, _ = read_cluster_status(setup)
+    with reporter() as progress, metric_export.serve_metrics(lambda: status, address, port) as bound_port:
         progress.note(f"serving metrics on {address} port {bound_port}")
         while True:
-            process.pause(every)
+            process.pause(interval)
             try:
-                status, _ = standing_of(setup)
+                status, _ = read_cluster_status(setup)
             except DrkitError as error:
                 progress.warn(error.message)

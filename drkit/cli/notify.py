@@ -6,15 +6,24 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, standing_of
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    read_cluster_status,
+    reporter,
+    set_up,
+    show_json,
+)
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("notify", epilog=exits(12))(notify)
+    app.command("notify", epilog=exit_codes_help(12))(notify)
 
 
-@handled
+@handle_errors
 def notify(
     test: Annotated[bool, typer.Option("--test", help="Send a test message.")] = False,
     config_file: ConfigOption = None,
@@ -26,15 +35,17 @@ def notify(
     and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured under
     `notify` in drkit.yaml.
     """
-    from drkit.clock import SystemClock
-    from drkit.masking import mask
-    from drkit.observe.notify.notifier import Notifier
+    from drkit.common.clock import SystemClock
+    from drkit.common.redaction import mask
+    from drkit.monitor.notify.notifier import Notifier
 
     setup = set_up(config_file)
     with reporter() as progress:
         notifier = Notifier(setup.config, SystemClock(), progress)
-        message = notifier.test() if test else notifier.standing(standing_of(setup)[0])
+        message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(setup)[0])
     if as_json:
-        show_json({"told": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}})
+        show_json(
+            {"told": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
+        )
         return
     print("nothing new to report" if message is None else mask(f"{message.title}\n{message.body}"))

@@ -7,34 +7,45 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, table
-from drkit.cli.confirm import ConfirmOption, require_cluster_name
-from drkit.observe.text import printable
+from drkit.cli.common import (
+    ConfigOption,
+    ConfirmOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_table,
+    reporter,
+    require_cluster_name,
+    set_up,
+    show_json,
+)
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.points.catalogue import Catalogue
+    from drkit.points.catalog import Catalog
     from drkit.points.descriptor import Descriptor
-    from drkit.points.diff import Change
+    from drkit.points.diff import PointDifference
     from drkit.points.point import Point
 
-_TOLD = (10, 11, 12, 15)
+
+_EXIT_CODES = (10, 11, 12, 15)
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(rich_markup_mode=None, epilog=exits(*_TOLD))
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(*_EXIT_CODES))
     group.callback(invoke_without_command=True)(points)
-    group.command("list", epilog=exits(*_TOLD))(list_points)
-    group.command("show", epilog=exits(*_TOLD, 13))(show)
-    group.command("diff", epilog=exits(*_TOLD, 13))(diff)
-    group.command("accept", epilog=exits(*_TOLD))(accept)
-    group.command("drop", epilog=exits(*_TOLD, 13, 16))(drop)
+    group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
+    group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
+    group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
+    group.command("accept", epilog=exit_codes_help(*_EXIT_CODES))(accept)
+    group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)
     app.add_typer(group, name="points")
 
 
-@handled
+@handle_errors
 def points(context: typer.Context, config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List, inspect and compare recovery points.
 
@@ -44,22 +55,22 @@ def points(context: typer.Context, config_file: ConfigOption = None, as_json: Js
         _list(config_file, as_json=as_json)
 
 
-@handled
+@handle_errors
 def list_points(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the recovery points, newest first."""
     _list(config_file, as_json=as_json)
 
 
 def _list(config_file: Path | None, *, as_json: bool) -> None:
-    from drkit.errors import WrongKey
+    from drkit.common.errors import WrongKey
 
     setup = set_up(config_file)
-    catalog = setup.catalogue()
+    catalog = setup.read_catalog()
     for problem in catalog.problems:
         reporter().warn(f"{problem.message}" + (f" ({problem.hint})" if problem.hint else ""))
     if as_json:
         problems = [problem.message for problem in catalog.problems]
-        show_json({"points": [summary(point) for point in catalog.points], "problems": problems})
+        show_json({"points": [point_as_json(point) for point in catalog.points], "problems": problems})
     elif catalog.points:
         _print_list(catalog)
     elif catalog.problems:
@@ -70,7 +81,7 @@ def _list(config_file: Path | None, *, as_json: bool) -> None:
         raise typer.Exit(WrongKey.exit_code)
 
 
-def summary(point: Point) -> dict[str, Any]:
+def point_as_json(point: Point) -> dict[str, Any]:
     """Return a point's entry in the output of ``points --json``."""
     from dataclasses import asdict
 
@@ -82,8 +93,8 @@ def summary(point: Point) -> dict[str, Any]:
         "complete": point.complete,
         "verified": {"at": verified.at, "level": verified.level} if verified else None,
         "vaults": list(point.vaults),
-        "missing": list(point.missing),
-        "removed": list(point.removed),
+        "missing": list(point.missing_sources),
+        "removed": list(point.pruned_sources),
         "incomplete_in": list(point.incomplete_in),
         "shrinkage": [asdict(loss) for loss in point.shrinkage],
         "sources": [
@@ -93,40 +104,40 @@ def summary(point: Point) -> dict[str, Any]:
     }
 
 
-def _print_list(catalogue: Catalogue) -> None:
-    from drkit.observe.progress import size
+def _print_list(catalog: Catalog) -> None:
+    from drkit.common.text_format import format_size
 
     rows = []
-    for point in catalogue.points:
-        unverified = "partial" if point.proofs() else "no"
+    for point in catalog.points:
+        unverified = "partial" if point.verification_times() else "no"
         verified = f"{point.verified.level} {point.verified.at}" if point.verified else unverified
-        intact = point.whole_sources
+        intact = point.complete_sources
         count = f"{len(intact)} of {len(point.sources)}"
-        total_size = size(sum(source.size for source in intact))
-        condition = f"{state(point)}, SHRANK" if point.shrinkage else state(point)
+        total_size = format_size(sum(source.size for source in intact))
+        condition = f"{describe_state(point)}, SHRANK" if point.shrinkage else describe_state(point)
         rows.append([point.id, point.summary.created, condition, count, total_size, verified])
-    table(["POINT", "CREATED", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
+    print_table(["POINT", "CREATED", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
 
 
-def state(point: Point) -> str:
+def describe_state(point: Point) -> str:
     """Describe whether a point is complete, naming any vault whose copy is not."""
     if not point.complete:
-        return "partly pruned" if point.thinned_out else "INCOMPLETE"
+        return "partly pruned" if point.partly_pruned else "INCOMPLETE"
     notes = [f"incomplete in vault {name}" for name in point.incomplete_in]
     return ", ".join(["complete", *notes])
 
 
-@handled
+@handle_errors
 def show(
     point: Annotated[str, typer.Argument(help="The point's id, the start of it, or latest.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show one recovery point's descriptor."""
-    from drkit.points.catalogue import open_descriptor
+    from drkit.points.catalog import open_descriptor
 
     setup = set_up(config_file)
-    recovery_point = setup.catalogue().find(point)
+    recovery_point = setup.read_catalog().find(point)
     descriptor = open_descriptor(recovery_point, setup.vaults, setup.verifier)
     if as_json:
         # "earlier" holds the archive comments of other points, which only prune needs.
@@ -135,10 +146,10 @@ def show(
             {
                 **document,
                 "complete": recovery_point.complete,
-                "missing": list(recovery_point.missing),
-                "removed": list(recovery_point.removed),
+                "missing": list(recovery_point.missing_sources),
+                "removed": list(recovery_point.pruned_sources),
                 "incomplete_in": list(recovery_point.incomplete_in),
-                "verified": summary(recovery_point)["verified"],
+                "verified": point_as_json(recovery_point)["verified"],
             }
         )
     else:
@@ -146,23 +157,23 @@ def show(
 
 
 def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
-    from drkit.observe.progress import size
+    from drkit.common.text_format import format_size
 
     print(f"{descriptor.id} of {printable(descriptor.cluster)}, {descriptor.created} to {descriptor.finished}")
-    print(state(point))
+    print(describe_state(point))
     for warning in descriptor.warnings:
         print(f"warning: {printable(warning)}")
     for loss in descriptor.shrinkage:
         print(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
     for source in descriptor.sources:
-        note = " (archive MISSING or changed)" if (source.name, source.vault) in point.gone else ""
-        note = " (removed by retention)" if note and source.vault in point.thinned else note
-        print(f"\n{printable(descriptor.called(source))}: {source.status}{note}")
+        note = " (archive MISSING or changed)" if (source.name, source.vault) in point.missing_archives else ""
+        note = " (removed by retention)" if note and source.vault in point.pruned_vaults else note
+        print(f"\n{printable(descriptor.label(source))}: {source.status}{note}")
         if not source.ok:
             print(f"  {printable(source.error)}")
         if not source.stored:
             continue
-        print(f"  {size(source.size)}, SHA-256 {source.sha256}")
+        print(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
         print(f"  vault {source.vault}, archive {source.archive}")
         version = source.details.get("versions", {}).get("postgresql")
         if version:
@@ -171,7 +182,7 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
             print(f"  {fingerprint['rows']:>12}  {printable(name)}")
 
 
-@handled
+@handle_errors
 def diff(
     old: Annotated[str, typer.Argument(help="The earlier point. Default: the second newest.")] = "",
     new: Annotated[str, typer.Argument(help="The later point.")] = "latest",
@@ -182,13 +193,12 @@ def diff(
 
     Compares objects and their fields, tables and row counts, versions and servers.
     """
-    from drkit.errors import NoSuchPoint
-    from drkit.points.catalogue import open_descriptor
-    from drkit.points.diff import between
-    from drkit.points.history import inside
+    from drkit.common.errors import NoSuchPoint
+    from drkit.points.catalog import open_descriptor
+    from drkit.points.diff import diff_archives, diff_descriptors
 
     setup = set_up(config_file)
-    catalog = setup.catalogue()
+    catalog = setup.read_catalog()
     later = catalog.find(new)
     if old:
         earlier = catalog.find(old)
@@ -198,10 +208,13 @@ def diff(
             raise NoSuchPoint(f"there is no recovery point before {later.id}", "create another: drkit backup")
         earlier = older[0]
     descriptors = [(point, open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
-    best = [point.drawn_on(descriptor) for point, descriptor in descriptors]
+    best = [point.with_best_copies(descriptor) for point, descriptor in descriptors]
     copies = [replace(descriptor, sources=tuple(point.usable(descriptor.sources))) for point, descriptor in descriptors]
     with reporter() as progress:
-        changes = (*between(best[0], best[1]), *inside(copies[0], copies[1], setup.vaults, progress.warn))
+        changes = (
+            *diff_descriptors(best[0], best[1]),
+            *diff_archives(copies[0], copies[1], setup.vaults, progress.warn),
+        )
     if as_json:
         show_json({"old": earlier.id, "new": later.id, "changes": [change.as_json() for change in changes]})
         return
@@ -209,11 +222,14 @@ def diff(
     if not changes:
         print("no difference")
         return
-    rows = [[printable(change.source), printable(change.what), change.change, printable(_values(change))] for change in changes]
-    table(["SOURCE", "ITEM", "CHANGE", ""], rows)
+    rows = [
+        [printable(change.source), printable(change.what), change.change, printable(_format_values(change))]
+        for change in changes
+    ]
+    print_table(["SOURCE", "ITEM", "CHANGE", ""], rows)
 
 
-def _values(change: Change) -> str:
+def _format_values(change: PointDifference) -> str:
     if change.before is None and change.after is None:
         return ""
     return {"added": f"{change.after}", "removed": f"{change.before}"}.get(
@@ -221,7 +237,7 @@ def _values(change: Change) -> str:
     )
 
 
-@handled
+@handle_errors
 def accept(
     point: Annotated[str, typer.Argument(help="The point that reported the loss: its id, or the start of it.")] = "",
     accept_all: Annotated[bool, typer.Option("--all", help="Accept the losses that all points have reported.")] = False,
@@ -233,29 +249,31 @@ def accept(
 
     Retention may then remove the last recovery point that still has the data.
     """
-    from drkit.clock import SystemClock
-    from drkit.errors import UsageError
-    from drkit.points import acceptance, shrinkage, signing
+    from drkit.common.clock import SystemClock
+    from drkit.common.errors import UsageError
+    from drkit.points import accepted_losses, shrinkage, signing
 
     if bool(point) == accept_all:
         raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
     setup = set_up(config_file)
-    catalog = setup.catalogue()
+    catalog = setup.read_catalog()
     for problem in catalog.problems:
         reporter().warn(problem.message)
     selected = catalog.points if accept_all else [catalog.find(point)]
-    messages = [notice.message for notice in shrinkage.notices(shrinkage.unaccepted(selected))]
+    messages = [notice.message for notice in shrinkage.shrinkage_notices(shrinkage.unaccepted_losses(selected))]
     if messages:
         consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
         require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
-        acceptance.store(selected, setup.vaults, signing.signer(setup.config, may_create=False), SystemClock().now())
+        accepted_losses.accept_shrinkage(
+            selected, setup.vaults, signing.load_or_create_signer(setup.config, may_create=False), SystemClock().now()
+        )
     if as_json:
         show_json({"accepted": [candidate.id for candidate in selected if candidate.shrinkage]})
     else:
         print("\n".join(f"accepted: {message}" for message in messages) or "nothing to accept; see: drkit status")
 
 
-@handled
+@handle_errors
 def drop(
     point: Annotated[str, typer.Argument(help="The point's id, or the start of it.")],
     confirm: ConfirmOption = "",
@@ -267,15 +285,15 @@ def drop(
     Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
     deleted. Other machines that know the point report it as missing until you run drkit prune --accept-vanished there.
     """
-    from drkit.clock import SystemClock
-    from drkit.points.prune import Prune
+    from drkit.backup.prune import PruneRun
+    from drkit.common.clock import SystemClock
 
     setup = set_up(config_file, pruning=True)
-    point_id = setup.catalogue().find(point).id
+    point_id = setup.read_catalog().find(point).id
     consequence = f"this deletes recovery point {point_id} for good"
     require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
     with reporter() as progress:
-        Prune(setup.config, setup.vaults, setup.verifier, SystemClock(), progress).drop(point_id)
+        PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress).drop(point_id)
     if as_json:
         show_json({"dropped": point_id})
     else:

@@ -6,15 +6,24 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json, table
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_table,
+    reporter,
+    set_up,
+    show_json,
+)
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("prune", epilog=exits(10, 11, 12, 13, 15, 16))(prune)
+    app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune)
 
 
-@handled
+@handle_errors
 def prune(
     plan: Annotated[bool, typer.Option("--plan", help="Show what would be removed, and change nothing.")] = False,
     accept_vanished: Annotated[
@@ -29,12 +38,12 @@ def prune(
     Also frees their space. If sealed archives are missing or changed, exits with 13 before changing anything, so that
     they can still be recovered from an append-only vault.
     """
-    from drkit.clock import SystemClock
-    from drkit.points.prune import Prune
+    from drkit.backup.prune import PruneRun
+    from drkit.common.clock import SystemClock
 
     setup = set_up(config_file, pruning=True)
     with reporter() as progress:
-        pruner = Prune(setup.config, setup.vaults, setup.verifier, SystemClock(), progress)
+        pruner = PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress)
         results = pruner.execute(carry_out=not plan, accepted=accept_vanished or ())
     if as_json:
         show_json(
@@ -46,6 +55,8 @@ def prune(
         return
     rows = [[result.vault, point, f"kept: {reason}"] for result in results for point, reason in result.kept.items()]
     rows += [
-        [result.vault, point, "would be removed" if plan else "removed"] for result in results for point in result.removed
+        [result.vault, point, "would be removed" if plan else "removed"]
+        for result in results
+        for point in result.removed
     ]
-    table(["VAULT", "POINT", ""], sorted(rows, key=lambda row: (row[0], row[1]), reverse=True))
+    print_table(["VAULT", "POINT", ""], sorted(rows, key=lambda row: (row[0], row[1]), reverse=True))

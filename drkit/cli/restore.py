@@ -7,16 +7,15 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, set_up
-from drkit.cli.confirm import ConfirmOption
+from drkit.cli.common import ConfigOption, ConfirmOption, JsonOption, exit_codes_help, handle_errors, set_up
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("restore", epilog=exits(10, 11, 12, 13, 14, 15, 16))(restore)
+    app.command("restore", epilog=exit_codes_help(10, 11, 12, 13, 14, 15, 16))(restore)
 
 
-@handled
+@handle_errors
 def restore(
     to: Annotated[str, typer.Option("--to", help="Name of a target under clusters in drkit.yaml.")] = "",
     into: Annotated[Path | None, typer.Option("--into", help="Write the archives into this directory instead.")] = None,
@@ -50,9 +49,7 @@ def restore(
     resume: Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")] = False,
     replace: Annotated[
         bool,
-        typer.Option(
-            "--replace", help="Power off the old servers first, and give their names to the new ones."
-        ),
+        typer.Option("--replace", help="Power off the old servers first, and give their names to the new ones."),
     ] = False,
     old_is_dead: Annotated[
         bool,
@@ -76,36 +73,36 @@ def restore(
     rehearsal: Annotated[
         str,
         typer.Option(
-            metavar="TIME", help="Restore an isolated copy next to the live cluster that expires after TIME, such as 24h."
+            metavar="TIME",
+            help="Restore an isolated copy next to the live cluster that expires after TIME, such as 24h.",
         ),
     ] = "",
-    reap: Annotated[
-        bool, typer.Option("--reap", help="Only remove expired rehearsals.")
-    ] = False,
+    reap: Annotated[bool, typer.Option("--reap", help="Only remove expired rehearsals.")] = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
-    from drkit.cli.restore_options import contradictions, lifetime, moment, renamed
-    from drkit.cli.restore_reap import remove_outlived
-    from drkit.cli.restore_work import Restoring
-    from drkit.config.load import find, load
-    from drkit.errors import UsageError
-    from drkit.restore.planning import Asked
+    from drkit.cli.restore_command import RestoreCommand, run_reap
+    from drkit.cli.restore_options import parse_lifetime, parse_namespace_renames, parse_restore_time, reject_conflicts
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.errors import UsageError
+    from drkit.restore.plan.planner import RestoreRequest
 
     has_selection = bool(at or only or point != "latest" or mode or namespace or replace or rehearsal)
-    has_cluster_options = bool(mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal)
+    has_cluster_options = bool(
+        mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal
+    )
     has_run_options = bool(plan or resume or old_is_dead or switch_off or accept_data_loss or accept_incomplete)
     has_run_options = has_run_options or bool(from_vault or expect_point)
     if reap:
         if has_selection or into or has_run_options or destroy:
             raise UsageError("--reap can only be combined with --to")
-        remove_outlived(load(find(config_file)), to, as_json=as_json)
+        run_reap(load_config(find_config(config_file)), to, as_json=as_json)
         return
     if bool(to) == bool(into):
         raise UsageError("expected either --to TARGET or --into DIR")
-    contradictions(
+    reject_conflicts(
         {
             "--point and --at cannot be combined": point != "latest" and bool(at),
             "--resume continues the interrupted plan; omit the options that would change it": resume
@@ -117,26 +114,26 @@ def restore(
             f"--mode {mode}: expected etcd or manifests": mode not in {"", "etcd", "manifests"},
         }
     )
-    request = Asked(
+    request = RestoreRequest(
         point,
-        moment(at),
+        parse_restore_time(at),
         tuple(only or ()),
         accept_incomplete,
         mode,
-        renamed(namespace or []),
+        parse_namespace_renames(namespace or []),
         replace,
         old_is_dead,
         switch_off,
-        lifetime(rehearsal),
+        parse_lifetime(rehearsal),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
     )
-    command = Restoring(set_up(config_file), to, as_json=as_json, confirm=confirm)
+    command = RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm)
     if into is not None:
-        command.write_out(request, into)
+        command.extract(request, into)
     elif destroy:
         command.destroy()
     elif plan:
-        command.show(request, resume=resume)
+        command.show_plan(request, resume=resume)
     else:
         command.execute(request, resume=resume, accept_data_loss=accept_data_loss)

@@ -5,48 +5,59 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from drkit.clock import from_text
-from drkit.config.times import seconds
-from drkit.errors import UsageError
+from drkit.cli.common import reporter, require_cluster_name
+from drkit.common.clock import parse_timestamp
+from drkit.common.config.time_formats import parse_duration
+from drkit.common.errors import DrkitError, TargetNotEmpty, UsageError
+from drkit.providers import factory
+from drkit.restore import old_cluster, teardown
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from datetime import datetime
 
-_SHORTEST_SECONDS = 60.0
+    from drkit.cli.common import CommandSetup
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.points.point import Point
+    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.plan.planner import RestoreRequest
 
 
-def contradictions(found: Mapping[str, bool]) -> None:
+_MIN_LIFETIME_SECONDS = 60.0
+
+
+def reject_conflicts(conflicts: Mapping[str, bool]) -> None:
     """Raise ``UsageError`` with the first message whose condition is true."""
-    for message, applies in found.items():
+    for message, applies in conflicts.items():
         if applies:
             raise UsageError(message)
 
 
-def moment(text: str) -> datetime | None:
+def parse_restore_time(text: str) -> datetime | None:
     """Parse ``--at``. A time without a zone is UTC."""
     try:
-        return from_text(text) if text else None
+        return parse_timestamp(text) if text else None
     except ValueError as error:
         raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from error
 
 
-def lifetime(text: str) -> float:
+def parse_lifetime(text: str) -> float:
     """Parse ``--rehearsal`` into seconds. Return 0 if the option is empty."""
     try:
-        duration = seconds(text) if text else 0.0
+        duration = parse_duration(text) if text else 0.0
     except ValueError as error:
         raise UsageError(f"--rehearsal {text}: {error}") from error
-    if text and duration < _SHORTEST_SECONDS:
+    if text and duration < _MIN_LIFETIME_SECONDS:
         raise UsageError(f"--rehearsal {text}: expected at least one minute")
     return duration
 
 
-def renamed(wishes: list[str]) -> tuple[tuple[str, str], ...]:
+def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     """Parse ``--namespace OLD=NEW`` options into pairs of RFC 1123 labels."""
     label = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-    matches = [re.fullmatch(rf"({label})=({label})", option) for option in wishes]
-    for option, match in zip(wishes, matches, strict=True):
+    matches = [re.fullmatch(rf"({label})=({label})", option) for option in options]
+    for option, match in zip(options, matches, strict=True):
         if match is None or match[1] == match[2]:
             raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
     pairs = [(match[1], match[2]) for match in matches if match is not None]
@@ -54,3 +65,56 @@ def renamed(wishes: list[str]) -> tuple[tuple[str, str], ...]:
         if len(set(names)) < len(names):
             raise UsageError("--namespace: each old and each new name may appear only once")
     return tuple(pairs)
+
+
+def confirm_destroy(setup: CommandSetup, target: str, restore: str, history: RestoreHistory, *, given: str) -> None:
+    """Refuse to destroy a restore in production, and require the cluster's name unless it is a rehearsal.
+
+    Raises:
+        TargetNotEmpty: the restore is in production.
+        UsageError: the name is missing or wrong.
+    """
+    config = setup.config
+    with reporter() as progress:
+        provider = factory.create_provider(config, target, progress)
+        teardown.require_unused(config, provider, restore, lambda: _read_points(setup, progress))
+    if given or not (history.expires or history.removed):
+        consequence = (
+            f"--destroy deletes everything that restore {restore} created on {target}, including its servers and their"
+            " disks, and reverts its changes to DNS and load balancer"
+        )
+        require_cluster_name(config.cluster.name, given=given, consequence=consequence)
+
+
+def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
+    try:
+        return setup.read_catalog().points
+    except DrkitError as error:
+        progress.warn(f"could not check whether these servers have been backed up: {error.message}")
+        return ()
+
+
+def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> None:
+    """Require the cluster's name for options that power off the old cluster, or ignore that it answers.
+
+    Raises:
+        TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
+        UsageError: the name is missing or wrong.
+    """
+    urls = [health.url for health in config.health] if request.replace or request.old_is_dead else []
+    serving = ", ".join(map(str, old_cluster.probe_health_urls(urls)))
+    if serving and not (request.switch_off or request.old_is_dead):
+        raise TargetNotEmpty(
+            f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
+            "to test a restore beside it, use --rehearsal 4h instead; to give it up, add --switch-off",
+        )
+    if request.replace:
+        action = "--replace powers off the old servers before anything is restored"
+    elif request.switch_off:
+        action = "--switch-off powers off the old servers once the data is restored"
+    elif serving:
+        action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
+    else:
+        return
+    consequence = f"{action}; data written since the backup will be missing from the new cluster"
+    require_cluster_name(config.cluster.name, given=given, consequence=consequence)

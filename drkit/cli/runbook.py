@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, show_json, table
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, show_json
 
 if TYPE_CHECKING:
-    from drkit.config.model import Config
+    from drkit.cli.runbook_page import FilledPage
+    from drkit.common.config.model import Config
     from drkit.points.point import Point
-    from drkit.runbook.fill import Filled
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("runbook", epilog=exits())(runbook)
+    app.command("runbook", epilog=exit_codes_help())(runbook)
 
 
-@handled
+@handle_errors
 def runbook(
     situation: Annotated[
         str, typer.Argument(metavar="SITUATION", help="The name of a runbook, or the id of an audit rule.")
@@ -36,49 +36,50 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     says which names are examples.
     """
-    from drkit.runbook.pages import named, pages, shipped
+    from drkit.audit.runbook_pages import find_page, load_pages, runbook_directory
 
-    runbooks = pages(shipped())
+    runbooks = load_pages(runbook_directory())
     if not situation:
         if as_json:
             show_json({"situations": [{"situation": page.situation, "title": page.title} for page in runbooks]})
         else:
-            table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks])
+            print_table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks])
         return
-    page = named(runbooks, situation)
-    config, points, notes = _known(config_file)
-    from drkit.runbook.fill import fill
-    from drkit.runbook.names import own_names
+    page = find_page(runbooks, situation)
+    config, points, notes = _load_context(config_file)
+    from drkit.cli.runbook_page import collect_user_names, fill_page
 
-    filled = fill(page, own_names(config, points), notes)
+    filled = fill_page(page, collect_user_names(config, points), notes)
     if html_file is not None:
-        _write(filled, html_file)
+        _write_html(filled, html_file)
     if as_json:
         show_json(filled.as_json())
     else:
-        _print(filled)
+        _print_runbook(filled)
 
 
-def _known(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], list[str]]:
+def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], list[str]]:
     """Return the configuration, the points (newest first) and notes. Errors become notes, so the runbook prints."""
-    from drkit.config.load import find, load
-    from drkit.errors import DrkitError
-    from drkit.points.catalogue import read
-    from drkit.points.signing import verifier
-    from drkit.vault.configured import vaults
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.errors import DrkitError
+    from drkit.points.catalog import read_catalog
+    from drkit.points.signing import load_verifier
+    from drkit.vault.configured import open_vaults
 
     config: Config | None = None
     points: tuple[Point, ...] = ()
     notes = []
     try:
-        config = load(find(config_file))
-        catalog = read(config.cluster.name, vaults(config), verifier(config))
+        config = load_config(find_config(config_file))
+        catalog = read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
     except DrkitError as error:
         summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
         notes.append(f"{summary}: {error.message.splitlines()[0]}")
     else:
         points = catalog.points
-        notes += [f"Not all of the vaults could be read: {problem.message.splitlines()[0]}" for problem in catalog.problems]
+        notes += [
+            f"Not all of the vaults could be read: {problem.message.splitlines()[0]}" for problem in catalog.problems
+        ]
         if not points:
             notes.append("There is no recovery point.")
         for point in points[:1]:
@@ -89,27 +90,27 @@ def _known(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], 
     return config, points, notes
 
 
-def _write(filled: Filled, file: Path) -> None:
-    from drkit.clock import SystemClock
-    from drkit.errors import UsageError
-    from drkit.masking import mask
-    from drkit.runbook.sheet import html
+def _write_html(page: FilledPage, file: Path) -> None:
+    from drkit.cli.runbook_page import render_printable_page
+    from drkit.common.clock import SystemClock
+    from drkit.common.errors import UsageError
+    from drkit.common.redaction import mask
 
-    footer = f"drkit runbook {filled.situation}, printed on {SystemClock().now():%Y-%m-%d}"
+    footer = f"drkit runbook {page.situation}, printed on {SystemClock().now():%Y-%m-%d}"
     try:
-        file.write_text(mask(html(filled, footer)), encoding="utf-8")
+        file.write_text(mask(render_printable_page(page, footer)), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror}", "choose another path") from error
 
 
-def _print(filled: Filled) -> None:
-    from drkit.masking import mask
-    from drkit.observe.text import printable
+def _print_runbook(page: FilledPage) -> None:
+    from drkit.common.redaction import mask
+    from drkit.common.text_format import printable
 
-    print(mask(f"# {printable(filled.title)}\n"))
-    for note in filled.head:
+    print(mask(f"# {printable(page.title)}\n"))
+    for note in page.preamble:
         print(mask(f"> {printable(note)}"))
-    if filled.head:
+    if page.preamble:
         print()
-    for line in filled.text.splitlines():
+    for line in page.text.splitlines():
         print(mask(printable(line)))

@@ -8,29 +8,29 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, show_json, table
-from drkit.observe.text import printable
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, show_json
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.config.model import Config
+    from drkit.common.config.model import Config
+    from drkit.monitor.notify.job_events import JobListener
     from drkit.schedule.daemon import Daemon
-    from drkit.schedule.events import Listener
-    from drkit.schedule.jobs import Job
-    from drkit.schedule.record import Ended
-    from drkit.schedule.runner import Runner, Shared
+    from drkit.schedule.job_records import FinishedRun
+    from drkit.schedule.job_runner import JobRunner, SchedulerContext
+    from drkit.schedule.jobs import ScheduledJob
 
 
-_UNTIMED = "vault {} has no schedule: it receives no automatic backups"
+_UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(rich_markup_mode=None, epilog=exits(11), no_args_is_help=True)
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(11), no_args_is_help=True)
     group.callback()(schedule)
-    group.command("run", epilog=exits(11))(run)
-    group.command("once", epilog=exits(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
-    group.command("show", epilog=exits())(show)
-    group.command("unit", epilog=exits())(unit)
+    group.command("run", epilog=exit_codes_help(11))(run)
+    group.command("once", epilog=exit_codes_help(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
+    group.command("show", epilog=exit_codes_help())(show)
+    group.command("unit", epilog=exit_codes_help())(unit)
     app.add_typer(group, name="schedule")
 
 
@@ -41,7 +41,7 @@ def schedule() -> None:
     """
 
 
-@handled
+@handle_errors
 def once(
     name: Annotated[
         str,
@@ -49,9 +49,7 @@ def once(
     ],
     patience: Annotated[
         str,
-        typer.Option(
-            metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."
-        ),
+        typer.Option(metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."),
     ] = "0",
     part_will_do: Annotated[
         bool,
@@ -67,67 +65,68 @@ def once(
     For external schedulers such as Kubernetes. Job records, pings, notifications and metrics work as with `schedule
     run`.
     """
-    from drkit.config.times import seconds
-    from drkit.errors import BackupFailed, UsageError
-    from drkit.schedule.jobs import one
-    from drkit.schedule.runner import Runner
+    from drkit.common.config.time_formats import parse_duration
+    from drkit.common.errors import BackupFailed, UsageError
+    from drkit.schedule.job_runner import JobRunner
+    from drkit.schedule.jobs import find_job
 
     try:
-        retry_seconds = seconds(patience)
+        retry_seconds = parse_duration(patience)
     except ValueError as error:
         raise UsageError(f"--patience {patience}: {error}") from error
-    config, file = _read(config_file)
-    job = one(config, file, name)
+    config, file = _read_config(config_file)
+    job = find_job(config, file, name)
     if job is None:
         raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
-    result, status = _to_its_end(Runner(job, _shared(config, file)), retry_seconds)
+    result, status = _run_job(JobRunner(job, _create_job_context(config, file)), retry_seconds)
     raise typer.Exit(0 if part_will_do and result.sealed and status == BackupFailed.exit_code else status)
 
 
-def _shared(config: Config, file: Path) -> Shared:
+def _create_job_context(config: Config, file: Path) -> SchedulerContext:
     """Create the record store, log and listeners that all jobs share."""
     import threading
 
-    from drkit import process
-    from drkit.clock import SystemClock
-    from drkit.observe.log import JsonReporter, make_log
-    from drkit.observe.notify.notifier import Notifier
-    from drkit.schedule import publish
-    from drkit.schedule.lanes import Lanes
-    from drkit.schedule.runner import Shared
-    from drkit.schedule.store import Store
+    from drkit.common import process
+    from drkit.common.clock import SystemClock
+    from drkit.common.progress import JsonReporter, make_log
+    from drkit.monitor.notify.notifier import Notifier
+    from drkit.schedule import push_metrics
+    from drkit.schedule.job_records import JobStore
+    from drkit.schedule.job_runner import SchedulerContext, VaultQueue
 
     log, cluster, stopping = make_log(), config.cluster.name, threading.Event()
     notifier = Notifier(config, SystemClock(), JsonReporter(log))
-    listeners: list[Listener] = [notifier]
-    if metrics_args := publish.arguments(config, file):
-        listeners.append(publish.Publisher((*process.DRKIT, *metrics_args), stopping, log))
-    store = Store(cluster, log)
-    return Shared(cluster, store, Lanes(), SystemClock(), log, stopping, listeners, starters=(notifier.started,))
+    listeners: list[JobListener] = [notifier]
+    if metrics_args := push_metrics.metrics_arguments(config, file):
+        listeners.append(push_metrics.MetricsPublisher((*process.DRKIT_ARGV, *metrics_args), stopping, log))
+    store = JobStore(cluster, log)
+    return SchedulerContext(
+        cluster, store, VaultQueue(), SystemClock(), log, stopping, listeners, start_listeners=(notifier.started,)
+    )
 
 
-def _to_its_end(runner: Runner, patience: float) -> tuple[Ended, int]:
+def _run_job(runner: JobRunner, retry_seconds: float) -> tuple[FinishedRun, int]:
     """Run the job in a thread, leaving the main thread to handle signals. Return its result and exit code."""
     from concurrent.futures import ThreadPoolExecutor
 
-    from drkit import process
-    from drkit.schedule.events import Outcome
+    from drkit.common import process
+    from drkit.monitor.notify.job_events import JobOutcome
 
     with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(runner.run_now, patience)
+        future = pool.submit(runner.run_now, retry_seconds)
         try:
             result = future.result()
         except KeyboardInterrupt:
-            process.forget_interrupt()
-            runner.end()
+            process.clear_interrupt()
+            runner.stop()
             result = future.result()
-    if result.outcome is Outcome.INTERRUPTED:
+    if result.outcome is JobOutcome.INTERRUPTED:
         return result, 130
     status = result.exit_code
-    return result, 1 if status is None or status < 0 or result.outcome is Outcome.TIMED_OUT else status
+    return result, 1 if status is None or status < 0 or result.outcome is JobOutcome.TIMED_OUT else status
 
 
-@handled
+@handle_errors
 def run(config_file: ConfigOption = None) -> None:
     """Run the scheduler until it is stopped.
 
@@ -139,96 +138,98 @@ def run(config_file: ConfigOption = None) -> None:
 
     Logs go to stderr: text on a terminal and JSON lines otherwise. Set DRKIT_LOG=json|text to override.
     """
-    from drkit import process
-    from drkit.observe.log import Level
+    from drkit.common import process
+    from drkit.common.progress import LogLevel
     from drkit.schedule.daemon import Daemon
 
-    current = _prepared(config_file)
+    current = _load_schedule(config_file)
     try:
         while True:
             log, daemon = current.shared.log, Daemon(current.jobs, current.shared)
-            for name in current.untimed:
-                log.say(Level.WARNING, _UNTIMED.format(name))
+            for name in current.unscheduled_vaults:
+                log.emit(LogLevel.WARNING, _UNSCHEDULED_WARNING.format(name))
             with daemon.running():
-                log.say(Level.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}")
-                current = _changed(config_file, current, daemon)
-            log.say(Level.INFO, "the configuration has changed: reloading")
+                log.emit(
+                    LogLevel.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}"
+                )
+                current = _wait_for_config_change(config_file, current, daemon)
+            log.emit(LogLevel.INFO, "the configuration has changed: reloading")
     except KeyboardInterrupt:
-        process.forget_interrupt()
-        current.shared.log.say(Level.INFO, "stopped")
+        process.clear_interrupt()
+        current.shared.log.emit(LogLevel.INFO, "stopped")
 
 
 @dataclass(frozen=True)
-class _Prepared:
+class _LoadedSchedule:
     """The scheduler's jobs, and the configuration text that they came from."""
 
     text: str
-    jobs: tuple[Job, ...]
-    shared: Shared
-    untimed: tuple[str, ...]
+    jobs: tuple[ScheduledJob, ...]
+    shared: SchedulerContext
+    unscheduled_vaults: tuple[str, ...]
 
 
-def _prepared(config_file: Path | None) -> _Prepared:
-    from drkit.config.load import find, read_text
+def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
+    from drkit.common.config.loader import find_config, read_config_text
 
-    file = find(config_file).resolve()
-    text = read_text(file)
-    config, scheduled = _wanted(file)
-    return _Prepared(text, scheduled, _shared(config, file), _untimed(config))
+    file = find_config(config_file).resolve()
+    text = read_config_text(file)
+    config, scheduled = _load_jobs(file)
+    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), _unscheduled_vaults(config))
 
 
-def _untimed(config: Config) -> tuple[str, ...]:
-    from drkit.config.model import GROUPS
+def _unscheduled_vaults(config: Config) -> tuple[str, ...]:
+    from drkit.common.config.sections import GROUPS
 
     return tuple(name for name, vault in config.vaults.items() if vault.schedule is None and name in GROUPS)
 
 
-def _changed(config_file: Path | None, known: _Prepared, daemon: Daemon) -> _Prepared:
+def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, daemon: Daemon) -> _LoadedSchedule:
     """Wait until the configuration has changed, is valid, and no job is running."""
     import time
 
-    from drkit.config.load import find, read_text
-    from drkit.errors import DrkitError
-    from drkit.observe.log import Level
-    from drkit.schedule.daemon import LOOK_SECONDS
+    from drkit.common.config.loader import find_config, read_config_text
+    from drkit.common.errors import DrkitError
+    from drkit.common.progress import LogLevel
+    from drkit.schedule.daemon import RESYNC_SECONDS
 
     last_error = ""
     while True:
-        time.sleep(LOOK_SECONDS)  # or until a signal
+        time.sleep(RESYNC_SECONDS)  # or until a signal
         try:
-            text = read_text(find(config_file))
-            if text != known.text and not daemon.busy:
-                return _prepared(config_file)
-            last_error = "" if text == known.text else last_error
+            text = read_config_text(find_config(config_file))
+            if text != current.text and not daemon.busy:
+                return _load_schedule(config_file)
+            last_error = "" if text == current.text else last_error
         except DrkitError as error:
             if error.message != last_error:
                 last_error = error.message
                 message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
-                known.shared.log.say(Level.ERROR, message)
+                current.shared.log.emit(LogLevel.ERROR, message)
 
 
-@handled
+@handle_errors
 def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Show each job's next run and last result."""
-    from drkit import state
-    from drkit.clock import SystemClock
-    from drkit.observe.log import TextLog
-    from drkit.schedule.show import HEADINGS, View
-    from drkit.schedule.store import Store, lock_name
+    from drkit.common import state
+    from drkit.common.clock import SystemClock
+    from drkit.common.progress import TextLog
+    from drkit.schedule.job_records import JobStore, lock_name
+    from drkit.schedule.show import HEADINGS, ScheduleView
 
-    config, scheduled = _wanted(config_file)
+    config, scheduled = _load_jobs(config_file)
     cluster = config.cluster.name
-    records = Store(cluster, TextLog()).all(job.name for job in scheduled)
-    view = View(cluster, state.holder(lock_name(cluster)), scheduled, records, SystemClock().now())
+    records = JobStore(cluster, TextLog()).all(job.name for job in scheduled)
+    view = ScheduleView(cluster, state.lock_holder(lock_name(cluster)), scheduled, records, SystemClock().now())
     if as_json:
         show_json(view.as_json())
         return
     status = "SCHEDULER NOT RUNNING" if view.scheduler is None else f"scheduler: {view.scheduler}"
     print(f"cluster {printable(cluster)}: {status}")
-    table(list(HEADINGS), view.rows())
+    print_table(list(HEADINGS), view.rows())
 
 
-@handled
+@handle_errors
 def unit(config_file: ConfigOption = None) -> None:
     """Print a systemd unit for the scheduler.
 
@@ -236,25 +237,27 @@ def unit(config_file: ConfigOption = None) -> None:
     """
     import getpass
 
-    from drkit import process, state
-    from drkit.config.load import find
-    from drkit.schedule import unit as units
+    from drkit.common import process, state
+    from drkit.common.config.loader import find_config
+    from drkit.schedule import systemd_unit
 
-    config, _ = _wanted(config_file)
-    for name in _untimed(config):
-        typer.echo(f"warning: {_UNTIMED.format(name)}: add vaults.{name}.schedule", err=True)
-    command = (*process.DRKIT, "schedule", "run", "--config", str(find(config_file).resolve()))
-    installation = units.Place(getpass.getuser(), command, state.state_dir(), state.cache_dir(), units.writable(config))
+    config, _ = _load_jobs(config_file)
+    for name in _unscheduled_vaults(config):
+        typer.echo(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule", err=True)
+    command = (*process.DRKIT_ARGV, "schedule", "run", "--config", str(find_config(config_file).resolve()))
+    installation = systemd_unit.Installation(
+        getpass.getuser(), command, state.state_dir(), state.cache_dir(), systemd_unit.writable_paths(config)
+    )
     on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    print(units.text(config.cluster.name, installation, on_servers=on_servers), end="")
+    print(systemd_unit.render_unit(config.cluster.name, installation, on_servers=on_servers), end="")
 
 
-def _wanted(config_file: Path | None) -> tuple[Config, tuple[Job, ...]]:
-    from drkit.errors import ConfigurationError
-    from drkit.schedule.jobs import jobs
+def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ...]]:
+    from drkit.common.errors import ConfigurationError
+    from drkit.schedule.jobs import configured_jobs
 
-    config, file = _read(config_file)
-    scheduled = jobs(config, file)
+    config, file = _read_config(config_file)
+    scheduled = configured_jobs(config, file)
     if not scheduled:
         raise ConfigurationError(
             f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
@@ -262,8 +265,8 @@ def _wanted(config_file: Path | None) -> tuple[Config, tuple[Job, ...]]:
     return config, scheduled
 
 
-def _read(config_file: Path | None) -> tuple[Config, Path]:
-    from drkit.config.load import find, load
+def _read_config(config_file: Path | None) -> tuple[Config, Path]:
+    from drkit.common.config.loader import find_config, load_config
 
-    file = find(config_file).resolve()
-    return load(file), file
+    file = find_config(config_file).resolve()
+    return load_config(file), file

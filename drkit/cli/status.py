@@ -7,16 +7,24 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, set_up, show_json, standing_of
-from drkit.masking import mask
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    read_cluster_status,
+    set_up,
+    show_json,
+)
+from drkit.common.redaction import mask
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("status", epilog=exits(10, 11, 12))(status)
+    app.command("status", epilog=exit_codes_help(10, 11, 12))(status)
 
 
-@handled
+@handle_errors
 def status(
     html: Annotated[
         Path | None, typer.Option("--html", metavar="FILE", help="Also write the status as a self-contained HTML page.")
@@ -29,16 +37,16 @@ def status(
     The answer is safe, at risk or would be lost, followed by what to fix. Then lists the newest complete backup of each
     source with its age and last verification, and the state of vaults, drills, restores and jobs.
     """
-    from drkit import state
-    from drkit.observe.standing import page, text
+    from drkit.common import state
+    from drkit.monitor.status import status_report
 
-    result, vault_error = standing_of(set_up(config_file))
+    result, vault_error = read_cluster_status(set_up(config_file))
     if html is not None:
-        state.write_durably(html, mask(page.html(result)))
+        state.write_durably(html, mask(status_report.render_status_html(result)))
     if vault_error is not None:
         raise vault_error
     if as_json:
         show_json(result.as_json())
         return
-    for line in text.of_standing(result):
+    for line in status_report.render_status_text(result):
         print(mask(line))

@@ -7,18 +7,18 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, reporter, set_up, show_json
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, set_up, show_json
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    epilog = exits(3, 10, 11, 12, 13)
+    epilog = exit_codes_help(3, 10, 11, 12, 13)
     group = typer.Typer(help="Maintain the vaults.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True)
     group.command("accept-rollback", epilog=epilog)(accept_rollback)
     app.add_typer(group, name="vault")
 
 
-@handled
+@handle_errors
 def accept_rollback(
     names: Annotated[
         list[str] | None,
@@ -33,13 +33,13 @@ def accept_rollback(
     The recovery points created after the snapshot are given up. Run this once, on any machine with the signing key,
     before the next backup. If you did not restore the vault yourself, first read: drkit runbook vault-rolled-back
     """
-    from drkit.backup.accept_rollback import accept, is_rolled_back
-    from drkit.clock import SystemClock
+    from drkit.backup.accept_rollback import accept_vault_rollback, is_rolled_back
+    from drkit.common.clock import SystemClock
 
     setup = set_up(config_file)
     vaults = [setup.vault(name) for name in names] if names else list(filter(is_rolled_back, setup.vaults.values()))
     with reporter() as progress:
-        outcomes = [accept(setup.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
+        outcomes = [accept_vault_rollback(setup.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
     if as_json:
         show_json({"carried_out": not plan, "vaults": [asdict(outcome) for outcome in outcomes]})
         return

@@ -8,24 +8,32 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exits, handled, indented, reporter, set_up, show_json
-from drkit.observe.text import age, printable
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    indent_lines,
+    reporter,
+    set_up,
+    show_json,
+)
+from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube import Api
-    from drkit.config.model import Config
-    from drkit.points.catalogue import Catalogue
-    from drkit.points.select import RecoverySet
-    from drkit.verify.coverage import Coverage
-    from drkit.verify.run import Findings
+    from drkit.backup.verify.results import ReadCoverage, VerifyResults
+    from drkit.cluster.kube.api import KubeApi
+    from drkit.common.config.model import Config
+    from drkit.points.catalog import Catalog
+    from drkit.points.selection import RecoverySet
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("verify", epilog=exits(10, 11, 12, 13, 15, 16))(verify)
+    app.command("verify", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(verify)
 
 
-@handled
+@handle_errors
 def verify(
     point: Annotated[
         str, typer.Argument(help="A recovery point. Default: all, or with --deep the newest backup of each source.")
@@ -50,81 +58,93 @@ def verify(
     Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
     (30 days). With POINT, reads all archives of that point.
     """
-    from drkit.clock import SystemClock, to_text
-    from drkit.errors import NoSuchPoint, UsageError
-    from drkit.verify import remembered
-    from drkit.verify.run import Verify
+    from drkit.backup.verify import results
+    from drkit.backup.verify.verify_run import VerifyRun
+    from drkit.common.clock import SystemClock, format_timestamp
+    from drkit.common.errors import NoSuchPoint, UsageError
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
     setup = set_up(config_file)
     with reporter() as progress:
-        verification = Verify(setup.config, setup.vaults, setup.verifier, SystemClock(), progress, from_vault=from_vault)
-        catalog = setup.catalogue(from_vault=from_vault)
+        verification = VerifyRun(
+            setup.config, setup.vaults, setup.verifier, SystemClock(), progress, from_vault=from_vault
+        )
+        catalog = setup.read_catalog(from_vault=from_vault)
         point = catalog.find(point).id if point else ""
-        if point and from_vault and not catalog.find(point).part(from_vault):
+        if point and from_vault and not catalog.find(point).copies_in(from_vault):
             raise NoSuchPoint(f"no archive of {point} found in vault {from_vault}", f"drkit points show {point}")
         if not point:
-            verification.everything(catalog)
+            verification.check_all_vaults(catalog)
         elif not deep:
-            verification.checksums(catalog.find(point))
+            verification.verify_checksums(catalog.find(point))
         if deep:
-            selected = _to_restore(catalog, point, setup.config)
+            selected = _select_sources(catalog, point, setup.config)
             for warning in selected.warnings:
                 progress.warn(warning)
-            verification.restored(selected, _connect(api))
+            verification.verify_by_restore(selected, _connect(api))
         covered = {} if point else verification.read_due(catalog)
-    now = to_text(SystemClock().now())
+    now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
-    remembered.note(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
-    _show(verification.findings, [error.message for error in verification.unreached], covered, deep=deep, as_json=as_json)
-    if verification.findings.wrong:
+    results.update_known_problems(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
+    _print_results(
+        verification.findings,
+        [error.message for error in verification.access_errors],
+        covered,
+        deep=deep,
+        as_json=as_json,
+    )
+    if verification.findings.problems:
         raise typer.Exit(13)
-    for error in verification.unreached:
+    for error in verification.access_errors:
         raise error
 
 
-def _to_restore(catalogue: Catalogue, point: str, config: Config) -> RecoverySet:
-    from drkit.points.gone import known_by
-    from drkit.points.select import exactly, recovery_set
+def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:
+    from drkit.points.removed_sources import expected_sources_if_any
+    from drkit.points.selection import select_newest, select_point
 
     if point:
-        return exactly(catalogue.find(point), accept_incomplete=True)
-    return recovery_set(catalogue.points, known=known_by(config))
+        return select_point(catalog.find(point), accept_incomplete=True)
+    return select_newest(catalog.points, expected=expected_sources_if_any(config))
 
 
-def _show(findings: Findings, unreached: list[str], covered: dict[str, Coverage], *, deep: bool, as_json: bool) -> None:
-    failures = findings.wrong
+def _print_results(
+    findings: VerifyResults, unreachable: list[str], covered: dict[str, ReadCoverage], *, deep: bool, as_json: bool
+) -> None:
+    failures = findings.problems
     if as_json:
-        checked = [{"what": item.what, "wrong": list(item.wrong)} for item in findings.items]
-        verified = not failures and not unreached
+        checked = [{"what": item.subject, "wrong": list(item.problems)} for item in findings.items]
+        verified = not failures and not unreachable
         show_json(
             {
                 "verified": verified,
                 "deep": deep,
                 "looked_at": checked,
-                "unreached": unreached,
+                "unreached": unreachable,
                 "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
             }
         )
         return
     for item in findings.items:
-        print(f"{'FAIL' if item.wrong else 'ok':<6}{printable(item.what)}")
-        for text in item.wrong:
-            print(indented(text, 6))
+        print(f"{'FAIL' if item.problems else 'ok':<6}{printable(item.subject)}")
+        for text in item.problems:
+            print(indent_lines(text, 6))
     for vault, coverage in covered.items():
-        print(f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {age(coverage.period)}")
+        print(
+            f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {format_age(coverage.period)}"
+        )
     unread = sum(coverage.archives - coverage.read for coverage in covered.values())
-    summary = "all reachable archives are intact" if unreached else "everything is intact"
+    summary = "all reachable archives are intact" if unreachable else "everything is intact"
     if unread:
         summary = f"no damage found; {unread} archives were not read yet, later runs read them"
     print(summary if not failures else f"FAILED checks: {len(failures)}")
 
 
-def _connect(kubeconfig: Path | None) -> Api | None:
+def _connect(kubeconfig: Path | None) -> KubeApi | None:
     if kubeconfig is None:
         return None
-    from drkit.cluster.api import connect
-    from drkit.cluster.kubeconfig import read
+    from drkit.cluster.kube.client import connect
+    from drkit.cluster.kube.kubeconfig import load_kubeconfig
 
-    return connect(read(kubeconfig))
+    return connect(load_kubeconfig(kubeconfig))

@@ -8,14 +8,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
 
-from drkit import process
-from drkit.cluster.kube import get_if_there, list_if_served
-from drkit.errors import KubeUnreachable, SourceFailed
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.common import process
+from drkit.common.errors import KubeUnreachable, SourceFailed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from drkit.cluster.kube import Api, Object
+    from drkit.cluster.kube.api import KubeApi, Object
+
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
 CLUSTER_LABEL = "cnpg.io/cluster"
@@ -23,9 +24,9 @@ POOLER_LABEL = "cnpg.io/poolerName"
 CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
 """How long to wait for a primary. A failover with default settings takes about a minute."""
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 # Client errors, in the C locale, that indicate a server shutdown, restart or failover.
-_LEFT = re.compile(
+_SERVER_LOST = re.compile(
     r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
     r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
     r"|in a read-only transaction"  # the server was demoted, or its role is undecided
@@ -47,7 +48,7 @@ class PostgresCluster:
 
 
 @dataclass(frozen=True)
-class Instance:
+class PostgresInstance:
     """A running PostgreSQL server. ``container_id`` changes with every restart."""
 
     cluster: PostgresCluster
@@ -56,15 +57,15 @@ class Instance:
     container_id: str
 
 
-def clusters(kube: Api) -> list[PostgresCluster]:
+def list_clusters(kube: KubeApi) -> list[PostgresCluster]:
     """Return the clusters of all namespaces, or an empty list if CloudNativePG is not installed."""
     objects = list_if_served(kube, f"{ROOT}/clusters")
     return sorted(PostgresCluster(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
 
 
-def instance(
-    kube: Api, cluster: PostgresCluster, wanted: Role, *, pause: Callable[[float], None] = process.pause
-) -> Instance:
+def wait_for_instance(
+    kube: KubeApi, cluster: PostgresCluster, preferred: Role, *, pause: Callable[[float], None] = process.pause
+) -> PostgresInstance:
     """Return the instance to back up, waiting through a failover or an API server restart.
 
     Raises:
@@ -73,52 +74,54 @@ def instance(
     deadline = time.monotonic() + WAIT_SECONDS
     while True:
         try:
-            choice = _now(kube, cluster, wanted)
+            choice = _current_instance(kube, cluster, preferred)
         except KubeUnreachable:
             if time.monotonic() > deadline:
                 raise
             choice = "the API server is unreachable"
-        if isinstance(choice, Instance):
+        if isinstance(choice, PostgresInstance):
             return choice
         if time.monotonic() > deadline:
             raise SourceFailed(
                 f"{cluster}: {choice}, after {WAIT_SECONDS:.0f} s of waiting",
                 f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
             )
-        pause(_LOOK_SECONDS)
+        pause(_POLL_SECONDS)
 
 
-def primary_now(kube: Api, cluster: PostgresCluster) -> Instance | str:
+def current_primary(kube: KubeApi, cluster: PostgresCluster) -> PostgresInstance | str:
     """Return the primary, or the reason why there is none.
 
     Raises:
         SourceFailed: the cluster does not exist.
     """
-    return _now(kube, cluster, "primary")
+    return _current_instance(kube, cluster, "primary")
 
 
-def says_that_it_left(message: str) -> bool:
+def indicates_server_loss(message: str) -> bool:
     """Return whether an error message indicates a server shutdown, restart or failover."""
-    return _LEFT.search(message) is not None
+    return _SERVER_LOST.search(message) is not None
 
 
-def is_still(kube: Api, read: Instance) -> bool:
+def is_still_ready(kube: KubeApi, expected: PostgresInstance) -> bool:
     """Return whether the instance is still ready and has kept its role."""
-    return read in ready(read.cluster, *_asked(kube, read.cluster))
+    return expected in ready_instances(expected.cluster, *_get_cluster_and_pods(kube, expected.cluster))
 
 
-def runs_on(kube: Api, read: Instance) -> bool:
+def is_still_running(kube: KubeApi, expected: PostgresInstance) -> bool:
     """Return whether the instance still runs in its role, even if it is too busy for its readiness probe."""
-    return read in _instances(read.cluster, *_asked(kube, read.cluster), busy=True)
+    return expected in _instances(
+        expected.cluster, *_get_cluster_and_pods(kube, expected.cluster), include_unready=True
+    )
 
 
-def _now(kube: Api, cluster: PostgresCluster, wanted: Role) -> Instance | str:
-    return choose(cluster, *_asked(kube, cluster), wanted)
+def _current_instance(kube: KubeApi, cluster: PostgresCluster, preferred: Role) -> PostgresInstance | str:
+    return choose_instance(cluster, *_get_cluster_and_pods(kube, cluster), preferred)
 
 
-def _asked(kube: Api, cluster: PostgresCluster) -> tuple[Object, list[Object]]:
+def _get_cluster_and_pods(kube: KubeApi, cluster: PostgresCluster) -> tuple[Object, list[Object]]:
     namespace = quote(cluster.namespace, safe="")
-    obj = get_if_there(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
+    obj = get_if_exists(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
     if obj is None:
         raise SourceFailed(
             f"CloudNativePG cluster {cluster} not found", "fix `databases` in the configuration, or create the cluster"
@@ -128,45 +131,52 @@ def _asked(kube: Api, cluster: PostgresCluster) -> tuple[Object, list[Object]]:
     return obj, pods
 
 
-def ready(cluster: PostgresCluster, found: Object, pods: Iterable[Object]) -> list[Instance]:
+def ready_instances(cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object]) -> list[PostgresInstance]:
     """Return the ready instances sorted by name, without a primary that is being replaced."""
-    return _instances(cluster, found, pods, busy=False)
+    return _instances(cluster, cluster_object, pods, include_unready=False)
 
 
-def _instances(cluster: PostgresCluster, found: Object, pods: Iterable[Object], *, busy: bool) -> list[Instance]:
-    status = found.get("status") or {}
+def _instances(
+    cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object], *, include_unready: bool
+) -> list[PostgresInstance]:
+    status = cluster_object.get("status") or {}
     primary, settled = status.get("currentPrimary"), status.get("targetPrimary") == status.get("currentPrimary")
     instance_names = status.get("instanceNames") or []
     container_ids = {
         pod["metadata"]["name"]: container
         for pod in pods
-        if pod["metadata"]["name"] in instance_names and (container := _container_id(pod, busy=busy))
+        if pod["metadata"]["name"] in instance_names
+        and (container := _container_id(pod, include_unready=include_unready))
     }
     return [
-        Instance(cluster, name, "primary" if name == primary else "replica", container)
+        PostgresInstance(cluster, name, "primary" if name == primary else "replica", container)
         for name, container in sorted(container_ids.items())
         if name != primary or settled
     ]
 
 
-def choose(cluster: PostgresCluster, found: Object, pods: Iterable[Object], wanted: Role) -> Instance | str:
+def choose_instance(
+    cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object], preferred: Role
+) -> PostgresInstance | str:
     """Return an instance in the preferred role, else the primary, else the reason why there is none."""
-    status = found.get("status") or {}
+    status = cluster_object.get("status") or {}
     primary, target = status.get("currentPrimary"), status.get("targetPrimary")
     if not primary:
         return "it has no primary yet"
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
-    readable = ready(cluster, found, pods)
-    candidates = [item for item in readable if item.role == wanted] + [item for item in readable if item.role == "primary"]
+    readable = ready_instances(cluster, cluster_object, pods)
+    candidates = [item for item in readable if item.role == preferred] + [
+        item for item in readable if item.role == "primary"
+    ]
     return candidates[0] if candidates else f"its primary {primary} is not ready"
 
 
-def _container_id(pod: Object, *, busy: bool) -> str:
+def _container_id(pod: Object, *, include_unready: bool) -> str:
     """Return the id of the PostgreSQL container, or an empty string if the container is unusable."""
     if pod["metadata"].get("deletionTimestamp"):
         return ""
     containers = (pod.get("status") or {}).get("containerStatuses") or []
     server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
-    usable = server.get("ready") or (busy and "running" in (server.get("state") or {}))
+    usable = server.get("ready") or (include_unready and "running" in (server.get("state") or {}))
     return str(server.get("containerID", "")) if usable else ""

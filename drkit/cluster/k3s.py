@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit import bounded_yaml
-from drkit.errors import SourceFailed
-from drkit.masking import register
+from drkit.common import safe_yaml
+from drkit.common.errors import SourceFailed
+from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+
 
 BINARY = "/usr/local/bin/k3s"
 DATA_DIRECTORY = "/var/lib/rancher/k3s"
@@ -32,7 +33,7 @@ CLIENT_PORT = 6444
 SERVER_UNIT, AGENT_UNIT = "k3s", "k3s-agent"
 
 
-def units(name: str) -> tuple[str, ...]:
+def unit_paths(name: str) -> tuple[str, ...]:
     """Return the paths of a service's units and drop-ins, in ascending precedence."""
     return (
         f"/usr/lib/systemd/system/{name}.service",
@@ -42,7 +43,7 @@ def units(name: str) -> tuple[str, ...]:
     )
 
 
-def environments(name: str) -> tuple[str, ...]:
+def environment_paths(name: str) -> tuple[str, ...]:
     """Return the default paths of a service's environment files."""
     return (
         f"/etc/default/{name}",
@@ -52,7 +53,7 @@ def environments(name: str) -> tuple[str, ...]:
     )
 
 
-SHORT = {"-d": "data-dir", "-s": "server", "-t": "token", "-c": "config"}
+SHORT_FLAGS = {"-d": "data-dir", "-s": "server", "-t": "token", "-c": "config"}
 _SWITCHES = frozenset({"cluster-init"})
 VARIABLES = {
     "K3S_DATA_DIR": "data-dir",
@@ -70,14 +71,14 @@ VARIABLES = {
     "K3S_NODE_NAME": "node-name",
 }
 """Setting names by environment variable."""
-_NAMES = frozenset(
+_KNOWN_SETTINGS = frozenset(
     {*VARIABLES.values(), "etcd-snapshot-dir", "https-listen-port", "supervisor-port", "bind-address"} - {"node-name"}
 )
 ENVIRONMENT_LINE = re.compile(r"\s*(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)=(.*)")
 
 
 @dataclass(frozen=True)
-class Settings:
+class K3sSettings:
     """The k3s settings that concern the datastore. Paths are absolute, or empty if not configured."""
 
     data_directory: str = DATA_DIRECTORY
@@ -96,7 +97,7 @@ class Settings:
     """Where nodes join and ``k3s etcd-snapshot`` connects; the API's port unless it is configured."""
 
     @property
-    def moved(self) -> bool:
+    def has_custom_data_directory(self) -> bool:
         return self.data_directory != DATA_DIRECTORY
 
     @property
@@ -108,7 +109,7 @@ class Settings:
         return f"{self.server_directory}/db"
 
 
-def settings(files: Mapping[str, bytes], unit: str = SERVER_UNIT) -> Settings:
+def parse_settings(files: Mapping[str, bytes], unit: str = SERVER_UNIT) -> K3sSettings:
     """Return the effective settings of a service.
 
     Args:
@@ -117,38 +118,38 @@ def settings(files: Mapping[str, bytes], unit: str = SERVER_UNIT) -> Settings:
     Raises:
         SourceFailed: a file is invalid.
     """
-    definition = service(files, unit)
+    definition = parse_service(files, unit)
     values = {VARIABLES[key]: value for key, value in definition.environment.items() if key in VARIABLES and value}
-    flags = _options(definition.words)
+    flags = _parse_flags(definition.argv)
     config = flags.get("config") or values.get("config") or CONFIG
-    for path in (config, *parts(files, config)):
-        values |= _configuration(path, files.get(path, b""))
-    return _settings({**values, **flags}, config)
+    for path in (config, *find_drop_ins(files, config)):
+        values |= _settings_in_file(path, files.get(path, b""))
+    return _build_settings({**values, **flags}, config)
 
 
-def parts_of(config: str) -> str:
+def drop_in_pattern(config: str) -> str:
     """Return the glob pattern for the drop-ins of a configuration file."""
     return f"{config}.d/*.[yY]*[lL]"
 
 
-def parts(files: Mapping[str, bytes], config: str) -> list[str]:
+def find_drop_ins(files: Mapping[str, bytes], config: str) -> list[str]:
     """Return the drop-ins of a configuration file, in ascending precedence."""
     candidates = (path for path in files if path.rpartition("/")[0] == f"{config}.d")
     return sorted(path for path in candidates if path.lower().endswith((".yaml", ".yml")))
 
 
 @dataclass(frozen=True)
-class Service:
+class K3sService:
     """The command line and environment with which systemd starts k3s. Both may contain secrets."""
 
     environment: dict[str, str] = field(repr=False)
-    words: list[str] = field(repr=False)
+    argv: list[str] = field(repr=False)
     environment_files: tuple[str, ...] = ()
     programs: tuple[str, ...] = ()
     """The programs of all ``Exec…`` lines whose failure is not ignored."""
 
 
-def service(files: Mapping[str, bytes], unit: str) -> Service:
+def parse_service(files: Mapping[str, bytes], unit: str) -> K3sService:
     """Merge the units and environment files of a service.
 
     Raises:
@@ -156,19 +157,19 @@ def service(files: Mapping[str, bytes], unit: str) -> Service:
     """
     environment: dict[str, str] = {}
     argv: list[str] = []
-    environment_files, programs = environments(unit), tuple[str, ...]()
-    for path, text in _matching(files, units(unit)):
-        fragment = _unit(path, text)
+    environment_files, programs = environment_paths(unit), tuple[str, ...]()
+    for path, text in _matching_files(files, unit_paths(unit)):
+        fragment = _parse_unit(path, text)
         environment |= fragment.environment
-        argv = fragment.words or argv
+        argv = fragment.argv or argv
         environment_files += tuple(name.replace("%N", unit) for name in fragment.environment_files)
         programs += fragment.programs
-    for _, text in _matching(files, environment_files):
-        environment |= _environment(text.decode(errors="replace"))
-    return Service(environment, argv, environment_files, programs)
+    for _, text in _matching_files(files, environment_files):
+        environment |= _parse_environment(text.decode(errors="replace"))
+    return K3sService(environment, argv, environment_files, programs)
 
 
-def _matching(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes]]:
+def _matching_files(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes]]:
     """Yield the matching files, ordered by pattern and then by name."""
     for pattern in patterns:
         prefix, star, suffix = pattern.partition("*")
@@ -177,7 +178,7 @@ def _matching(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator
                 yield path, files[path]
 
 
-def _unit(path: str, text: bytes) -> Service:
+def _parse_unit(path: str, text: bytes) -> K3sService:
     """Parse a unit according to systemd.service(5) and systemd.exec(5)."""
     environment: dict[str, str] = {}
     argv: list[str] = []
@@ -193,10 +194,10 @@ def _unit(path: str, text: bytes) -> Service:
             raise SourceFailed(f"{path}: {key} cannot be split into words: {error}") from error
     environment_files = re.findall(r"(?m)^\s*EnvironmentFile=-?(/\S+)", joined)
     programs = re.findall(r"(?m)^\s*Exec\w+=[+!]*(/\S+)", joined)
-    return Service(environment, argv, tuple(environment_files), tuple(programs))
+    return K3sService(environment, argv, tuple(environment_files), tuple(programs))
 
 
-def _environment(text: str) -> dict[str, str]:
+def _parse_environment(text: str) -> dict[str, str]:
     variables = {}
     for line in text.splitlines():
         match = ENVIRONMENT_LINE.fullmatch(line)
@@ -208,20 +209,20 @@ def _environment(text: str) -> dict[str, str]:
     return variables
 
 
-def _options(words: list[str]) -> dict[str, str]:
+def _parse_flags(argv: list[str]) -> dict[str, str]:
     flags: dict[str, str] = {}
-    rest = iter(words)
+    rest = iter(argv)
     for word in rest:
         name, has_value, value = word.partition("=")
-        name = SHORT.get(name) or (name[2:] if name.startswith("--") else "")
+        name = SHORT_FLAGS.get(name) or (name[2:] if name.startswith("--") else "")
         if name in _SWITCHES:
             flags[name] = value if has_value else "true"
-        elif name in _NAMES:
+        elif name in _KNOWN_SETTINGS:
             flags[name] = value if has_value else next(rest, "")
     return flags
 
 
-def document(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
+def load_config_file(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
     """Parse a k3s configuration file.
 
     Raises:
@@ -229,7 +230,7 @@ def document(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
     """
     loader.allow_duplicate_keys = True
     try:
-        content = bounded_yaml.load(text, loader)
+        content = safe_yaml.load(text, loader)
     except YAMLError as error:
         raise SourceFailed(f"{path}: invalid YAML: {type(error).__name__}") from None
     if content is None:
@@ -239,37 +240,37 @@ def document(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
     return content
 
 
-def _configuration(path: str, text: bytes) -> dict[str, str]:
+def _settings_in_file(path: str, text: bytes) -> dict[str, str]:
     return {
         str(key): str(value).lower() if isinstance(value, bool) else str(value)
-        for key, value in document(path, text, YAML(typ="rt", pure=True)).items()
-        if key in _NAMES and value is not None
+        for key, value in load_config_file(path, text, YAML(typ="rt", pure=True)).items()
+        if key in _KNOWN_SETTINGS and value is not None
     }
 
 
-def _settings(chosen: Mapping[str, str], config: str) -> Settings:
+def _build_settings(values: Mapping[str, str], config: str) -> K3sSettings:
     for secret in ("token", "datastore-endpoint"):
-        if secret in chosen:
-            register(chosen[secret])
-    port = _port(chosen.get("https-listen-port", "")) or API_PORT
-    return Settings(
-        data_directory=chosen.get("data-dir", DATA_DIRECTORY).rstrip("/") or "/",
+        if secret in values:
+            register_secret(values[secret])
+    port = _parse_port(values.get("https-listen-port", "")) or API_PORT
+    return K3sSettings(
+        data_directory=values.get("data-dir", DATA_DIRECTORY).rstrip("/") or "/",
         config=config,
-        endpoint=chosen.get("datastore-endpoint", ""),
-        cafile=chosen.get("datastore-cafile", ""),
-        certfile=chosen.get("datastore-certfile", ""),
-        keyfile=chosen.get("datastore-keyfile", ""),
-        cluster_init=chosen.get("cluster-init", "").lower() in {"true", "1", "t"},
-        server=chosen.get("server", ""),
-        token=chosen.get("token", ""),
-        snapshot_directory=chosen.get("etcd-snapshot-dir", ""),
-        bind_address=chosen.get("bind-address", ""),
+        endpoint=values.get("datastore-endpoint", ""),
+        cafile=values.get("datastore-cafile", ""),
+        certfile=values.get("datastore-certfile", ""),
+        keyfile=values.get("datastore-keyfile", ""),
+        cluster_init=values.get("cluster-init", "").lower() in {"true", "1", "t"},
+        server=values.get("server", ""),
+        token=values.get("token", ""),
+        snapshot_directory=values.get("etcd-snapshot-dir", ""),
+        bind_address=values.get("bind-address", ""),
         api_port=port,
-        supervisor_port=_port(chosen.get("supervisor-port", "")) or port,
+        supervisor_port=_parse_port(values.get("supervisor-port", "")) or port,
     )
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
@@ -279,16 +280,16 @@ def api_port(kubeconfig: bytes) -> int:
     return int(match[1]) if match else API_PORT
 
 
-def kept(found: Settings) -> tuple[str, ...]:
+def backup_patterns(node_settings: K3sSettings) -> tuple[str, ...]:
     """Return glob patterns for the k3s files needed to rebuild a node, without datastore and containers."""
-    data, server = found.data_directory, found.server_directory
+    data, server = node_settings.data_directory, node_settings.server_directory
     services = [
         path
         for name in (SERVER_UNIT, AGENT_UNIT)
         for path in (
-            *units(name)[:-1],
+            *unit_paths(name)[:-1],
             f"/etc/systemd/system/{name}.service.d",
-            *environments(name),
+            *environment_paths(name),
             f"/etc/init.d/{name}",
         )
     ]
@@ -299,8 +300,8 @@ def kept(found: Settings) -> tuple[str, ...]:
         "/etc/rancher/k3s/config.yaml*",
         "/etc/rancher/k3s/registries.yaml",
         "/etc/rancher/node",
-        found.config,
-        parts_of(found.config),
+        node_settings.config,
+        drop_in_pattern(node_settings.config),
         *services,
     )
 

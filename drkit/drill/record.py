@@ -14,24 +14,25 @@ from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotati
 from dataclasses import MISSING, asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from drkit.masking import mask_document
+from drkit.common.redaction import mask_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
     from types import TracebackType
 
+
 FORMAT = 1
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
 NOT_ASKED, SESSION_BUSY = "not-asked", "session busy"
 TUNNEL = "tunnel"
 """The error of a request that failed because its tunnel was down."""
-LARGEST_LINE = 4 * 1024 * 1024
+MAX_LINE_BYTES = 4 * 1024 * 1024
 """The longest entries are the row ranges of a write ledger."""
 
 
 @dataclass(frozen=True)
-class Entry:
+class RecordEntry:
     """Base class of all entries."""
 
     kind: ClassVar[str]
@@ -39,7 +40,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Begin(Entry):
+class BeginEntry(RecordEntry):
     """The first entry.
 
     Attributes:
@@ -66,7 +67,7 @@ class Begin(Entry):
 
 
 @dataclass(frozen=True)
-class Asked(Entry):
+class ProbeResult(RecordEntry):
     """The result of one probe request. ``at`` is when it completed.
 
     Attributes:
@@ -95,7 +96,7 @@ class Asked(Entry):
 
 
 @dataclass(frozen=True)
-class NotAsked(Entry):
+class SkippedRequest(RecordEntry):
     """A request that was not sent because its session was still waiting for a response.
 
     It is neither a success nor a failure. Omitting it would hide how long users wait (coordinated omission).
@@ -117,7 +118,7 @@ class NotAsked(Entry):
 
 
 @dataclass(frozen=True)
-class Phase(Entry):
+class FaultPhase(RecordEntry):
     """A step in the life cycle of a fault.
 
     Attributes:
@@ -136,12 +137,12 @@ class Phase(Entry):
 ARMED, SENT, ACKNOWLEDGED = "armed", "sent", "acknowledged"
 CONFIRMED, UNCONFIRMED = "confirmed", "unconfirmed"
 UNDOING, UNDONE = "undoing", "undone"
-NOTHING_LEFT = "nothing was left"
+NOTHING_TO_REVERT = "nothing was left"
 """The message of a revert that found no active fault. The judge compares against it."""
 
 
 @dataclass(frozen=True)
-class Event(Entry):
+class ClusterEvent(RecordEntry):
     """A change in the cluster or its load balancer. ``at`` is when it was observed.
 
     Attributes:
@@ -186,7 +187,7 @@ WITHIN = "within"
 
 
 @dataclass(frozen=True)
-class Steady(Entry):
+class SteadyStateCheck(RecordEntry):
     """Whether the steady state held ``before`` the faults or ``after`` their revert."""
 
     kind: ClassVar[str] = "steady"
@@ -199,7 +200,7 @@ BEFORE, AFTER = "before", "after"
 
 
 @dataclass(frozen=True)
-class Rows(Entry):
+class InstanceRows(RecordEntry):
     """The rows of a write probe found on one PostgreSQL instance after recovery.
 
     Attributes:
@@ -220,7 +221,7 @@ class Rows(Entry):
 
 
 @dataclass(frozen=True)
-class Used(Entry):
+class ProberUsage(RecordEntry):
     """The prober's cumulative resource usage.
 
     Attributes:
@@ -235,7 +236,7 @@ class Used(Entry):
 
 
 @dataclass(frozen=True)
-class End(Entry):
+class EndEntry(RecordEntry):
     """The last entry. ``how`` is ``done``, ``interrupted`` or ``failed``, and ``said`` is the error."""
 
     kind: ClassVar[str] = "end"
@@ -245,12 +246,25 @@ class End(Entry):
 
 DONE, INTERRUPTED, BROKEN = "done", "interrupted", "failed"
 
-KINDS: dict[str, type[Entry]] = {
-    entry_type.kind: entry_type for entry_type in (Begin, Asked, NotAsked, Phase, Event, Steady, Rows, Used, End)
+ENTRY_TYPES: dict[str, type[RecordEntry]] = {
+    entry_type.kind: entry_type
+    for entry_type in (
+        BeginEntry,
+        ProbeResult,
+        SkippedRequest,
+        FaultPhase,
+        ClusterEvent,
+        SteadyStateCheck,
+        InstanceRows,
+        ProberUsage,
+        EndEntry,
+    )
 }
-_REQUIRED = {
-    kind: frozenset(spec.name for spec in fields(entry_type) if spec.default is MISSING and spec.default_factory is MISSING)
-    for kind, entry_type in KINDS.items()
+_REQUIRED_FIELDS = {
+    kind: frozenset(
+        spec.name for spec in fields(entry_type) if spec.default is MISSING and spec.default_factory is MISSING
+    )
+    for kind, entry_type in ENTRY_TYPES.items()
 }
 """The fields that are written even when they are empty."""
 
@@ -271,7 +285,7 @@ class Recorder:
         """Return the seconds since the start of the record, rounded to microseconds."""
         return round(time.monotonic() - self.start, 6)
 
-    def write(self, entry: Entry, *, durably: bool = False) -> None:
+    def write(self, entry: RecordEntry, *, durably: bool = False) -> None:
         """Append an entry, followed by an fsync if ``durably`` is set."""
         os.write(self._handle, to_line(entry))
         if durably:
@@ -289,30 +303,30 @@ class Recorder:
         self.close()
 
 
-def to_line(entry: Entry) -> bytes:
+def to_line(entry: RecordEntry) -> bytes:
     """Serialize an entry, omitting empty optional fields and masking secrets."""
     data = asdict(entry)
-    required = _REQUIRED[entry.kind]
+    required = _REQUIRED_FIELDS[entry.kind]
     written = {key: value for key, value in data.items() if value or key in required or (key == "row" and value == 0)}
     return json.dumps({"entry": entry.kind, **mask_document(written)}, separators=(",", ":")).encode() + b"\n"
 
 
-def from_line(line: bytes) -> Entry | None:
+def from_line(line: bytes) -> RecordEntry | None:
     """Parse a line. Return None if it is truncated or of an unknown kind."""
     try:
         data = json.loads(line)
-        entry = KINDS[data.pop("entry")](**data)
-        if isinstance(entry, Rows):
+        entry = ENTRY_TYPES[data.pop("entry")](**data)
+        if isinstance(entry, InstanceRows):
             return replace(entry, ranges=tuple((first, last) for first, last in entry.ranges))
-        return replace(entry, stand_ins=tuple(entry.stand_ins)) if isinstance(entry, Begin) else entry
+        return replace(entry, stand_ins=tuple(entry.stand_ins)) if isinstance(entry, BeginEntry) else entry
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
 
 
-def read(path: Path) -> Iterator[Entry]:
+def read_record(path: Path) -> Iterator[RecordEntry]:
     """Yield the entries of a record in file order."""
     with path.open("rb") as file:
-        while line := file.readline(LARGEST_LINE):
+        while line := file.readline(MAX_LINE_BYTES):
             entry = from_line(line)
             if entry is not None:
                 yield entry

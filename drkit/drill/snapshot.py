@@ -5,24 +5,38 @@ API objects are untrusted: objects without a name are skipped, and fields of the
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
-from drkit.cluster import fields
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
 from drkit.cluster.k3s import API_PORT
+from drkit.cluster.kube import fields
+from drkit.common.errors import PreflightFailed
+from drkit.drill import cluster_health
+from drkit.drill.cluster_health import POOLER, SERVICE, SLICE, Objects
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
+
 
 _ROLE = "node-role.kubernetes.io/"
 _SERVER_ROLES = frozenset({"control-plane", "master"})
 
 
+_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
+
+
+_TERMINAL_PHASES = frozenset({"Succeeded", "Failed"})
+
+
+_SLICE_LABEL = "kubernetes.io/service-name"
+_API_SERVICE = ("default", "kubernetes")
+
+
 @dataclass(frozen=True)
-class Node:
+class NodeInfo:
     """A node. ``roles`` is empty for a worker, and ``addresses`` lists internal addresses first."""
 
     name: str
@@ -38,7 +52,7 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Pod:
+class PodInfo:
     """A pod that is not terminating. ``node`` is empty until it is scheduled."""
 
     namespace: str
@@ -52,7 +66,7 @@ class Pod:
 
 
 @dataclass(frozen=True)
-class Postgres:
+class PostgresInfo:
     """A CloudNativePG cluster with the names of its pods. ``primary`` is empty during a failover."""
 
     namespace: str
@@ -65,7 +79,7 @@ class Postgres:
 
 
 @dataclass(frozen=True)
-class Pooler:
+class PoolerInfo:
     """A CloudNativePG pooler. ``kind`` is ``rw`` or ``ro``."""
 
     namespace: str
@@ -75,7 +89,7 @@ class Pooler:
 
 
 @dataclass(frozen=True)
-class Service:
+class ServiceInfo:
     """A Service with a cluster IP."""
 
     namespace: str
@@ -89,7 +103,7 @@ class Service:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class ClusterSnapshot:
     """A cluster at one point in time, with objects sorted by name.
 
     Attributes:
@@ -99,28 +113,28 @@ class Snapshot:
         servers: the kubeconfig's servers, such as ``https://192.0.2.10:6443``.
     """
 
-    nodes: tuple[Node, ...]
-    pods: tuple[Pod, ...] = ()
-    postgres: tuple[Postgres, ...] = ()
-    poolers: tuple[Pooler, ...] = ()
-    services: tuple[Service, ...] = ()
+    nodes: tuple[NodeInfo, ...]
+    pods: tuple[PodInfo, ...] = ()
+    postgres: tuple[PostgresInfo, ...] = ()
+    poolers: tuple[PoolerInfo, ...] = ()
+    services: tuple[ServiceInfo, ...] = ()
     api: tuple[str, ...] = ()
     targets: tuple[str, ...] | None = None
     health: tuple[str, ...] = ()
     servers: tuple[str, ...] = ()
 
-    def node(self, name: str) -> Node | None:
+    def node(self, name: str) -> NodeInfo | None:
         return next((node for node in self.nodes if node.name == name), None)
 
-    def pod(self, namespace: str, name: str) -> Pod | None:
+    def pod(self, namespace: str, name: str) -> PodInfo | None:
         return next((pod for pod in self.pods if (pod.namespace, pod.name) == (namespace, name)), None)
 
-    def poolers_of(self, cluster: Postgres) -> tuple[Pooler, ...]:
+    def poolers_of(self, cluster: PostgresInfo) -> tuple[PoolerInfo, ...]:
         return tuple(
             pooler for pooler in self.poolers if (pooler.namespace, pooler.cluster) == (cluster.namespace, cluster.name)
         )
 
-    def pods_of_pooler(self, pooler: Pooler) -> tuple[Pod, ...]:
+    def pods_of_pooler(self, pooler: PoolerInfo) -> tuple[PodInfo, ...]:
         return tuple(
             pod
             for pod in self.pods
@@ -135,76 +149,72 @@ def from_objects(
     poolers: Iterable[Object] = (),
     services: Iterable[Object] = (),
     endpoint_slices: Iterable[Object] = (),
-) -> Snapshot:
+) -> ClusterSnapshot:
     """Build a snapshot from API objects.
 
     Args:
         endpoint_slices: should include those of ``default/kubernetes``. Otherwise the API is assumed on port 6443 of
             each server.
     """
-    parsed_nodes = _sorted(_node(node) for node in nodes)
+    parsed_nodes = _sorted(_parse_node(node) for node in nodes)
     instances = tuple(pods)
-    return Snapshot(
+    return ClusterSnapshot(
         parsed_nodes,
-        _sorted(_pod(pod) for pod in instances),
-        _sorted(_postgres(cluster, instances) for cluster in clusters),
-        _sorted(_pooler(pooler) for pooler in poolers),
-        _sorted(_service(service) for service in services),
-        _api(endpoint_slices)
-        or tuple(at(node.addresses[0], API_PORT) for node in parsed_nodes if node.is_server and node.addresses),
+        _sorted(_parse_pod(pod) for pod in instances),
+        _sorted(_parse_postgres(cluster, instances) for cluster in clusters),
+        _sorted(_parse_pooler(pooler) for pooler in poolers),
+        _sorted(_parse_service(service) for service in services),
+        _api_endpoints(endpoint_slices)
+        or tuple(
+            join_host_port(node.addresses[0], API_PORT) for node in parsed_nodes if node.is_server and node.addresses
+        ),
     )
 
 
-Named = TypeVar("Named", Node, Pod, Postgres, Pooler, Service)
+Named = TypeVar("Named", NodeInfo, PodInfo, PostgresInfo, PoolerInfo, ServiceInfo)
 
 
-def _sorted(found: Iterable[Named]) -> tuple[Named, ...]:
+def _sorted(items: Iterable[Named]) -> tuple[Named, ...]:
     """Sort by namespace and name, dropping items without a name."""
     return tuple(
-        sorted((item for item in found if item.name), key=lambda item: (getattr(item, "namespace", ""), item.name))
+        sorted((item for item in items if item.name), key=lambda item: (getattr(item, "namespace", ""), item.name))
     )
 
 
-def _node(given: Object) -> Node:
-    labels = fields.strings(given, "metadata", "labels")
-    spec = fields.mapping(given, "spec")
+def _parse_node(node: Object) -> NodeInfo:
+    labels = fields.strings(node, "metadata", "labels")
+    spec = fields.mapping(node, "spec")
     addresses = [
         (fields.text(entry, "type"), fields.text(entry, "address"))
-        for entry in fields.items(given, "status", "addresses")
-        if fields.text(entry, "type") in _ADDRESSES and fields.text(entry, "address")
+        for entry in fields.items(node, "status", "addresses")
+        if fields.text(entry, "type") in _ADDRESS_TYPES and fields.text(entry, "address")
     ]
     ranges = [cidr for cidr in fields.items(spec, "podCIDRs") if isinstance(cidr, str)]
-    return Node(
-        fields.text(given, "metadata", "name"),
+    return NodeInfo(
+        fields.text(node, "metadata", "name"),
         tuple(sorted(label.removeprefix(_ROLE) for label in labels if label.startswith(_ROLE))),
-        tuple(address for _, address in sorted(addresses, key=lambda entry: _ADDRESSES.index(entry[0]))),
-        fields.condition(given, "Ready"),
+        tuple(address for _, address in sorted(addresses, key=lambda entry: _ADDRESS_TYPES.index(entry[0]))),
+        fields.has_condition(node, "Ready"),
         not spec.get("unschedulable"),
         tuple(ranges or filter(None, [fields.text(spec, "podCIDR")])),
     )
 
 
-_ADDRESSES = ("InternalIP", "ExternalIP")
-
-
-def _pod(given: Object) -> Pod:
-    ended = fields.text(given, "status", "phase") in _ENDED
-    terminating = ended or bool(fields.mapping(given, "metadata").get("deletionTimestamp"))
-    return Pod(
-        fields.text(given, "metadata", "namespace"),
-        "" if terminating else fields.text(given, "metadata", "name"),
-        fields.text(given, "spec", "nodeName"),
-        fields.condition(given, "Ready"),
-        fields.strings(given, "metadata", "labels"),
+def _parse_pod(pod: Object) -> PodInfo:
+    ended = fields.text(pod, "status", "phase") in _TERMINAL_PHASES
+    terminating = ended or bool(fields.mapping(pod, "metadata").get("deletionTimestamp"))
+    return PodInfo(
+        fields.text(pod, "metadata", "namespace"),
+        "" if terminating else fields.text(pod, "metadata", "name"),
+        fields.text(pod, "spec", "nodeName"),
+        fields.has_condition(pod, "Ready"),
+        fields.strings(pod, "metadata", "labels"),
     )
 
 
-_ENDED = frozenset({"Succeeded", "Failed"})
-
-
-def _postgres(given: Object, pods: Iterable[Object]) -> Postgres:
-    namespace, name = fields.text(given, "metadata", "namespace"), fields.text(given, "metadata", "name")
-    primary, target = fields.text(given, "status", "currentPrimary"), fields.text(given, "status", "targetPrimary")
+def _parse_postgres(cluster: Object, pods: Iterable[Object]) -> PostgresInfo:
+    namespace, name = fields.text(cluster, "metadata", "namespace"), fields.text(cluster, "metadata", "name")
+    primary, target = fields.text(cluster, "status", "currentPrimary"), fields.text(cluster, "status", "targetPrimary")
     instances = sorted(
         fields.text(pod, "metadata", "name")
         for pod in pods
@@ -214,30 +224,30 @@ def _postgres(given: Object, pods: Iterable[Object]) -> Postgres:
         and not fields.strings(pod, "metadata", "labels").get(POOLER_LABEL)
         and not any(fields.text(owner, "kind") == "Job" for owner in fields.items(pod, "metadata", "ownerReferences"))
     )
-    return Postgres(namespace, name, primary if primary == target else "", tuple(filter(None, instances)))
+    return PostgresInfo(namespace, name, primary if primary == target else "", tuple(filter(None, instances)))
 
 
-def _pooler(given: Object) -> Pooler:
-    return Pooler(
-        fields.text(given, "metadata", "namespace"),
-        fields.text(given, "metadata", "name"),
-        fields.text(given, "spec", "cluster", "name"),
-        fields.text(given, "spec", "type") or "rw",
+def _parse_pooler(pooler: Object) -> PoolerInfo:
+    return PoolerInfo(
+        fields.text(pooler, "metadata", "namespace"),
+        fields.text(pooler, "metadata", "name"),
+        fields.text(pooler, "spec", "cluster", "name"),
+        fields.text(pooler, "spec", "type") or "rw",
     )
 
 
-def _service(given: Object) -> Service:
-    address = fields.text(given, "spec", "clusterIP")
-    return Service(
-        fields.text(given, "metadata", "namespace"),
-        fields.text(given, "metadata", "name") if address not in {"", "None"} else "",
+def _parse_service(service: Object) -> ServiceInfo:
+    address = fields.text(service, "spec", "clusterIP")
+    return ServiceInfo(
+        fields.text(service, "metadata", "namespace"),
+        fields.text(service, "metadata", "name") if address not in {"", "None"} else "",
         address,
-        tuple(filter(None, (fields.whole(port, "port") for port in fields.items(given, "spec", "ports")))),
-        fields.strings(given, "metadata", "labels"),
+        tuple(filter(None, (fields.integer(port, "port") for port in fields.items(service, "spec", "ports")))),
+        fields.strings(service, "metadata", "labels"),
     )
 
 
-def _api(slices: Iterable[Object]) -> tuple[str, ...]:
+def _api_endpoints(slices: Iterable[Object]) -> tuple[str, ...]:
     endpoints = set()
     for endpoint_slice in slices:
         if (
@@ -245,19 +255,91 @@ def _api(slices: Iterable[Object]) -> tuple[str, ...]:
             fields.strings(endpoint_slice, "metadata", "labels").get(_SLICE_LABEL),
         ) != _API_SERVICE:
             continue
-        ports = [port for port in (fields.whole(entry, "port") for entry in fields.items(endpoint_slice, "ports")) if port]
+        ports = [
+            port for port in (fields.integer(entry, "port") for entry in fields.items(endpoint_slice, "ports")) if port
+        ]
         for endpoint in fields.items(endpoint_slice, "endpoints"):
             addresses = [
                 address for address in fields.items(endpoint, "addresses") if isinstance(address, str) and address
             ]
-            endpoints |= {at(address, port) for address in addresses for port in ports}
+            endpoints |= {join_host_port(address, port) for address in addresses for port in ports}
     return tuple(sorted(endpoints))
 
 
-_SLICE_LABEL = "kubernetes.io/service-name"
-_API_SERVICE = ("default", "kubernetes")
-
-
-def at(address: str, port: int) -> str:
+def join_host_port(address: str, port: int) -> str:
     """Return ``address:port``, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def find_postgres(label: str, name: str | None, snapshot: ClusterSnapshot) -> PostgresInfo:
+    """Return the PostgreSQL cluster ``namespace/name``, or the only one if ``name`` is None.
+
+    Args:
+        label: the prefix for error messages.
+
+    Raises:
+        PreflightFailed: there is not exactly one match.
+    """
+    matches = [cluster for cluster in snapshot.postgres if name in {None, str(cluster)}]
+    available = ", ".join(map(str, snapshot.postgres))
+    if not matches:
+        name_filter = f"called {name}" if name else "found"
+        raise PreflightFailed(
+            f"{label}: no CloudNativePG cluster {name_filter}; available: {available or 'none'}",
+            "`kubectl get clusters.postgresql.cnpg.io --all-namespaces` lists the clusters",
+        )
+    if len(matches) > 1:
+        raise PreflightFailed(
+            f"{label}: expected one PostgreSQL cluster; there are {available}", "name one: `cluster: NAMESPACE/NAME`"
+        )
+    return matches[0]
+
+
+def find_primary(label: str, name: str | None, snapshot: ClusterSnapshot) -> PodInfo:
+    """Return the primary pod of the cluster that ``find_postgres`` selects.
+
+    Raises:
+        PreflightFailed: the cluster was not found or currently has no primary.
+    """
+    cluster = find_postgres(label, name, snapshot)
+    pod = snapshot.pod(cluster.namespace, cluster.primary)
+    if pod is None or not pod.node:
+        raise PreflightFailed(
+            f"{label}: {cluster} has no primary now",
+            f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+        )
+    return pod
+
+
+def primary_pods(snapshot: ClusterSnapshot) -> list[PodInfo]:
+    """Return the primary pods of all PostgreSQL clusters."""
+    pods = (snapshot.pod(cluster.namespace, cluster.primary) for cluster in snapshot.postgres)
+    return [pod for pod in pods if pod is not None]
+
+
+def take_snapshot(
+    by_kind: Objects,
+    *,
+    targets: Iterable[TargetHealth] | None = None,
+    health: Sequence[str] = (),
+    servers: Sequence[str] = (),
+) -> ClusterSnapshot:
+    """Return the snapshot from which targets and probe endpoints are chosen.
+
+    Args:
+        by_kind: the result of ``list_objects``.
+        targets: the load balancer's health checks; None without a load balancer.
+        health: the URLs under ``health:`` in drkit.yaml.
+        servers: the kubeconfig's server URLs. If empty, the first internal API endpoint is used.
+    """
+    base = from_objects(
+        by_kind.get(cluster_health.NODE, ()),
+        by_kind.get(cluster_health.POD, ()),
+        by_kind.get(cluster_health.CLUSTER, ()),
+        by_kind.get(POOLER, ()),
+        by_kind.get(SERVICE, ()),
+        by_kind.get(SLICE, ()),
+    )
+    names = None if targets is None else tuple(sorted({check.target for check in targets}))
+    server_urls = tuple(servers) or tuple(f"https://{endpoint}" for endpoint in base.api[:1])
+    return replace(base, targets=names, health=tuple(health), servers=server_urls)

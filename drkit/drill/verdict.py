@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+
 KEPT, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
 OUTCOMES = (KEPT, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
@@ -31,7 +32,7 @@ PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, 
 
 
 @dataclass(frozen=True)
-class Part:
+class OutagePart:
     """One phase of an outage. ``why`` is the evidence for it."""
 
     name: str
@@ -69,18 +70,18 @@ class Outage:
     failed: int
     sent: int
     flapped: int = 0
-    parts: tuple[Part, ...] = ()
+    parts: tuple[OutagePart, ...] = ()
     said: str = ""
     hidden: float = 0.0
 
     @property
-    def shown(self) -> float:
+    def observed_seconds(self) -> float:
         """The duration without the unobserved end."""
         return round(self.seconds - self.hidden, 6)
 
 
 @dataclass(frozen=True)
-class Series:
+class ProbeSeries:
     """The results of one probe, either over new connections or over its long-lived session.
 
     Attributes:
@@ -114,7 +115,7 @@ class Series:
 
 
 @dataclass(frozen=True)
-class FaultSeen:
+class FaultTimes:
     """When a fault was sent, acknowledged, observed and reverted."""
 
     fault: str
@@ -127,7 +128,7 @@ class FaultSeen:
 
 
 @dataclass(frozen=True)
-class Happened:
+class Milestone:
     """A notable event, such as a promotion or a rescheduled pod. ``who`` is its subject."""
 
     what: str
@@ -138,7 +139,7 @@ class Happened:
 
 
 @dataclass(frozen=True)
-class Ledger:
+class WriteSummary:
     """The writes of one probe, compared with the rows found afterwards.
 
     Attributes:
@@ -165,7 +166,7 @@ class Ledger:
 
 
 @dataclass(frozen=True)
-class PatchesSeen:
+class PatchSurvival:
     """The state of the declared patches at the end of a drill.
 
     Attributes:
@@ -205,19 +206,19 @@ class Verdict:
     outcome: str
     reasons: tuple[str, ...]
     notes: tuple[str, ...]
-    faults: tuple[FaultSeen, ...]
-    happened: tuple[Happened, ...]
-    series: tuple[Series, ...]
-    ledgers: tuple[Ledger, ...]
+    faults: tuple[FaultTimes, ...]
+    happened: tuple[Milestone, ...]
+    series: tuple[ProbeSeries, ...]
+    ledgers: tuple[WriteSummary, ...]
     ended: float
     expect: tuple[str, ...] = ()
     hold: tuple[str, ...] = ()
-    patches: PatchesSeen | None = None
+    patches: PatchSurvival | None = None
     stand_ins: tuple[str, ...] = ()
     unsound: bool = False
 
     @property
-    def proves(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether the measured outages can be trusted."""
         return self.outcome != INVALID and not self.unsound
 
@@ -229,7 +230,7 @@ class Verdict:
         return {**asdict(self), "exit_code": self.exit_code}
 
 
-def of_stand_ins(names: Iterable[str]) -> str:
+def stand_in_caveat(names: Iterable[str]) -> str:
     """Return the caveat for results that were measured with stand-ins; empty if there were none."""
     joined = ", ".join(names)
     caveat = "these windows neither prove nor refute what is claimed of the reference cluster"

@@ -7,21 +7,27 @@ import json
 import socket
 import tarfile
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from docker.errors import APIError, NotFound
 from docker.types import IPAMConfig, IPAMPool
 
-from drkit import process
-from drkit.errors import DrkitError
-from drkit.lab.engine import LABEL
-from drkit.lab.spec import Datastore, LabSpec
-from drkit.lab.subnet import choose
-from drkit.lab.topology import DISK_VARIABLE, Role, Topology, full_name, topology
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.lab.docker_engine import LABEL
+from drkit.lab.topology import (
+    DISK_VARIABLE,
+    ContainerRole,
+    LabDatastore,
+    LabSpec,
+    LabTopology,
+    docker_name,
+    plan_topology,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -30,29 +36,44 @@ if TYPE_CHECKING:
     import docker.models.networks
     from docker import DockerClient
 
-    from drkit.lab.placed import Placed
-    from drkit.lab.topology import Container
+    from drkit.lab.container_files import ContainerFile
+    from drkit.lab.topology import LabContainer
+
 
 SPEC_LABEL = f"{LABEL}.spec"
 DIRECTORY_LABEL = f"{LABEL}.directory"
 
 _ROUTES = Path("/proc/net/route")
 _POLL_SECONDS = 0.1
-_BLOCK = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 _REMOVAL_SECONDS = 120.0
-ASK_SECONDS = 0.5
+CLUSTER_POLL_SECONDS = 0.5
 """Interval for polling a cluster. Each query costs a large fraction of a CPU second."""
 
+SUBNET_POOL = ip_network("10.211.0.0/16")
+"""Avoids k3s (10.42/16, 10.43/16), the reference cluster (10.0/16) and Docker (172.17/16 to 192.168/16)."""
 
-def labs(engine: DockerClient, label: str = LABEL) -> list[str]:
+_SUBNET_PREFIX_LENGTH = 24
+
+INOTIFY_LIMIT_FILE = Path("/proc/sys/fs/inotify/max_user_instances")
+RECOMMENDED_INOTIFY_LIMIT = 1024
+_PROC = Path("/proc")
+
+_INOTIFY_PER_SERVER, _INOTIFY_PER_AGENT, _INOTIFY_FOR_SERVICES = 32, 16, 4
+"""An idle server uses 21 inotify instances and an idle agent 11. The remainder is for pods."""
+
+
+def list_labs(engine: DockerClient, label: str = LABEL) -> list[str]:
     """Return the names of all labs that have a container, network or volume on this host."""
-    label_sets = [item.labels for item in engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)]
+    label_sets = [
+        item.labels for item in engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)
+    ]
     label_sets += [item.attrs["Labels"] for item in engine.networks.list(filters={"label": label})]
     label_sets += [item.attrs["Labels"] for item in engine.volumes.list(filters={"label": label})]
     return sorted({labels[label] for labels in label_sets})
 
 
-def find(engine: DockerClient, lab: str) -> Topology | None:
+def find_lab(engine: DockerClient, lab: str) -> LabTopology | None:
     """Return the topology recorded on a lab's network, or None. Its containers may be missing."""
     network = find_network(engine, lab)
     if network is None:
@@ -62,27 +83,27 @@ def find(engine: DockerClient, lab: str) -> Topology | None:
         lab,
         recorded["servers"],
         recorded["agents"],
-        Datastore(recorded["datastore"]),
+        LabDatastore(recorded["datastore"]),
         recorded.get("k3s", ""),
         recorded.get("memory", 0),
         recorded.get("disk", 0),
     )
-    return topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
+    return plan_topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
 
 
 def find_network(engine: DockerClient, lab: str) -> docker.models.networks.Network | None:
     """Return a lab's Docker network, or None."""
-    networks = engine.networks.list(names=[full_name(lab)], filters={"label": f"{LABEL}={lab}"})
-    return next((network for network in networks if network.name == full_name(lab)), None)
+    networks = engine.networks.list(names=[docker_name(lab)], filters={"label": f"{LABEL}={lab}"})
+    return next((network for network in networks if network.name == docker_name(lab)), None)
 
 
-def directory_of(engine: DockerClient, lab: str) -> Path | None:
+def find_lab_directory(engine: DockerClient, lab: str) -> Path | None:
     """Return the state directory recorded on a lab's network, or None."""
     network = find_network(engine, lab)
     return None if network is None else Path(network.attrs["Labels"][DIRECTORY_LABEL])
 
 
-def make_network(engine: DockerClient, spec: LabSpec, directory: Path) -> Topology:
+def create_lab_network(engine: DockerClient, spec: LabSpec, directory: Path) -> LabTopology:
     """Create a lab's network, and record the spec in its labels so that a later run can continue."""
     recorded = {
         "servers": spec.servers,
@@ -93,14 +114,14 @@ def make_network(engine: DockerClient, spec: LabSpec, directory: Path) -> Topolo
         "disk": spec.disk,
     }
     labels = {LABEL: spec.name, SPEC_LABEL: json.dumps(recorded), DIRECTORY_LABEL: str(directory)}
-    return topology(spec, create_network(engine, full_name(spec.name), labels))
+    return plan_topology(spec, create_network(engine, docker_name(spec.name), labels))
 
 
 def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -> IPv4Network:
     """Create a network in an unused address range, and return the range."""
     conflicts: list[IPv4Network] = []
     while True:
-        subnet = choose([*_taken(engine), *conflicts])
+        subnet = choose_subnet([*_subnets_in_use(engine), *conflicts])
         try:
             engine.networks.create(
                 name,
@@ -116,13 +137,13 @@ def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -
             return subnet
 
 
-def _taken(engine: DockerClient) -> list[IPv4Network]:
+def _subnets_in_use(engine: DockerClient) -> list[IPv4Network]:
     pools = [pool for network in engine.networks.list() for pool in (network.attrs["IPAM"]["Config"] or [])]
     docker_subnets = [IPv4Network(pool["Subnet"]) for pool in pools if ":" not in pool.get("Subnet", ":")]
-    return [*docker_subnets, *routes(_ROUTES.read_text())]
+    return [*docker_subnets, *parse_routes(_ROUTES.read_text())]
 
 
-def routes(table: str) -> list[IPv4Network]:
+def parse_routes(table: str) -> list[IPv4Network]:
     """Return the networks in ``/proc/net/route``, except the default route.
 
     The file has hexadecimal numbers in host byte order, which is assumed to be little-endian.
@@ -136,35 +157,35 @@ def routes(table: str) -> list[IPv4Network]:
     return networks
 
 
-def make(
-    engine: DockerClient, lab: Topology, wanted: Container, image: str, more_capabilities: Iterable[str] = ()
+def create_container(
+    engine: DockerClient, lab: LabTopology, spec: LabContainer, image: str, extra_capabilities: Iterable[str] = ()
 ) -> docker.models.containers.Container:
     """Create a container and its volumes without starting it."""
-    for name in wanted.volumes:
-        engine.volumes.create(name, labels=dict(wanted.labels))
-    dns = lab.the(Role.DNS)
-    endpoint = engine.api.create_endpoint_config(ipv4_address=wanted.address, aliases=[wanted.member])
+    for name in spec.volumes:
+        engine.volumes.create(name, labels=dict(spec.labels))
+    dns = lab.first(ContainerRole.DNS)
+    endpoint = engine.api.create_endpoint_config(ipv4_address=spec.address, aliases=[spec.member])
     return engine.containers.create(
         image,
-        name=wanted.name,
-        hostname=wanted.member,
-        labels=dict(wanted.labels),
+        name=spec.name,
+        hostname=spec.member,
+        labels=dict(spec.labels),
         network=lab.network,
         networking_config={lab.network: endpoint},
         # The DNS server itself uses the host's resolver.
-        dns=None if wanted == dns else [dns.address],
-        dns_search=None if wanted == dns else [lab.zone],
-        volumes={name: {"bind": path, "mode": "rw"} for name, path in wanted.volumes.items()},
-        tmpfs=dict(wanted.tmpfs),
-        cap_add=[*wanted.capabilities, *more_capabilities],
-        security_opt=list(wanted.security_options),
+        dns=None if spec == dns else [dns.address],
+        dns_search=None if spec == dns else [lab.zone],
+        volumes={name: {"bind": path, "mode": "rw"} for name, path in spec.volumes.items()},
+        tmpfs=dict(spec.tmpfs),
+        cap_add=[*spec.capabilities, *extra_capabilities],
+        security_opt=list(spec.security_options),
         # Like a real server, a node sees only its own cgroups.
-        cgroupns="private" if wanted.role.is_node else None,
-        environment={DISK_VARIABLE: str(wanted.disk)} if wanted.disk else None,
-        device_cgroup_rules=list(wanted.devices),
+        cgroupns="private" if spec.role.is_node else None,
+        environment={DISK_VARIABLE: str(spec.disk)} if spec.disk else None,
+        device_cgroup_rules=list(spec.devices),
         # Equal limits disable swap.
-        mem_limit=wanted.memory or None,
-        memswap_limit=wanted.memory or None,
+        mem_limit=spec.memory or None,
+        memswap_limit=spec.memory or None,
     )
 
 
@@ -176,14 +197,14 @@ def get(engine: DockerClient, name: str) -> docker.models.containers.Container |
         return None
 
 
-def states(engine: DockerClient, lab: str) -> dict[str, str]:
+def container_states(engine: DockerClient, lab: str) -> dict[str, str]:
     """Return the Docker state of each of a lab's containers, by name."""
     filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab}"}
     members = engine.containers.list(all=True, filters=filters, ignore_removed=True)
     return {str(container.name): container.status for container in members}
 
 
-def place(container: docker.models.containers.Container, files: Iterable[Placed]) -> None:
+def write_files(container: docker.models.containers.Container, files: Iterable[ContainerFile]) -> None:
     """Write files into a running or stopped container."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
@@ -195,7 +216,7 @@ def place(container: docker.models.containers.Container, files: Iterable[Placed]
     container.put_archive("/", buffer.getvalue())
 
 
-def place_file(container: docker.models.containers.Container, path: str, source: Path) -> None:
+def upload_file(container: docker.models.containers.Container, path: str, source: Path) -> None:
     """Stream a large file into a running or stopped container."""
 
     def blocks() -> Iterator[bytes]:
@@ -203,7 +224,7 @@ def place_file(container: docker.models.containers.Container, path: str, source:
         entry.size, entry.mode, entry.mtime = source.stat().st_size, 0o600, int(time.time())
         yield entry.tobuf()
         with source.open("rb") as file:
-            while block := file.read(_BLOCK):
+            while block := file.read(_CHUNK_BYTES):
                 yield block
         # Pad the last block. Two empty blocks end the archive.
         yield bytes(-entry.size % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
@@ -211,7 +232,7 @@ def place_file(container: docker.models.containers.Container, path: str, source:
     container.put_archive("/", blocks())
 
 
-def fetch(container: docker.models.containers.Container, path: str) -> str:
+def read_file(container: docker.models.containers.Container, path: str) -> str:
     """Return the text of a file in a container.
 
     Raises:
@@ -226,7 +247,7 @@ def fetch(container: docker.models.containers.Container, path: str) -> str:
         return "" if file is None else file.read().decode()
 
 
-def answers(address: str, port: int, greeting: bytes = b"") -> bool:
+def is_listening(address: str, port: int, greeting: bytes = b"") -> bool:
     """Return whether a TCP port accepts a connection and sends ``greeting``."""
     try:
         with socket.create_connection((address, port), timeout=1) as connection:
@@ -235,50 +256,107 @@ def answers(address: str, port: int, greeting: bytes = b"") -> bool:
         return False
 
 
-def wait(
-    what: str,
-    holds: Callable[[], bool],
-    seconds: float,
+def wait_until(
+    message: str,
+    condition: Callable[[], bool],
+    timeout: float,
     explain: Callable[[], str] = lambda: "",
-    every: float = _POLL_SECONDS,
+    interval: float = _POLL_SECONDS,
 ) -> None:
     """Poll a condition every ``interval`` seconds until it is true.
 
     Raises:
         DrkitError: ``timeout`` seconds have passed. The error contains ``message`` and the result of ``explain``.
     """
-    deadline = time.monotonic() + seconds
-    while not holds():
-        process.see_interrupt()
+    deadline = time.monotonic() + timeout
+    while not condition():
+        process.check_interrupt()
         if time.monotonic() > deadline:
-            raise DrkitError(f"{what}: timed out after {seconds:.0f} s\n{explain()}".rstrip())
-        time.sleep(every)
+            raise DrkitError(f"{message}: timed out after {timeout:.0f} s\n{explain()}".rstrip())
+        time.sleep(interval)
 
 
-def remove(engine: DockerClient, lab: str, label: str = LABEL) -> int:
+def remove_all(engine: DockerClient, lab: str, label: str = LABEL) -> int:
     """Remove a lab's containers, networks and volumes, and return their number."""
     filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
     containers = engine.containers.list(all=True, filters=filters, ignore_removed=True)
     for container in containers:
-        with _removed_by_another():
+        with _ignore_concurrent_removal():
             container.remove(force=True, v=True)
     message = "cannot remove the lab's containers"
-    wait(message, lambda: not engine.containers.list(all=True, filters=filters, ignore_removed=True), _REMOVAL_SECONDS)
+    wait_until(
+        message, lambda: not engine.containers.list(all=True, filters=filters, ignore_removed=True), _REMOVAL_SECONDS
+    )
     networks = engine.networks.list(filters=filters)
     for network in networks:
-        with _removed_by_another():
+        with _ignore_concurrent_removal():
             network.remove()
     volumes = engine.volumes.list(filters=filters)
     for volume in volumes:
-        with _removed_by_another():
+        with _ignore_concurrent_removal():
             volume.remove(force=True)
     return len(containers) + len(networks) + len(volumes)
 
 
 @contextmanager
-def _removed_by_another() -> Iterator[None]:
+def _ignore_concurrent_removal() -> Iterator[None]:
     try:
         yield
     except APIError as error:
         if error.status_code not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
             raise
+
+
+def choose_subnet(taken: Iterable[IPv4Network]) -> IPv4Network:
+    """Return the first subnet of the pool that overlaps none of ``taken``.
+
+    Raises:
+        PreflightFailed: the pool is exhausted.
+    """
+    used = list(taken)
+    for candidate in SUBNET_POOL.subnets(new_prefix=_SUBNET_PREFIX_LENGTH):
+        if isinstance(candidate, IPv4Network) and not any(candidate.overlaps(network) for network in used):
+            return candidate
+    raise PreflightFailed(
+        f"every network in {SUBNET_POOL} is in use on this machine", "remove unused labs: drkit lab down"
+    )
+
+
+def check_inotify(spec: LabSpec) -> None:
+    """Check that the host has enough inotify instances for a lab.
+
+    Linux allows 128 per user by default. When they run out, systemd exits silently and kubelets fail.
+
+    Raises:
+        PreflightFailed: the limit is too low. The hint shows how to raise it.
+    """
+    limit, used = int(INOTIFY_LIMIT_FILE.read_text()), inotify_in_use()
+    if used + inotify_needed(spec) > limit:
+        raise PreflightFailed(
+            f"too few inotify instances: the limit is {limit}, root uses {used}, and this lab needs about"
+            f" {inotify_needed(spec)} more",
+            f"raise it until the next boot: sudo sysctl fs.inotify.max_user_instances={max(RECOMMENDED_INOTIFY_LIMIT, 2 * limit)}",
+        )
+
+
+def inotify_needed(spec: LabSpec) -> int:
+    """Return the number of inotify instances that a lab needs, including its pods."""
+    return spec.servers * _INOTIFY_PER_SERVER + spec.agents * _INOTIFY_PER_AGENT + _INOTIFY_FOR_SERVICES
+
+
+def inotify_in_use() -> int:
+    """Count root's inotify instances, skipping processes that this user cannot inspect."""
+    return sum(_count_inotify(entry) for entry in _PROC.iterdir() if entry.name.isdigit())
+
+
+def _count_inotify(proc_directory: Path) -> int:
+    with suppress(OSError):
+        if proc_directory.stat().st_uid == 0:
+            return sum(_is_inotify(descriptor) for descriptor in (proc_directory / "fd").iterdir())
+    return 0
+
+
+def _is_inotify(descriptor: Path) -> bool:
+    with suppress(OSError):
+        return str(descriptor.readlink()) == "anon_inode:inotify"
+    return False

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Final
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from drkit import process
-from drkit.clock import SystemClock
-from drkit.cluster.kubeconfig import Access, Credentials
-from drkit.cluster.transport import Transport
-from drkit.errors import DrkitError, KubeUnreachable
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.cluster.kube.transport import HttpTransport
+from drkit.common import process
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, KubeUnreachable
 from drkit.lab import packages
 from drkit.lab.ports import free_port
 
@@ -32,12 +32,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+
 _API: Final = "kube-apiserver"
 _CERTIFICATE: Final = "tls/apiserver.crt"
 """The API server generates this certificate at startup."""
 SERVICES: Final = "10.43.0.0/16"
 _START_SECONDS: Final = 120.0
-_GLANCE_SECONDS: Final = 0.05
+_POLL_SECONDS: Final = 0.05
 _ADMINISTRATORS: Final = "system:masters"
 _ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
@@ -53,7 +54,7 @@ class ControlPlane:
     """
 
     kubeconfig: Path
-    access: Access
+    access: ApiAccess
     programs: Path
     _processes: _Processes
 
@@ -69,11 +70,10 @@ class ControlPlane:
     def start_api(self) -> None:
         """Restart the API server and wait until it is ready."""
         self._processes.start(_API)
-        _wait(self)
+        _wait_for_api(self)
 
 
 class _Processes:
-
     def __init__(self, directory: Path, arguments: dict[str, list[str]]) -> None:
         self._directory, self._arguments = directory, arguments
         self._running: dict[str, subprocess.Popen[bytes]] = {}
@@ -95,7 +95,7 @@ class _Processes:
     def pids(self) -> dict[str, int]:
         return {name: child.pid for name, child in self._running.items()}
 
-    def ended(self) -> str:
+    def describe_exit(self) -> str:
         """Return the name and log tail of a component that has exited, or an empty string."""
         for name, child in self._running.items():
             if child.poll() is not None:
@@ -119,7 +119,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         PreflightFailed: the programs cannot be downloaded.
         DrkitError: a component did not start.
     """
-    programs = {**packages.kubernetes(), "etcd": packages.etcd()}
+    programs = {**packages.ensure_kubernetes(), "etcd": packages.ensure_etcd()}
     directory.chmod(0o700)
     (directory / "programs").mkdir()
     for name, program in programs.items():
@@ -131,24 +131,24 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         stack.callback(processes.stop)
         processes.start("etcd")
         processes.start(_API)
-        _wait_for(directory / "tls/apiserver.crt", processes)
+        _wait_for_file(directory / "tls/apiserver.crt", processes)
         authority = (directory / _CERTIFICATE).read_bytes()
-        access = Access(f"https://127.0.0.1:{ports[2]}", authority, "", Credentials(token=token))
+        access = ApiAccess(f"https://127.0.0.1:{ports[2]}", authority, "", KubeCredentials(token=token))
         _write_kubeconfig(directory, access.server, authority, token)
         plane = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
-        _wait(plane)
+        _wait_for_api(plane)
         processes.start("kube-controller-manager")
-        _wait(plane, "/api/v1/namespaces/default/serviceaccounts/default")
+        _wait_for_api(plane, "/api/v1/namespaces/default/serviceaccounts/default")
         yield plane
 
 
 def _write_credentials(directory: Path) -> str:
     """Write the token file and the service account key, and return the administrator's token."""
     token = secrets.token_urlsafe(24)
-    _private(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n'.encode())
+    _write_private(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n'.encode())
     key = rsa.generate_private_key(65537, 2048)
     pem, private = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    _private(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()))
+    _write_private(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()))
     return token
 
 
@@ -164,10 +164,10 @@ def _write_kubeconfig(directory: Path, server: str, authority: bytes, token: str
         "contexts": [{**named, "context": {"cluster": "lab", "user": "lab"}}],
         "current-context": "lab",
     }
-    _private(directory / "kubeconfig", json.dumps(kubeconfig).encode())
+    _write_private(directory / "kubeconfig", json.dumps(kubeconfig).encode())
 
 
-def _private(path: Path, content: bytes) -> None:
+def _write_private(path: Path, content: bytes) -> None:
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(handle, "wb") as file:
         file.write(content)
@@ -213,29 +213,29 @@ def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, l
     }
 
 
-def _wait_for(path: Path, processes: _Processes) -> None:
+def _wait_for_file(path: Path, processes: _Processes) -> None:
     deadline = time.monotonic() + _START_SECONDS
     while not path.exists():
-        _go_on(processes, deadline)
+        _check_and_sleep(processes, deadline)
 
 
-def _wait(plane: ControlPlane, path: str = "/readyz") -> None:
-    transport = Transport(plane.access, SystemClock())
+def _wait_for_api(plane: ControlPlane, path: str = "/readyz") -> None:
+    transport = HttpTransport(plane.access, SystemClock())
     deadline = time.monotonic() + _START_SECONDS
-    while not _answers(transport, path):
-        _go_on(plane._processes, deadline)  # noqa: SLF001 - same module
+    while not _responds_ok(transport, path):
+        _check_and_sleep(plane._processes, deadline)  # noqa: SLF001 - same module
     transport.close()
 
 
-def _answers(transport: Transport, path: str) -> bool:
+def _responds_ok(transport: HttpTransport, path: str) -> bool:
     try:
-        return transport.request("GET", path, headers={}, patient=False).status == HTTPStatus.OK
+        return transport.request("GET", path, headers={}, retry=False).status == HTTPStatus.OK
     except KubeUnreachable:
         return False
 
 
-def _go_on(processes: _Processes, until: float) -> None:
-    failure = processes.ended()
-    if failure or time.monotonic() > until:
+def _check_and_sleep(processes: _Processes, deadline: float) -> None:
+    failure = processes.describe_exit()
+    if failure or time.monotonic() > deadline:
         raise DrkitError(f"the lab's control plane did not start: {failure or 'timed out'}")
-    time.sleep(_GLANCE_SECONDS)
+    time.sleep(_POLL_SECONDS)

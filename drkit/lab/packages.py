@@ -8,15 +8,14 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit import process
-from drkit.errors import PreflightFailed
-from drkit.lab.k3s.recipe import ETCD, KUBERNETES
-from drkit.lab.recipes import SUITE
-from drkit.state import cache_dir, exclusive
-from drkit.workspace import workspace
+from drkit.common import process
+from drkit.common.errors import PreflightFailed
+from drkit.common.state import cache_dir, exclusive_lock, workspace
+from drkit.lab.image_recipes import DEBIAN_SUITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
 
 KUBERNETES_PROGRAMS = (
     "kube-apiserver",
@@ -31,30 +30,33 @@ ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")
 _DOWNLOAD_SECONDS = 1800.0
 _DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
+KUBERNETES_VERSION = "1.34.3"
+ETCD_VERSION = "3.5.16"
 
-def kubernetes() -> dict[str, Path]:
+
+def ensure_kubernetes() -> dict[str, Path]:
     """Return the Kubernetes programs for this machine's architecture by name. They need only glibc.
 
     Raises:
         PreflightFailed: they are not cached and cannot be downloaded.
     """
-    specs = [f"kubernetes-{part} =={KUBERNETES}" for part in ("server", "node", "client")]
-    return from_conda_forge(f"kubernetes-{KUBERNETES}", specs, KUBERNETES_PROGRAMS)
+    specs = [f"kubernetes-{part} =={KUBERNETES_VERSION}" for part in ("server", "node", "client")]
+    return from_conda_forge(f"kubernetes-{KUBERNETES_VERSION}", specs, KUBERNETES_PROGRAMS)
 
 
 def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
     """Return self-contained programs from conda-forge packages, cached as ``name``."""
-    return _cached(name, programs, lambda scratch: _download_conda(name, specs, scratch))
+    return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch))
 
 
-def etcd() -> Path:
+def ensure_etcd() -> Path:
     """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
 
     Raises:
         PreflightFailed: etcd is not installed and cannot be downloaded.
     """
     if debian_mirror() is not None:
-        return _cached(f"etcd-{ETCD}", ["etcd"], _download_etcd)["etcd"]
+        return _download_once(f"etcd-{ETCD_VERSION}", ["etcd"], _download_etcd)["etcd"]
     installed = shutil.which("etcd")
     if installed is None:
         raise PreflightFailed(
@@ -73,7 +75,7 @@ def debian_mirror() -> str | None:
     return next((line for line in result.stdout.decode().splitlines() if "security" not in line), None)
 
 
-def _cached(name: str, programs: Sequence[str], download: Callable[[Path], Path]) -> dict[str, Path]:
+def _download_once(name: str, programs: Sequence[str], download: Callable[[Path], Path]) -> dict[str, Path]:
     """Download once. Only complete programs are moved into the cache, so an interrupted run leaves no broken one."""
     directory = cache_dir() / "packages" / name
     paths = {program: directory / program for program in programs}
@@ -81,7 +83,7 @@ def _cached(name: str, programs: Sequence[str], download: Callable[[Path], Path]
     def busy(holder: str) -> PreflightFailed:
         return PreflightFailed(f"{name} is still being downloaded by {holder}", "wait for that process, or stop it")
 
-    with exclusive(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache_dir()):
+    with exclusive_lock(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache_dir()):
         if not all(path.exists() for path in paths.values()):
             with workspace(directory.parent) as scratch:
                 unpacked = download(scratch)
@@ -124,7 +126,7 @@ def _download_conda(name: str, specs: Sequence[str], scratch: Path) -> Path:
 def _download_etcd(scratch: Path) -> Path:
     """Run apt with its own state, so that it verifies a package of the lab's suite and leaves the system alone."""
     sources = scratch / "sources.list"
-    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {SUITE} main\n", encoding="utf-8")
+    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {DEBIAN_SUITE} main\n", encoding="utf-8")
     (scratch / "lists/partial").mkdir(parents=True)
     options = {
         "Dir::Etc::SourceList": sources,
@@ -135,7 +137,7 @@ def _download_etcd(scratch: Path) -> Path:
     }
     apt = ["env", f"--chdir={scratch}", "apt-get", *(f"--option={name}={value}" for name, value in options.items())]
     _run_for_etcd([*apt, "update", "--error-on=any"])
-    _run_for_etcd([*apt, "download", f"etcd-server={ETCD}-*"])
+    _run_for_etcd([*apt, "download", f"etcd-server={ETCD_VERSION}-*"])
     (package,) = scratch.glob("*.deb")
     _run_for_etcd(["dpkg-deb", "--extract", str(package), str(scratch / "root")])
     return scratch / "root/usr/bin"
@@ -146,6 +148,6 @@ def _run_for_etcd(argv: list[str]) -> None:
     result = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
     if result.status != 0:
         raise PreflightFailed(
-            f"cannot download etcd {ETCD} from Debian {SUITE}: {process.tail(result.stderr)}",
+            f"cannot download etcd {ETCD_VERSION} from Debian {DEBIAN_SUITE}: {process.tail(result.stderr)}",
             "check that apt-get update works and that debian-archive-keyring is up to date",
         )

@@ -9,16 +9,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from drkit import process
-from drkit.errors import DrkitError, PreflightFailed
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.lab.ports import free_port
 from drkit.postgres import programs
 from drkit.postgres.connection import Dsn
-from drkit.postgres.starting import START_SECONDS, unprivileged, wait_until_ready
+from drkit.postgres.programs import START_SECONDS, unprivileged, wait_until_ready
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
+
 
 _SUPERUSER = "postgres"
 _SETTINGS = {"fsync": "off", "shared_buffers": "256MB", "max_wal_size": "2GB"}
@@ -51,7 +52,7 @@ def newest_major() -> int:
         PreflightFailed: no server is installed.
     """
     for major in range(30, 12, -1):
-        if programs.server(major) is not None:
+        if programs.find_server_bin_dir(major) is not None:
             return major
     raise PreflightFailed(
         "PostgreSQL server programs not found", "install them (Debian: postgresql), or run: make setup"
@@ -70,7 +71,7 @@ def server(
         settings: additional settings for ``postgresql.conf``.
     """
     version = newest_major() if major is None else major
-    bin_dir = programs.server(version)
+    bin_dir = programs.find_server_bin_dir(version)
     if bin_dir is None:
         raise PreflightFailed(f"PostgreSQL {version} is not installed", f"install it (Debian: postgresql-{version})")
     user = unprivileged()
@@ -79,7 +80,7 @@ def server(
     if user is not None:
         shutil.chown(home, user)
     instance = LabPostgres(version, bin_dir, free_port(), secrets.token_urlsafe(12))
-    _initialise(instance, home, user)
+    _initdb(instance, home, user)
     log = home / "log"
     settings = {**_SETTINGS, **(settings or {}), "listen_addresses": "127.0.0.1", "port": str(instance.port)}
     options = [argument for name, value in settings.items() for argument in ("-c", f"{name}={value}")]
@@ -96,16 +97,16 @@ def server(
         wait_until_ready(instance.dsn("postgres"), postgres, log)
         yield instance
     finally:
-        process.stop(postgres, patience=5.0)
+        process.stop(postgres, grace_period=5.0)
 
 
-def _initialise(made: LabPostgres, home: Path, user: str | None) -> None:
+def _initdb(instance: LabPostgres, home: Path, user: str | None) -> None:
     password_file = home / "password"
-    password_file.write_text(made.password)
+    password_file.write_text(instance.password)
     password_file.chmod(0o600)
     if user is not None:
         shutil.chown(password_file, user)
-    argv = [str(made.bin_dir / "initdb"), "-D", str(home / "data"), "-U", _SUPERUSER, "-A", "scram-sha-256"]
+    argv = [str(instance.bin_dir / "initdb"), "-D", str(home / "data"), "-U", _SUPERUSER, "-A", "scram-sha-256"]
     argv += ["--pwfile", str(password_file), "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
     result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
     password_file.unlink()

@@ -16,34 +16,33 @@ import uuid
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit import process
-from drkit.errors import DrkitError, RestoreFailed
-from drkit.lab import containers, resolve
-from drkit.lab import up as labs
-from drkit.lab.files import HCLOUD_TOKEN, TARGET, files_of
-from drkit.lab.hcloud.seed import serving_lab
-from drkit.lab.topology import Role
-from drkit.lab.workload import images
-from drkit.lab.workload.deploy import image_names
-from drkit.lab.workload.manifests import SITES
+from drkit.common import process
+from drkit.common.errors import DrkitError, RestoreFailed
+from drkit.lab import containers, dnsmasq, lifecycle
+from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.local_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit.lab.topology import ContainerRole
+from drkit.lab.workload import pod_images
+from drkit.lab.workload.deploy import prepare_images
+from drkit.lab.workload.templates import SITES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from docker import DockerClient
 
-    from drkit.lab.files import LabFiles
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.lab.spec import LabSpec
-    from drkit.lab.topology import Topology
-    from drkit.observe.progress import Reporter
+    from drkit.common.progress import Reporter
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.lab.local_files import LabFiles
+    from drkit.lab.topology import LabSpec, LabTopology
+
 
 DOCUMENTS = 50
 """The number of documents that are written to each site and must survive the restore."""
-_CALM_SECONDS = 120.0
-_ANSWER_SECONDS = 8.0
-_AGAIN_SECONDS = 0.5
-_HTTP = 80
+_SETTLE_SECONDS = 120.0
+_HTTP_TIMEOUT_SECONDS = 8.0
+_RETRY_SECONDS = 0.5
+_HTTP_PORT = 80
 
 
 def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter, *, keep: bool) -> dict[str, Any]:
@@ -56,18 +55,18 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
     Raises:
         DrkitError: a command failed, documents are missing, or a site is unhealthy.
     """
-    lab = labs.up(engine, spec, reporter, workload=True)
-    files = files_of(spec.name)
-    sites = [_Site(site.host(lab.zone), lab.the(Role.DNS).address) for site in SITES]
+    lab = lifecycle.up(engine, spec, reporter, workload=True)
+    files = locate_lab_files(spec.name)
+    sites = [_SiteClient(site.host(lab.zone), lab.first(ContainerRole.DNS).address) for site in SITES]
     with reporter.task("writing documents"):
-        documents = {site.host: site.fill(DOCUMENTS) for site in sites}
-    archive = images.archive(sorted(image_names(engine, files, reporter)))
+        documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
+    archive = pod_images.save_archive(sorted(prepare_images(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
-    with serving_lab(engine, spec.name, token, reporter, images=archive) as api:
+    with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
         commands = _Commands(files, api)
         backup = commands.run("backup", "--json")
         with reporter.task("destroying every node"):
-            _destroy(engine, lab, api)
+            _destroy_nodes(engine, lab, api)
         report = commands.run("restore", "--to", TARGET, "--mode", mode, "--json")
         with reporter.task("comparing documents"):
             comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
@@ -90,7 +89,7 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
             f"the lab was kept for inspection; restore report: {report['report']}",
         )
     if not keep:
-        labs.down(engine, spec.name, reporter)
+        lifecycle.down(engine, spec.name, reporter)
     return document
 
 
@@ -99,12 +98,12 @@ class _Commands:
     """A runner for drkit commands with the lab's configuration."""
 
     files: LabFiles
-    api: StandIn
+    api: HetznerStandIn
 
     def run(self, *arguments: str) -> dict[str, Any]:
         """Run a command and return its JSON output. Its stderr is passed through."""
         child = process.spawn(
-            [*process.DRKIT, *arguments, "--config", str(self.files.config)],
+            [*process.DRKIT_ARGV, *arguments, "--config", str(self.files.config)],
             env={**os.environ, "HCLOUD_ENDPOINT": self.api.endpoint},
             stdout=subprocess.PIPE,
             stderr=sys.stderr.fileno(),
@@ -112,26 +111,26 @@ class _Commands:
         try:
             out, _ = child.communicate()
         finally:
-            process.forget(child)
-        process.see_interrupt()
+            process.untrack(child)
+        process.check_interrupt()
         try:
             document: dict[str, Any] = json.loads(out)
         except ValueError:
             document = {}
         if child.returncode != 0:
             error = document.get("error") or {}
-            raise _failed(arguments[0], child.returncode, error)
+            raise _command_error(arguments[0], child.returncode, error)
         return document
 
 
-def _failed(command: str, status: int, said: Mapping[str, Any]) -> DrkitError:
+def _command_error(command: str, status: int, error: Mapping[str, Any]) -> DrkitError:
     return RestoreFailed(
-        f"drkit {command} exited with status {status}: {said.get('message') or 'see above'}",
-        "\n".join(filter(None, (said.get("hint"), "the lab was kept for inspection; drkit lab down removes it"))),
+        f"drkit {command} exited with status {status}: {error.get('message') or 'see above'}",
+        "\n".join(filter(None, (error.get("hint"), "the lab was kept for inspection; drkit lab down removes it"))),
     )
 
 
-def _destroy(engine: DockerClient, lab: Topology, api: StandIn) -> None:
+def _destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) -> None:
     """Delete every node and its disks through the API."""
     import hcloud  # noqa: PLC0415 - the import takes 0.3 s
 
@@ -146,40 +145,44 @@ def _destroy(engine: DockerClient, lab: Topology, api: StandIn) -> None:
 
 
 @dataclass(frozen=True)
-class _Site:
+class _SiteClient:
     """A client for one site that resolves ``host`` through the DNS server at ``dns``."""
 
     host: str
     dns: str
 
-    def fill(self, count: int) -> dict[str, str]:
+    def write_documents(self, count: int) -> dict[str, str]:
         """Write documents, and return them by their keys."""
         documents = {uuid.uuid4().hex: f"document {number} of {self.host}" for number in range(count)}
         for key, text in documents.items():
-            status, body = self._ask("POST", "/documents", text, {"Key": key})
+            status, body = self._request("POST", "/documents", text, {"Key": key})
             if status != http.client.CREATED:
                 raise DrkitError(f"{self.host} rejected a document: {status} {body}")
         return documents
 
     def compare(self, documents: Mapping[str, str]) -> dict[str, Any]:
         """Check the site's health and documents, retrying while pods start after the restore."""
-        deadline = time.monotonic() + _CALM_SECONDS
+        deadline = time.monotonic() + _SETTLE_SECONDS
         while True:
-            health = self._ask("GET", "/health")[0]
-            present = sum(self._ask("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items())
+            health = self._request("GET", "/health")[0]
+            present = sum(
+                self._request("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items()
+            )
             result = {"health": health, "documents": len(documents), "there": present}
             intact = health == http.client.OK and present == len(documents)
             if intact or time.monotonic() > deadline:
                 return {**result, "equal": intact}
-            process.pause(_AGAIN_SECONDS)
+            process.pause(_RETRY_SECONDS)
 
-    def _ask(self, method: str, path: str, body: str | None = None, more: Mapping[str, str] | None = None) -> Any:
+    def _request(
+        self, method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None
+    ) -> Any:
         """Return the response's status and body, or 0 and the error message."""
         try:
-            address = resolve.address_of(self.host, self.dns)
-            connection = http.client.HTTPConnection(address, _HTTP, timeout=_ANSWER_SECONDS)
+            address = dnsmasq.resolve_ipv4(self.host, self.dns)
+            connection = http.client.HTTPConnection(address, _HTTP_PORT, timeout=_HTTP_TIMEOUT_SECONDS)
             try:
-                connection.request(method, path, body, {"Host": self.host, **(more or {})})
+                connection.request(method, path, body, {"Host": self.host, **(headers or {})})
                 response = connection.getresponse()
                 return response.status, response.read().decode(errors="replace")
             finally:

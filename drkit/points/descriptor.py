@@ -15,23 +15,24 @@ import zlib
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from drkit.errors import BackupFailed, VerificationFailed
+from drkit.common.errors import BackupFailed, VerificationFailed
 
 if TYPE_CHECKING:
     from drkit.points.signing import Signer, Verifier
 
+
 FORMAT = 1
 FILE = "descriptor.json"
 """The file name inside the descriptor's archive."""
-LARGEST_BYTES = 64 * 1024 * 1024
+MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
 """A bound for untrusted input. A descriptor with 100,000 tables takes 10 MB."""
-_COMMENT = "drkit1"
-_VERIFIED = "drkit1-verified"
+_SUMMARY_MARKER = "drkit1"
+_VERIFICATION_MARKER = "drkit1-verified"
 _MALFORMED = "the summary of a recovery point is malformed"
-_SUMMARY_LARGEST_BYTES = 4 * 1024 * 1024
-_COMMENT_BYTES = 120 * 1024
+_MAX_SUMMARY_BYTES = 4 * 1024 * 1024
+_MAX_COMMENT_BYTES = 120 * 1024
 """Borg accepts a comment only as an argument, which Linux limits to 128 KiB (MAX_ARG_STRLEN)."""
-_IN_THE_TEXT = frozenset({"sha256", "file", "started", "ended", "error", "description"})
+_OPTIONAL_SUMMARY_FIELDS = frozenset({"sha256", "file", "started", "ended", "error", "description"})
 """Omitted from a summary that would be too large. The full text always has them."""
 
 OK = "ok"
@@ -104,7 +105,7 @@ class Descriptor:
     volumes: tuple[dict[str, Any], ...] = ()
     """Volumes whose data is in no source: ``namespace``, ``claim``, ``size``, ``storage_class``, ``used_by``."""
     earlier: dict[str, dict[str, list[str]]] = field(default_factory=dict)
-    """The sealing machine's records of earlier points, by vault; see ``drkit.points.pins``."""
+    """The sealing machine's records of earlier points, by vault; see ``drkit.points.missing_archives``."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of points that were made before this one but have a later date, because one of the clocks was wrong."""
@@ -120,7 +121,7 @@ class Descriptor:
         """The vaults with a failed or partial source."""
         return tuple(sorted({source.vault for source in self.sources if not source.ok}))
 
-    def called(self, source: SourceEntry) -> str:
+    def label(self, source: SourceEntry) -> str:
         """Return a source's name for messages, including the vault if there are several copies."""
         several = sum(other.name == source.name for other in self.sources) > 1
         return f"{source.name} in vault {source.vault}" if several else source.name
@@ -146,7 +147,7 @@ class Summary:
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster."""
 
     @property
-    def whole_sources(self) -> tuple[SourceEntry, ...]:
+    def complete_sources(self) -> tuple[SourceEntry, ...]:
         """The completely stored sources, one entry per vault."""
         return tuple(source for source in self.sources if source.ok)
 
@@ -156,19 +157,19 @@ class Summary:
         return tuple(source for source in self.sources if source.stored)
 
 
-def canonical(value: Any) -> bytes:
+def canonical_json(value: Any) -> bytes:
     """Serialize a value deterministically for signing."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def encode(descriptor: Descriptor, signer: Signer) -> bytes:
+def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
     """Return the signed full text."""
     body = descriptor.as_json()
-    document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical(body))}
+    document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical_json(body))}
     return (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
 
 
-def decode(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
+def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
     """Parse a full text, checking its signature and the SHA-256 from its summary.
 
     Raises:
@@ -182,8 +183,8 @@ def decode(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
         body, key, signature = document["descriptor"], document["key"], document["signature"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("a descriptor is malformed") from error
-    verifier.check(canonical(body), key, signature, databases_only=_has_only_databases(body))
-    return _descriptor(body)
+    verifier.check(canonical_json(body), key, signature, databases_only=_has_only_databases(body))
+    return _parse_descriptor(body)
 
 
 def _has_only_databases(document: Any) -> bool:
@@ -196,17 +197,19 @@ def _has_only_databases(document: Any) -> bool:
         return False
 
 
-def _descriptor(body: dict[str, Any]) -> Descriptor:
+def _parse_descriptor(body: dict[str, Any]) -> Descriptor:
     if body.get("format") != FORMAT:
         raise VerificationFailed(f"a descriptor has format {body.get('format')!r}; this version reads {FORMAT}")
     sources = tuple(SourceEntry(**entry) for entry in body["sources"])
     fields = {name: body[name] for name in ("id", "cluster", "created", "finished", "versions")}
     volumes = tuple(body.get("volumes", ()))  # absent from older descriptors, like "earlier"
     warnings, earlier = tuple(body["warnings"]), body.get("earlier", {})
-    return Descriptor(**fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_review(body))
+    return Descriptor(
+        **fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_parse_review_fields(body)
+    )
 
 
-def _review(body: dict[str, Any]) -> dict[str, Any]:
+def _parse_review_fields(body: dict[str, Any]) -> dict[str, Any]:
     return {
         "shrinkage": tuple(Shrinkage(**loss) for loss in body.get("shrinkage", ())),
         "follows": tuple(body.get("follows", ())),
@@ -226,8 +229,8 @@ class Verification:
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
     """Return the record as a signed comment, so that write access to the vault cannot forge it."""
     fields = {name: value for name, value in asdict(record).items() if value is not None}
-    body = canonical({**fields, "point": point, "key": signer.public})
-    return f"{_VERIFIED}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
+    body = canonical_json({**fields, "point": point, "key": signer.public})
+    return f"{_VERIFICATION_MARKER}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
 
 
 def decode_verification(point: str, comment: str, verifier: Verifier) -> Verification:
@@ -247,7 +250,7 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
     except (ValueError, KeyError, TypeError, binascii.Error, RecursionError) as error:
         raise VerificationFailed("the verification record is malformed") from error
     verifier.check(body, key, signature)
-    if marker != _VERIFIED or point_id != point:
+    if marker != _VERIFICATION_MARKER or point_id != point:
         raise VerificationFailed(f"the verification record does not belong to {point}")
     return record
 
@@ -258,9 +261,9 @@ def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> 
     Raises:
         BackupFailed: the point has more sources than fit in a comment (about 2,000).
     """
-    for omitted in (frozenset(), _IN_THE_TEXT):
-        comment = _summary(descriptor, full_text, signer, omitted)
-        if len(comment) <= _COMMENT_BYTES:
+    for omitted in (frozenset(), _OPTIONAL_SUMMARY_FIELDS):
+        comment = _pack_summary(descriptor, full_text, signer, omitted)
+        if len(comment) <= _MAX_COMMENT_BYTES:
             return comment
     raise BackupFailed(
         f"{len(descriptor.sources)} sources are too many for one recovery point",
@@ -268,8 +271,8 @@ def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> 
     )
 
 
-def _summary(descriptor: Descriptor, full_text: bytes, signer: Signer, without: frozenset[str]) -> str:
-    body = canonical(
+def _pack_summary(descriptor: Descriptor, full_text: bytes, signer: Signer, omitted: frozenset[str]) -> str:
+    body = canonical_json(
         {
             "format": FORMAT,
             "id": descriptor.id,
@@ -280,21 +283,21 @@ def _summary(descriptor: Descriptor, full_text: bytes, signer: Signer, without: 
             "sha256": hashlib.sha256(full_text).hexdigest(),
             "follows": descriptor.follows,
             "shrinkage": [
-                {name: value for name, value in asdict(loss).items() if name not in without}
+                {name: value for name, value in asdict(loss).items() if name not in omitted}
                 for loss in descriptor.shrinkage
             ],
             "sources": [
                 {
                     name: value
                     for name, value in asdict(source).items()
-                    if name not in {"details", *without} and value not in ("", 0)
+                    if name not in {"details", *omitted} and value not in ("", 0)
                 }
                 for source in descriptor.sources
             ],
         }
     )
     packed = base64.urlsafe_b64encode(zlib.compress(body, 9)).decode()
-    return f"{_COMMENT}.{packed}.{signer.sign(body)}"
+    return f"{_SUMMARY_MARKER}.{packed}.{signer.sign(body)}"
 
 
 def decode_summary(comment: str, verifier: Verifier) -> Summary:
@@ -304,7 +307,7 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         VerificationFailed: the summary is malformed or has a bad signature.
         WrongKey: the signing key is not trusted.
     """
-    body, signature = _unpack(comment)
+    body, signature = _unpack_summary(comment)
     try:
         document = json.loads(body)
         key = document["key"]
@@ -321,19 +324,19 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         sources=tuple(SourceEntry(**entry) for entry in document["sources"]),
         sha256=document["sha256"],
         delegated=key not in verifier.keys,
-        **_review(document),
+        **_parse_review_fields(document),
     )
 
 
-def _unpack(comment: str) -> tuple[bytes, str]:
+def _unpack_summary(comment: str) -> tuple[bytes, str]:
     """Return the signed bytes and the signature. The size is limited to stop decompression bombs."""
     marker, _, rest = comment.partition(".")
     packed, _, signature = rest.partition(".")
     unpacker = zlib.decompressobj()
     try:
-        body = unpacker.decompress(base64.urlsafe_b64decode(packed), _SUMMARY_LARGEST_BYTES)
+        body = unpacker.decompress(base64.urlsafe_b64decode(packed), _MAX_SUMMARY_BYTES)
     except (ValueError, zlib.error, binascii.Error) as error:
         raise VerificationFailed(_MALFORMED) from error
-    if marker != _COMMENT or not unpacker.eof:
+    if marker != _SUMMARY_MARKER or not unpacker.eof:
         raise VerificationFailed(_MALFORMED)
     return body, signature

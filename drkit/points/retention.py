@@ -6,19 +6,20 @@ from datetime import timedelta
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from drkit.config.model import GROUPS
+from drkit.common.config.sections import GROUPS
 from drkit.points import shrinkage
-from drkit.points.gone import COMES_AND_GOES
-from drkit.points.select import group
+from drkit.points.removed_sources import REMOVABLE_KINDS
+from drkit.points.selection import backup_group
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from drkit.config.model import Keep
+    from drkit.common.config.sections import RetentionPolicy
     from drkit.points.point import Point
 
-_MISSED_WITHIN = timedelta(days=180)
+
+_KEEP_REMOVED_SOURCES = timedelta(days=180)
 _PERIODS = (
     ("hourly", "%Y-%m-%d %H"),
     ("daily", "%Y-%m-%d"),
@@ -28,7 +29,7 @@ _PERIODS = (
 )
 
 
-def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
+def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> dict[str, str]:
     """Return the reason for each point that a vault keeps, by id. ``points`` are newest first.
 
     As in ``borg prune``, each rule keeps the newest point of the last N periods, skipping points that are already kept,
@@ -47,7 +48,13 @@ def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
     """
     kept: dict[str, str] = {}
     for source_group in GROUPS:
-        kept = {**_by_rules([_Part(point, vault, source_group) for point in points if _has(point, vault, source_group)], rules), **kept}
+        kept = {
+            **_apply_rules(
+                [_Candidate(point, vault, source_group) for point in points if _has_group(point, vault, source_group)],
+                rules,
+            ),
+            **kept,
+        }
     for point in points:
         if point.complete_in(vault):
             kept.setdefault(point.id, "newest complete")
@@ -56,66 +63,68 @@ def keep(points: Sequence[Point], rules: Keep, vault: str) -> dict[str, str]:
         if point.verified_in(vault):
             kept.setdefault(point.id, "newest verified")
             break
-    covered = _given_up(points)
+    covered = _expired_sources(points)
     for point in points:
-        new = {source.name for source in point.part(vault) if source.ok} - covered
+        new = {source.name for source in point.copies_in(vault) if source.ok} - covered
         if new:
             covered |= new
             kept.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
     for point in points:
-        new = {source.name for source in point.part(vault)} - covered
+        new = {source.name for source in point.copies_in(vault)} - covered
         if new:
             covered |= new
             kept.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    return {**kept, **shrinkage.protected(points, vault)}
+    return {**kept, **shrinkage.protected_points(points, vault)}
 
 
-def _given_up(points: Sequence[Point]) -> set[str]:
+def _expired_sources(points: Sequence[Point]) -> set[str]:
     """Return the sources that have long been absent while others of their kind were backed up."""
     last_seen: dict[str, datetime] = {}
     newest: dict[str, datetime] = {}
     kinds: dict[str, str] = {}
     for point in points:
         for source in point.summary.sources:
-            if source.kind in COMES_AND_GOES:
+            if source.kind in REMOVABLE_KINDS:
                 kinds[source.name] = source.kind
                 last_seen.setdefault(source.name, point.created)
                 newest.setdefault(source.kind, point.created)
-    return {name for name, last in last_seen.items() if newest[kinds[name]] - last > _MISSED_WITHIN}
+    return {name for name, last in last_seen.items() if newest[kinds[name]] - last > _KEEP_REMOVED_SOURCES}
 
 
-def _has(point: Point, vault: str, wanted: str) -> bool:
-    return any(source.vault == vault and group(source.kind) == wanted for source in point.summary.sources)
+def _has_group(point: Point, vault: str, source_group: str) -> bool:
+    return any(source.vault == vault and backup_group(source.kind) == source_group for source in point.summary.sources)
 
 
-class _Part:
+class _Candidate:
     """A point's id, time, and complete sources of one group in one vault."""
 
-    def __init__(self, point: Point, vault: str, wanted: str) -> None:
+    def __init__(self, point: Point, vault: str, source_group: str) -> None:
         self.id, self.created = point.id, point.created
-        self.whole = {source.name for source in point.part(vault) if source.ok and group(source.kind) == wanted}
+        self.complete = {
+            source.name for source in point.copies_in(vault) if source.ok and backup_group(source.kind) == source_group
+        }
 
 
-def _by_rules(parts: Sequence[_Part], rules: Keep) -> dict[str, str]:
+def _apply_rules(candidates: Sequence[_Candidate], rules: RetentionPolicy) -> dict[str, str]:
     kept: dict[str, str] = {}
     for rule, period in _PERIODS:
-        _apply(parts, getattr(rules, rule), rule, period, kept)
+        _apply_rule(candidates, getattr(rules, rule), rule, period, kept)
     return kept
 
 
-def _apply(parts: Sequence[_Part], count: int, rule: str, period: str, kept: dict[str, str]) -> None:
+def _apply_rule(candidates: Sequence[_Candidate], count: int, rule: str, period: str, kept: dict[str, str]) -> None:
     used = 0
-    for _, in_period in groupby(parts, lambda candidate: candidate.created.strftime(period)):
+    for _, in_period in groupby(candidates, lambda candidate: candidate.created.strftime(period)):
         if used == count:
             return
         newest, *earlier = in_period
         if newest.id not in kept:
             used += 1
             kept[newest.id] = f"{rule} {used}"
-        covered = set(newest.whole)
+        covered = set(newest.complete)
         for candidate in earlier:
-            if new := candidate.whole - covered:
+            if new := candidate.complete - covered:
                 covered |= new
                 kept.setdefault(candidate.id, f"{rule}, for {', '.join(sorted(new))}")
-    if parts and used < count:
-        kept.setdefault(parts[-1].id, f"{rule} oldest")
+    if candidates and used < count:
+        kept.setdefault(candidates[-1].id, f"{rule} oldest")

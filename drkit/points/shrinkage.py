@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
-from drkit.observe.text import few, printable
+from drkit.common.text_format import join_truncated, printable
 from drkit.points.descriptor import Shrinkage
-from drkit.points.select import group
+from drkit.points.selection import backup_group
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from drkit.points.descriptor import SourceEntry
     from drkit.points.point import Point
+
 
 Counts = dict[str, dict[str, int]]
 """The content of a source by unit and item: ``{"rows": {"public.orders": 900}}``. The item ``""`` is the source."""
@@ -30,7 +31,7 @@ KEY_PREFIX = "shrinkage/"
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
 _NOISE_ITEMS, _NOISE_BYTES = 10, 1024 * 1024
 """Smaller losses count only if nothing is left."""
-_SHOWN = 3
+_MAX_SHOWN = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +43,7 @@ class ShrinkageNotice:
     hint: str
 
 
-def measure(source: SourceEntry) -> Counts:
+def measure_content(source: SourceEntry) -> Counts:
     """Return the content of a source, from its entry in a full descriptor."""
     details = source.details
     if source.kind == "database":
@@ -63,7 +64,7 @@ def is_ignored(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
-def compare(
+def detect_shrinkage(
     source: SourceEntry, earlier: Mapping[str, Counts], ignore: Sequence[str], *, partial: Collection[str]
 ) -> Iterator[Shrinkage]:
     """Yield what a new backup of a source has lost.
@@ -83,7 +84,7 @@ def compare(
         previous = counts | previous
         if point not in partial:
             break
-    current = _watched(source.name, measure(source), ignore)
+    current = _watched(source.name, measure_content(source), ignore)
     # An item that is missing from a partial backup may only have been unreadable.
     falling = {key for key, count in previous.items() if current.get(key, 0 if source.ok else count) < count}
     for point, counts in history.items():
@@ -95,7 +96,9 @@ def compare(
                 falling.remove(key)
                 lost.append(f"{item or 'total'}: {before} → {after} {unit}")
         if lost:
-            yield Shrinkage(source=source.name, vault=source.vault, last_good=point, description=few(lost, _SHOWN))
+            yield Shrinkage(
+                source=source.name, vault=source.vault, last_good=point, description=join_truncated(lost, _MAX_SHOWN)
+            )
 
 
 def _watched(source: str, counts: Counts, ignore: Sequence[str]) -> dict[tuple[str, str], int]:
@@ -119,7 +122,7 @@ def _halved(unit: str, before: int, after: int) -> bool:
     return after * 2 <= before and before - after >= (_NOISE_BYTES if unit == "bytes" else _NOISE_ITEMS)
 
 
-def protected(points: Sequence[Point], vault: str) -> dict[str, str]:
+def protected_points(points: Sequence[Point], vault: str) -> dict[str, str]:
     """Return the reason for each point that a vault keeps because of unaccepted shrinkage, by id.
 
     ``points`` are those in the vault, newest first.
@@ -132,30 +135,30 @@ def protected(points: Sequence[Point], vault: str) -> dict[str, str]:
             reasons.setdefault(point.id, f"reports that {loss.source} shrank")
             # Another machine may have pruned the named point before the loss was found: then the one before it stays.
             for older in points[index + 1 :]:
-                if older.id <= loss.last_good and any(copy.name == loss.source for copy in older.part(vault)):
+                if older.id <= loss.last_good and any(copy.name == loss.source for copy in older.copies_in(vault)):
                     reasons[older.id] = f"last before {loss.source} shrank"
                     break
     return reasons
 
 
-def notices(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[ShrinkageNotice, ...]:
+def shrinkage_notices(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[ShrinkageNotice, ...]:
     """Return one notice for each point and group of sources, from pairs of a point's id and a loss that it reports."""
     lines: dict[tuple[str, str], dict[tuple[str, str], str]] = {}
     for point, loss in losses:
         description = f" ({loss.description})" if loss.description else ""
         line = printable(f"{loss.source} shrank{description} since recovery point {loss.last_good}")
-        group_lines = lines.setdefault((group(loss.source.partition("/")[0]), point), {})
+        group_lines = lines.setdefault((backup_group(loss.source.partition("/")[0]), point), {})
         group_lines.setdefault((loss.source, loss.last_good), line)
     return tuple(
         ShrinkageNotice(
             key=f"{KEY_PREFIX}{name}/{point}",
-            message=few(list(messages.values()), _SHOWN),
+            message=join_truncated(list(messages.values()), _MAX_SHOWN),
             hint=f"the earlier point is kept: restore from it, or accept the change with: drkit points accept {point}",
         )
         for (name, point), messages in lines.items()
     )
 
 
-def unaccepted(points: Iterable[Point]) -> list[tuple[str, Shrinkage]]:
+def unaccepted_losses(points: Iterable[Point]) -> list[tuple[str, Shrinkage]]:
     """Return each unaccepted loss with the id of the point that reports it."""
     return [(point.id, loss) for point in points for loss in point.shrinkage]

@@ -15,15 +15,16 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from drkit import state
-from drkit.config import secrets
-from drkit.errors import ConfigurationError, VerificationFailed, WrongKey
+from drkit.common import state
+from drkit.common.config import secrets
+from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from drkit.config.model import Config
+    from drkit.common.config.model import Config
+
 
 _PREFIX = "ed25519:"
 _DELEGATION = "Delegation: "
@@ -36,7 +37,7 @@ class Signer:
 
     def __init__(self, key: Ed25519PrivateKey, delegation: str = "") -> None:
         self._key = key
-        self.public = delegation or _text(key.public_key())
+        self.public = delegation or _encode_public_key(key.public_key())
         self.issuer = self.public.partition(" ")[0]
         """The public key that verifiers must trust."""
 
@@ -49,7 +50,7 @@ class Signer:
         if self.public != self.issuer:
             raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
         key = Ed25519PrivateKey.generate()
-        public = _text(key.public_key())
+        public = _encode_public_key(key.public_key())
         return f"{_DELEGATION}{self.public} {public} {self.sign(_CERTIFIES + public.encode())}\n{_pem(key)}"
 
 
@@ -89,15 +90,15 @@ class Verifier:
             raise VerificationFailed("a signature does not match the signed data") from error
 
 
-def _text(key: Ed25519PublicKey) -> str:
+def _encode_public_key(key: Ed25519PublicKey) -> str:
     raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
     return _PREFIX + base64.b64encode(raw).decode()
 
 
-def verifier(config: Config) -> Verifier:
+def load_verifier(config: Config) -> Verifier:
     """Return a verifier for ``trusted_keys`` and this machine's own public key."""
     keys = set(config.trusted_keys)
-    public_path = None if config.signing_key.file is None else public_file(config.signing_key.file)
+    public_path = None if config.signing_key.file is None else public_key_path(config.signing_key.file)
     if public_path is not None and public_path.exists():
         keys |= _read_public(public_path)
     elif config.signing_key.file is None or config.signing_key.file.exists():
@@ -105,7 +106,7 @@ def verifier(config: Config) -> Verifier:
     return Verifier(frozenset(keys))
 
 
-def public_file(key: Path) -> Path:
+def public_key_path(key: Path) -> Path:
     """Return the path of the public key that belongs to a private key file."""
     return key.with_name(key.name + ".pub")
 
@@ -115,7 +116,7 @@ def _read_public(file: Path) -> set[str]:
     return {line for line in lines if line.startswith(_PREFIX)}
 
 
-def signer(config: Config, *, may_create: bool) -> Signer:
+def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:
     """Load the signing key, creating its file on first use.
 
     Pass ``may_create=False`` if recovery points exist, so that a lost key is not silently replaced.
@@ -133,9 +134,9 @@ def signer(config: Config, *, may_create: bool) -> Signer:
             "restore the key; or, to continue with a new one, add the old public key to trusted_keys",
         )
     try:
-        state.write_durably(file, generated())
+        state.write_durably(file, generate_signing_key())
         created = _load(config)
-        state.write_durably(public_file(file), f"{created.public}\n")
+        state.write_durably(public_key_path(file), f"{created.public}\n")
     except OSError as error:
         raise ConfigurationError(
             f"signing_key: {file} cannot be written: {error.strerror}",
@@ -144,7 +145,7 @@ def signer(config: Config, *, may_create: bool) -> Signer:
     return created
 
 
-def generated() -> str:
+def generate_signing_key() -> str:
     """Return a new private key in PEM format."""
     return _pem(Ed25519PrivateKey.generate())
 

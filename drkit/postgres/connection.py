@@ -7,23 +7,24 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from drkit import process
-from drkit.errors import ConfigurationError
-from drkit.masking import register
+from drkit.common import process
+from drkit.common.errors import ConfigurationError
+from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     import psycopg
 
+
 APPLICATION = "drkit"
 """The default ``application_name``."""
 _CONNECT_SECONDS = 15
-_LENT = (
+_TRANSACTION_POOLER_MESSAGE = (
     "this address is a pooler in transaction mode, which would leak drkit's session settings to applications: "
     "connect to the server itself, or to a pooler in session mode"
 )
-_LOOKS = 3
+_POOLER_CHECKS = 3
 """A round-robin pooler may give each client its previous backend once."""
 
 SAFE_SETTINGS = {
@@ -38,7 +39,9 @@ _UNDO_DATABASE_ROLE = """
 select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
  where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
    and (select rolsuper from pg_roles where rolname = session_user)"""
-_PROTECT = "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items()) + _UNDO_DATABASE_ROLE
+_APPLY_SAFE_SETTINGS = (
+    "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items()) + _UNDO_DATABASE_ROLE
+)
 
 
 @dataclass(frozen=True, repr=False)
@@ -53,7 +56,7 @@ class Dsn:
     """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
 
     def __repr__(self) -> str:
-        return f"Dsn({self.shown})"
+        return f"Dsn({self.display_name})"
 
     @property
     def database(self) -> str:
@@ -61,7 +64,7 @@ class Dsn:
         return self.parameters.get("dbname") or self.parameters.get("user") or ""
 
     @property
-    def shown(self) -> str:
+    def display_name(self) -> str:
         host = self.parameters.get("host") or self.parameters.get("hostaddr") or "local socket"
         port = self.parameters.get("port", "5432")
         return f"{self.parameters.get('user', '')}@{host}:{port}/{self.database}"
@@ -77,24 +80,24 @@ class Dsn:
         """
         connection = self._connect()
         try:
-            self._see_own(connection)
+            self._require_dedicated_backend(connection)
             # Poolers refuse start-up options, and in transaction mode they would hand these settings to applications.
             if not self.trust_settings:
-                connection.execute(_PROTECT)
+                connection.execute(_APPLY_SAFE_SETTINGS)
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def _see_own(self, connection: psycopg.Connection[Any]) -> None:
+    def _require_dedicated_backend(self, connection: psycopg.Connection[Any]) -> None:
         import psycopg  # noqa: PLC0415 - slow import
 
         # A pooler reports a fake backend PID, so a match means a direct connection.
-        if _session(connection) == connection.info.backend_pid:
+        if _backend_pid(connection) == connection.info.backend_pid:
             return
         with self._connect() as other:
-            if _is_lent(connection, other):
-                raise psycopg.OperationalError(_LENT)
+            if _is_transaction_pooled(connection, other):
+                raise psycopg.OperationalError(_TRANSACTION_POOLER_MESSAGE)
 
     def _connect(self) -> psycopg.Connection[tuple[Any, ...]]:
         import psycopg  # noqa: PLC0415 - slow import
@@ -109,23 +112,23 @@ class Dsn:
         return connection
 
 
-def _is_lent(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:
+def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:
     """Return whether backends move between the two connections."""
-    own_pid = _session(connection)
-    for _ in range(_LOOKS):
+    own_pid = _backend_pid(connection)
+    for _ in range(_POOLER_CHECKS):
         with other.transaction():
-            if _session(other) == own_pid or _session(connection) != own_pid:
+            if _backend_pid(other) == own_pid or _backend_pid(connection) != own_pid:
                 return True
     return False
 
 
-def _session(connection: psycopg.Connection[Any]) -> int:
+def _backend_pid(connection: psycopg.Connection[Any]) -> int:
     row = connection.execute("select pg_catalog.pg_backend_pid()").fetchone()
     assert row is not None  # noqa: S101 - a function call has one row
     return int(row[0])
 
 
-def parse(text: str, what: str) -> Dsn:
+def parse_dsn(text: str, setting: str) -> Dsn:
     """Parse a connection string in URI or keyword format.
 
     Args:
@@ -144,11 +147,11 @@ def parse(text: str, what: str) -> Dsn:
     except psycopg.ProgrammingError:
         # libpq's error quotes the string, including the password.
         raise ConfigurationError(
-            f"{what}: not a PostgreSQL connection string", "expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
+            f"{setting}: not a PostgreSQL connection string", "expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
         ) from None
     password = parameters.pop("password", None)
     if password:
-        register(password)
+        register_secret(password)
     return Dsn(parameters, password or None)
 
 
@@ -159,7 +162,7 @@ def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...
     The password is passed in an in-memory file (libpq, "The Password File").
     """
     env = process.clean_environment()
-    env.update(_variables(dsn))
+    env.update(_libpq_variables(dsn))
     env["PGAPPNAME"] = dsn.application
     env.setdefault("PGCONNECT_TIMEOUT", str(_CONNECT_SECONDS))
     # Timestamps are dumped in the session's time zone. A fixed zone makes dumps reproducible.
@@ -177,7 +180,7 @@ def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...
         os.close(passfile)
 
 
-def _variables(dsn: Dsn) -> dict[str, str]:
+def _libpq_variables(dsn: Dsn) -> dict[str, str]:
     from psycopg import pq  # noqa: PLC0415 - slow import
 
     names = {option.keyword.decode(): option.envvar for option in pq.Conninfo.get_defaults()}

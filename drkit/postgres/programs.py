@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import functools
 import os
+import pwd
 import re
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit import process
-from drkit.errors import PreflightFailed
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
 
 if TYPE_CHECKING:
+    import subprocess
     from collections.abc import Iterable, Sequence
 
-_PLACES = (
+    from drkit.postgres.connection import Dsn
+
+
+_BIN_DIR_PATTERNS = (
     "/usr/lib/postgresql/*/bin",
     "/usr/pgsql-*/bin",
     "/opt/homebrew/opt/postgresql@*/bin",
@@ -22,8 +28,10 @@ _PLACES = (
 )
 _VERSION = re.compile(r"\(PostgreSQL\) (\d+)")
 
+START_SECONDS = 60.0
 
-def client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
+
+def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
     """Return the path of ``program`` in the lowest major version that is at least the server's.
 
     pg_dump refuses servers newer than itself (pg_dump, "Notes").
@@ -31,9 +39,9 @@ def client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
     Raises:
         PreflightFailed: no compatible version is installed.
     """
-    compatible = {version: path for version, path in _installed(program, tuple(extra)) if version >= server_major}
+    compatible = {version: path for version, path in _find_installed(program, tuple(extra)) if version >= server_major}
     if not compatible:
-        available = ", ".join(str(version) for version, _ in _installed(program, tuple(extra))) or "none"
+        available = ", ".join(str(version) for version, _ in _find_installed(program, tuple(extra))) or "none"
         raise PreflightFailed(
             f"{program} of PostgreSQL {server_major} or newer is missing (found: {available})",
             f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs",
@@ -41,38 +49,40 @@ def client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
     return compatible[min(compatible)]
 
 
-def server(major: int, extra: Iterable[Path] = ()) -> Path | None:
+def find_server_bin_dir(major: int, extra: Iterable[Path] = ()) -> Path | None:
     """Return the directory with the server programs of exactly this major version, if installed."""
-    for version, path in _installed("initdb", tuple(extra)):
+    for version, path in _find_installed("initdb", tuple(extra)):
         directory = Path(path).parent
         if version == major and (directory / "postgres").exists():
             return directory
     return None
 
 
-def servers(extra: Iterable[Path] = ()) -> list[int]:
+def installed_server_versions(extra: Iterable[Path] = ()) -> list[int]:
     """Return the major versions whose server programs are installed."""
     bin_dirs = tuple(extra)
-    return sorted({major for major, _ in _installed("initdb", bin_dirs) if server(major, bin_dirs) is not None})
+    return sorted(
+        {major for major, _ in _find_installed("initdb", bin_dirs) if find_server_bin_dir(major, bin_dirs) is not None}
+    )
 
 
 @functools.cache
-def _installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int, str]]:
+def _find_installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int, str]]:
     """Return the preferred path of ``program`` for each installed major version."""
     candidates = [directory / program for directory in extra]
-    for pattern in _PLACES:
+    for pattern in _BIN_DIR_PATTERNS:
         candidates += sorted(Path("/").glob(f"{pattern.lstrip('/')}/{program}"))
     candidates += [Path(part) / program for part in os.environ.get("PATH", "").split(os.pathsep) if part]
     by_version: dict[int, str] = {}
     for path in candidates:
         if os.access(path, os.X_OK) and path.is_file():  # is_file() raises in a directory that cannot be entered
-            version = _major(path)
+            version = _major_version(path)
             if version is not None:
                 by_version.setdefault(version, str(path))
     return sorted(by_version.items())
 
 
-def _major(path: Path) -> int | None:
+def _major_version(path: Path) -> int | None:
     directory = re.fullmatch(r"/usr/lib/postgresql/(\d+)/bin/[^/]+", str(path))
     if directory:  # Debian's path contains the version, which saves 0.1 s
         return int(directory[1])
@@ -84,3 +94,35 @@ def _major(path: Path) -> int | None:
         return None
     match = _VERSION.search(result.stdout.decode(errors="replace"))
     return int(match[1]) if match else None
+
+
+def unprivileged() -> str | None:
+    """Return the user to run PostgreSQL as if drkit is root, which PostgreSQL refuses; otherwise ``None``."""
+    if os.geteuid() != 0:
+        return None
+    try:
+        return pwd.getpwnam("postgres").pw_name
+    except KeyError:
+        return "nobody"
+
+
+def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> None:
+    """Wait until the server accepts connections.
+
+    Raises:
+        DrkitError: the server exited or timed out. The message includes the end of its log.
+    """
+    import psycopg  # noqa: PLC0415 - slow import
+
+    deadline = time.monotonic() + START_SECONDS
+    while True:
+        try:
+            dsn.connect().close()
+        except psycopg.OperationalError as error:
+            if server.poll() is not None or time.monotonic() > deadline:
+                raise DrkitError(
+                    f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}"
+                ) from error
+            time.sleep(0.05)  # a successful connection is the only sign of readiness
+        else:
+            return

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit import process
-from drkit.errors import SourceFailed
+from drkit.common import process
+from drkit.common.errors import SourceFailed
 from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
 
@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 
     from drkit.postgres.connection import Dsn
 
-_DEADLINE = 120.0
+
+_TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).
 _IDENTIFIER = r'("(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
-_ABOUT_ONE_ROLE = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
+_ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
 _MEMBERSHIP = re.compile(rf"\s*GRANT {_IDENTIFIER} TO {_IDENTIFIER}(?P<rest>[\s\S]*)")
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
 
@@ -34,14 +35,14 @@ class Globals:
     passwords: bool
 
 
-def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> Globals:
+def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> Globals:
     """Dump roles, memberships and settings, with password hashes if the user may read them.
 
     Raises:
         SourceFailed: pg_dumpall failed even without passwords.
         PreflightFailed: no compatible pg_dumpall is installed.
     """
-    program = programs.client("pg_dumpall", server_major, bin_dirs)
+    program = programs.find_client("pg_dumpall", server_major, bin_dirs)
     base = [
         program,
         "--globals-only",
@@ -50,32 +51,32 @@ def dump(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) ->
         # Otherwise the database's own settings choose both. SQL_ASCII means no conversion.
         f"--role={role}",
         "--encoding=SQL_ASCII",
-        f"--database=dbname={_quoted(dsn.database)}",
+        f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
     with libpq_environment(dsn) as (env, descriptors):
-        result = process.run(base, deadline=_DEADLINE, env=env, pass_fds=descriptors)
+        result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=descriptors)
         if result.status == 0:
             return Globals(result.stdout, passwords=True)
         # Only a superuser may read pg_authid, but pg_roles is public.
-        fallback = process.run([*base, "--no-role-passwords"], deadline=_DEADLINE, env=env, pass_fds=descriptors)
+        fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=descriptors)
     if fallback.status != 0:
         raise SourceFailed(
-            f"{dsn.shown}: pg_dumpall ended with status {fallback.status}\n{process.tail(fallback.stderr)}"
+            f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n{process.tail(fallback.stderr)}"
         )
     return Globals(fallback.stdout, passwords=False)
 
 
-def _quoted(value: str) -> str:
+def _quote_conninfo(value: str) -> str:
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
-def statements(sql: str) -> Iterator[str]:
+def split_statements(sql: str) -> Iterator[str]:
     """Yield the statements of a script, without comments and psql meta-commands."""
     start = position = 0
     while position < len(sql):
         character = sql[position]
         if character in "'\"":
-            position = _after_quote(sql, position)
+            position = _skip_quoted(sql, position)
         elif sql.startswith("--", position) or (character == "\\" and not sql[start:position].strip()):
             end = sql.find("\n", position)
             end = len(sql) if end < 0 else end
@@ -87,12 +88,12 @@ def statements(sql: str) -> Iterator[str]:
             position += 1
 
 
-def digest(sql: bytes) -> str:
+def script_digest(sql: bytes) -> str:
     r"""Return the hex SHA-256 of the statements, ignoring the script's random ``\restrict`` token."""
-    return hashlib.sha256("\n".join(statements(sql.decode(errors="replace"))).encode()).hexdigest()
+    return hashlib.sha256("\n".join(split_statements(sql.decode(errors="replace"))).encode()).hexdigest()
 
 
-def _after_quote(sql: str, position: int) -> int:
+def _skip_quoted(sql: str, position: int) -> int:
     """Return the position after the quoted text. Backslashes are escapes only in ``E'…'`` strings."""
     quote = sql[position]
     escapes = quote == "'" and position > 0 and sql[position - 1] in "Ee"
@@ -109,11 +110,11 @@ def _after_quote(sql: str, position: int) -> int:
     return position
 
 
-def _unquoted(identifier: str) -> str:
+def _unquote(identifier: str) -> str:
     return identifier[1:-1].replace('""', '"') if identifier.startswith('"') else identifier
 
 
-def for_missing(sql: str, existing: Iterable[str], only: Iterable[str] | None = None) -> list[str]:
+def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[str] | None = None) -> list[str]:
     """Return the statements that create the roles missing from the target.
 
     Args:
@@ -122,28 +123,28 @@ def for_missing(sql: str, existing: Iterable[str], only: Iterable[str] | None = 
         only: if given, create no roles but these.
     """
     present = set(existing)
-    script = list(statements(sql))
+    script = list(split_statements(sql))
     missing = {
-        _unquoted(match[1])
+        _unquote(match[1])
         for statement in script
-        if (match := _ABOUT_ONE_ROLE.match(statement)) and statement.lstrip().startswith("CREATE")
+        if (match := _ROLE_STATEMENT.match(statement)) and statement.lstrip().startswith("CREATE")
     } - present
     if only is not None:
         missing &= set(only)
     selected = []
     for statement in script:
-        definition = _ABOUT_ONE_ROLE.match(statement)
+        definition = _ROLE_STATEMENT.match(statement)
         # Per-database settings are restored with their database.
-        if definition and _unquoted(definition[1]) in missing and not definition["rest"].startswith(" IN DATABASE "):
+        if definition and _unquote(definition[1]) in missing and not definition["rest"].startswith(" IN DATABASE "):
             selected.append(statement)
         membership = _MEMBERSHIP.match(statement)
-        if membership and _unquoted(membership[2]) in missing and _unquoted(membership[1]) in present | missing:
+        if membership and _unquote(membership[2]) in missing and _unquote(membership[1]) in present | missing:
             # The original grantor may not exist, so the restoring user becomes the grantor.
             selected.append(_GRANTED_BY.sub("", statement))
     return selected
 
 
-def created_by(statements_to_run: Iterable[str]) -> list[str]:
+def created_roles(statements_to_run: Iterable[str]) -> list[str]:
     """Return the names of the roles that the statements create."""
-    matches = (_ABOUT_ONE_ROLE.match(text) for text in statements_to_run if text.lstrip().startswith("CREATE"))
-    return [_unquoted(match[1]) for match in matches if match]
+    matches = (_ROLE_STATEMENT.match(text) for text in statements_to_run if text.lstrip().startswith("CREATE"))
+    return [_unquote(match[1]) for match in matches if match]

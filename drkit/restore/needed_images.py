@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.errors import PreflightFailed
-from drkit.observe.text import few
+from drkit.common.errors import PreflightFailed
+from drkit.common.text_format import join_truncated
 from drkit.restore.images import mirrors, wanted
 from drkit.restore.images.resolve import resolve
 
@@ -17,17 +17,23 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-    from drkit.observe.progress import Reporter
-    from drkit.restore.etcd.values import File
+    from drkit.cluster.nodes.file_archive import NodeFile
+    from drkit.common.progress import Reporter
     from drkit.restore.images.resolve import Finding
-    from drkit.restore.objects.gather import Gathered
+    from drkit.restore.objects.object_selection import SpooledObjects
+
 
 _ARCHITECTURE = "kubernetes.io/arch"
 _SHOWN = 5
 
 
 def see(
-    sealed: Gathered, topology: Mapping[str, Any], files: Mapping[str, File], reporter: Reporter, *, accepted: bool
+    sealed: SpooledObjects,
+    topology: Mapping[str, Any],
+    files: Mapping[str, NodeFile],
+    reporter: Reporter,
+    *,
+    accepted: bool,
 ) -> None:
     """Say with which images pods would not start, or may not.
 
@@ -62,4 +68,4 @@ def see(
 
 
 def _said(finding: Finding) -> str:
-    return f"the image {finding.image} of {few(finding.used_by, _SHOWN)}: {finding.why}"
+    return f"the image {finding.image} of {join_truncated(finding.used_by, _SHOWN)}: {finding.why}"

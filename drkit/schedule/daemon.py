@@ -2,7 +2,7 @@
 
 APScheduler 3 needs two workarounds. It sleeps on the monotonic clock and would wake late after the system clock jumps
 forward, so it is woken regularly. Its cron parser counts weekdays from Monday and skips or repeats runs at daylight
-saving changes, so due times come from ``drkit.schedule.timing``.
+saving changes, so due times come from ``drkit.schedule.jobs``.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.base import BaseTrigger
 
-from drkit import state
-from drkit.errors import SchedulerRuns
-from drkit.observe.log import Level
-from drkit.schedule import timing
-from drkit.schedule.runner import Runner
-from drkit.schedule.store import lock_name
+from drkit.common import state
+from drkit.common.errors import SchedulerRuns
+from drkit.common.progress import LogLevel
+from drkit.schedule import jobs
+from drkit.schedule.job_records import lock_name
+from drkit.schedule.job_runner import JobRunner
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import datetime
 
-    from drkit.schedule.jobs import Job
-    from drkit.schedule.runner import Shared
-    from drkit.schedule.timing import Times
+    from drkit.schedule.job_runner import SchedulerContext
+    from drkit.schedule.jobs import CronSchedule, ScheduledJob
 
-LOOK_SECONDS = 15.0
+
+RESYNC_SECONDS = 15.0
 """The longest time until a change of the system clock is noticed."""
 _LOCK_SECONDS = 1.0
 """Longer than a status check holds the lock."""
@@ -42,11 +42,13 @@ _LOCK_SECONDS = 1.0
 class Daemon:
     """The scheduler of one cluster's jobs."""
 
-    def __init__(self, jobs: Sequence[Job], shared: Shared) -> None:
-        self._shared = shared
-        self._runners = {job.name: Runner(job, shared) for job in jobs}
-        self._alarms = BackgroundScheduler(timezone=UTC, executors={"default": ThreadPoolExecutor(max(1, len(jobs)))})
-        self._alarms.add_listener(self._failed, EVENT_JOB_ERROR)
+    def __init__(self, jobs: Sequence[ScheduledJob], context: SchedulerContext) -> None:
+        self._context = context
+        self._runners = {job.name: JobRunner(job, context) for job in jobs}
+        self._scheduler = BackgroundScheduler(
+            timezone=UTC, executors={"default": ThreadPoolExecutor(max(1, len(jobs)))}
+        )
+        self._scheduler.add_listener(self._log_failure, EVENT_JOB_ERROR)
         # APScheduler warns when it skips a job that is still running, which is intended here.
         logging.getLogger("apscheduler").setLevel(logging.CRITICAL)
 
@@ -57,54 +59,56 @@ class Daemon:
         Raises:
             SchedulerRuns: another process runs this cluster's jobs.
         """
-        cluster = self._shared.cluster
-        with state.exclusive(lock_name(cluster), "drkit schedule run", _LOCK_SECONDS, _refused, lambda _: None):
+        cluster = self._context.cluster
+        with state.exclusive_lock(
+            lock_name(cluster), "drkit schedule run", _LOCK_SECONDS, _already_running_error, lambda _: None
+        ):
             for name, runner in self._runners.items():
-                runner.begin()
-                self._alarms.add_job(
+                runner.recover()
+                self._scheduler.add_job(
                     runner.fire,
                     _Trigger(runner.job.times),
                     id=name,
-                    next_run_time=runner.look(),
+                    next_run_time=runner.next_run_time(),
                     misfire_grace_time=None,
                     coalesce=True,
                     max_instances=1,
                 )
-            resync_thread = threading.Thread(target=self._look_regularly, name="look", daemon=True)
+            resync_thread = threading.Thread(target=self._resync_loop, name="look", daemon=True)
             try:
-                self._alarms.start()
+                self._scheduler.start()
                 resync_thread.start()
                 yield
             finally:
-                self._shared.ending.set()
-                if self._alarms.running:
+                self._context.stopping.set()
+                if self._scheduler.running:
                     # After a signal during startup, the scheduler's thread may not be joinable.
                     with suppress(RuntimeError):
-                        self._alarms.shutdown(wait=True)
+                        self._scheduler.shutdown(wait=True)
 
     @property
     def busy(self) -> bool:
         """Whether any job is running or queued."""
         return any(runner.busy for runner in self._runners.values())
 
-    def look(self) -> None:
+    def resync(self) -> None:
         """Align every timer with the job's record and the current time."""
         for name, runner in self._runners.items():
-            next_run, scheduled = runner.look(), self._alarms.get_job(name)
+            next_run, scheduled = runner.next_run_time(), self._scheduler.get_job(name)
             if next_run is not None and scheduled is not None and scheduled.next_run_time != next_run:
-                self._alarms.modify_job(name, next_run_time=next_run)
-        self._alarms.wakeup()
+                self._scheduler.modify_job(name, next_run_time=next_run)
+        self._scheduler.wakeup()
 
-    def _look_regularly(self) -> None:
-        while not self._shared.ending.wait(LOOK_SECONDS):
+    def _resync_loop(self) -> None:
+        while not self._context.stopping.wait(RESYNC_SECONDS):
             try:
-                self.look()
+                self.resync()
             except Exception as error:  # noqa: BLE001 - this thread must survive to try again
-                self._shared.log.say(Level.ERROR, f"cannot determine due jobs: {type(error).__name__}: {error}")
+                self._context.log.emit(LogLevel.ERROR, f"cannot determine due jobs: {type(error).__name__}: {error}")
 
-    def _failed(self, event: Any) -> None:
+    def _log_failure(self, event: Any) -> None:
         error = event.exception
-        self._shared.log.say(Level.ERROR, f"could not be run: {type(error).__name__}: {error}", job=event.job_id)
+        self._context.log.emit(LogLevel.ERROR, f"could not be run: {type(error).__name__}: {error}", job=event.job_id)
 
 
 class _Trigger(BaseTrigger):  # type: ignore[misc]  # APScheduler has no types
@@ -112,15 +116,15 @@ class _Trigger(BaseTrigger):  # type: ignore[misc]  # APScheduler has no types
 
     __slots__ = ("_times",)
 
-    def __init__(self, times: Times) -> None:
+    def __init__(self, times: CronSchedule) -> None:
         self._times = times
 
     def get_next_fire_time(self, previous_fire_time: datetime | None, now: datetime) -> datetime:
         """Return the next due time after both arguments. Earlier times are covered by the pending run."""
-        return timing.after(self._times, max(previous_fire_time or now, now))
+        return jobs.next_due_time(self._times, max(previous_fire_time or now, now))
 
 
-def _refused(holder: str) -> SchedulerRuns:
+def _already_running_error(holder: str) -> SchedulerRuns:
     return SchedulerRuns(
         f"a scheduler for this cluster is already running: {holder}",
         "stop it before starting another; `drkit schedule show` shows its jobs",

@@ -11,35 +11,41 @@ never repeat a run.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from drkit.schedule.timing import Times
+from cronsim import CronSim
+
+from drkit.common.config.time_formats import load_time_zone
+from drkit.monitor.notify.job_events import BACKUP, CHECK, DRILLS, HARDEN, PRUNE, REAP, REHEARSAL, VERIFY, VERIFY_DEEP
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.config.model import Config
-    from drkit.config.schedule import Job as JobSettings
+    from drkit.common.config.job_sections import JobConfig
+    from drkit.common.config.model import Config
 
-BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KINDS = (
-    "backup",
-    "verify",
-    "verify-deep",
-    "prune",
-    "harden",
-    "reap",
-    "check",
-    "drills",
-    "rehearsal",
-)
 
-THE_CLUSTER = "the cluster itself"
+CLUSTER_RESOURCE = "the cluster itself"
 """Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
+
+CLOCK_CORRECTION = timedelta(hours=3)
+"""A larger backward jump is a correction, and jobs do not wait for the old time to return (cron(8))."""
+_LOOKBACK = timedelta(days=7)
+"""Limits the counting of missed runs, so that it stays fast after a long downtime."""
 
 
 @dataclass(frozen=True)
-class Job:
+class CronSchedule:
+    """A cron expression with its time zone."""
+
+    cron: str
+    zone: str = "UTC"
+
+
+@dataclass(frozen=True)
+class ScheduledJob:
     """A drkit command that runs on a schedule.
 
     Attributes:
@@ -52,52 +58,56 @@ class Job:
 
     name: str
     kind: str
-    times: Times
+    times: CronSchedule
     limit: float
     arguments: tuple[str, ...]
     uses: frozenset[str]
 
     @property
-    def tried_again(self) -> bool:
+    def is_retryable(self) -> bool:
         """Whether a transient error is retried before the next due time."""
         return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
 
 
-def jobs(config: Config, file: Path) -> tuple[Job, ...]:
+def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
 
     Args:
         file: the absolute path of the configuration, which is passed to each command.
     """
-    return (*_backups(config, file), *_others(config, file), *_check(config, file))
+    return (*_backup_jobs(config, file), *_maintenance_jobs(config, file), *_check_jobs(config, file))
 
 
-def one(config: Config, file: Path, name: str) -> Job | None:
+def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
     """Return a job by name. ``backup`` backs up everything on the schedule of the ``cluster`` vault."""
     if name == BACKUP:
-        cluster_backup = next((job for job in _backups(config, file) if job.name == f"{BACKUP}/cluster"), None)
+        cluster_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/cluster"), None)
         all_vaults = frozenset(map(str, config.vaults))
-        return cluster_backup and replace(cluster_backup, name=BACKUP, arguments=(BACKUP, *_common(file)), uses=all_vaults)
-    return next((job for job in jobs(config, file) if job.name == name), None)
+        return cluster_backup and replace(
+            cluster_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults
+        )
+    return next((job for job in configured_jobs(config, file) if job.name == name), None)
 
 
-def _backups(config: Config, file: Path) -> Iterator[Job]:
+def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     for vault, settings in config.vaults.items():
         if settings.schedule is not None:
-            times = Times(settings.schedule, schedule.time_zone)
-            arguments = ("backup", vault, *_common(file))
-            uses = frozenset(config.vaults_of(vault))
-            yield Job(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
+            times = CronSchedule(settings.schedule, schedule.time_zone)
+            arguments = ("backup", vault, *_common_options(file))
+            uses = frozenset(config.vaults_for_group(vault))
+            yield ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
 
 
-def _others(config: Config, file: Path) -> Iterator[Job]:
-    schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({THE_CLUSTER})
+def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({CLUSTER_RESOURCE})
 
-    def make_job(kind: str, wanted: JobSettings, uses: frozenset[str], *arguments: str) -> Job:
-        return Job(kind, kind, Times(wanted.cron, schedule.time_zone), wanted.limit or schedule.limit, arguments, uses)
+    def make_job(kind: str, wanted: JobConfig, uses: frozenset[str], *arguments: str) -> ScheduledJob:
+        return ScheduledJob(
+            kind, kind, CronSchedule(wanted.cron, schedule.time_zone), wanted.limit or schedule.limit, arguments, uses
+        )
 
-    common = _common(file)
+    common = _common_options(file)
     if schedule.prune is not None:
         yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
     if schedule.verify is not None:
@@ -107,12 +117,14 @@ def _others(config: Config, file: Path) -> Iterator[Job]:
     if schedule.harden is not None and config.patches:
         plan = ("--plan",) if schedule.harden.plan else ()
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
-    if schedule.reap is not None and any(target.may_hold_rehearsals for target in config.clusters.values()):
+    if schedule.reap is not None and any(target.supports_rehearsals for target in config.clusters.values()):
         # Do not delete objects from the cluster while a drill measures it.
         yield make_job(REAP, schedule.reap, cluster, "restore", "--reap", *common)
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
-        yield make_job(DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common)
+        yield make_job(
+            DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common
+        )
     if schedule.rehearsal is not None and schedule.rehearsal.to is None:
         # A lab has its own vaults.
         arguments = ("lab", "rehearse", "--mode", schedule.rehearsal.mode or "etcd", "--json")
@@ -124,12 +136,65 @@ def _others(config: Config, file: Path) -> Iterator[Job]:
         yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, "--accept-data-loss", *common)
 
 
-def _check(config: Config, file: Path) -> Iterator[Job]:
+def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     if schedule.check is not None and any(target.provider == "hetzner" for target in config.clusters.values()):
-        times, limit = Times(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
-        yield Job(CHECK, CHECK, times, limit, ("check", "--targets", *_common(file)), frozenset(config.vaults))
+        times, limit = CronSchedule(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
+        yield ScheduledJob(
+            CHECK, CHECK, times, limit, ("check", "--targets", *_common_options(file)), frozenset(config.vaults)
+        )
 
 
-def _common(file: Path) -> tuple[str, ...]:
+def _common_options(file: Path) -> tuple[str, ...]:
     return ("--config", str(file), "--json")
+
+
+@dataclass(frozen=True)
+class DueRun:
+    """A run that is due.
+
+    Attributes:
+        at: the latest due time.
+        count: the number of due times that the run covers; 0 for a retry.
+    """
+
+    at: datetime
+    count: int
+
+
+def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
+    """Return the first due time after ``moment``, in UTC."""
+    return next(_iter_due_times(times, moment))
+
+
+def due_since(times: CronSchedule, served: datetime, now: datetime) -> DueRun | None:
+    """Return one run that covers all due times since ``served``, or None."""
+    beginning = max(served, now - _LOOKBACK)
+    due_times = _due_between(times, beginning, now)
+    if not due_times and beginning != served:
+        due_times = _due_between(times, served, now)  # an infrequent schedule, so a full scan is cheap
+    return DueRun(due_times[-1], len(due_times)) if due_times else None
+
+
+def clamp_served(served: datetime, now: datetime) -> datetime:
+    """Return ``served``, or ``now`` if the clock has since been corrected backward."""
+    return now if served - now > CLOCK_CORRECTION else served
+
+
+def _due_between(times: CronSchedule, begin: datetime, end: datetime) -> list[datetime]:
+    due_times = []
+    for moment in _iter_due_times(times, begin):
+        if moment > end:
+            break
+        due_times.append(moment)
+    return due_times
+
+
+def _iter_due_times(times: CronSchedule, moment: datetime) -> Iterator[datetime]:
+    last = moment.astimezone(UTC)
+    for local in CronSim(times.cron, moment.astimezone(load_time_zone(times.zone))):
+        # In a repeated hour, CronSim starts from the first occurrence. Skip times that are already past.
+        utc = local.astimezone(UTC)
+        if utc > last:
+            last = utc
+            yield utc

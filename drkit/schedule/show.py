@@ -5,31 +5,32 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.clock import to_text
-from drkit.config.cron import zone_of
-from drkit.observe.text import duration, printable
-from drkit.schedule import record as records
-from drkit.schedule.events import Outcome
+from drkit.common.clock import format_timestamp
+from drkit.common.config.time_formats import load_time_zone
+from drkit.common.text_format import format_duration, printable
+from drkit.monitor.notify.job_events import JobOutcome
+from drkit.schedule import job_records
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from drkit.schedule.jobs import Job
-    from drkit.schedule.record import Record
+    from drkit.schedule.job_records import JobRecord
+    from drkit.schedule.jobs import ScheduledJob
+
 
 HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "RESULT")
 """The unbounded column comes last, so that a narrow terminal truncates nothing else."""
 
 
 @dataclass(frozen=True)
-class View:
+class ScheduleView:
     """The status of all jobs. ``scheduler`` describes the running scheduler, if there is one."""
 
     cluster: str
     scheduler: str | None
-    jobs: Sequence[Job]
-    records: Mapping[str, Record]
+    jobs: Sequence[ScheduledJob]
+    records: Mapping[str, JobRecord]
     now: datetime
 
     def as_json(self) -> dict[str, Any]:
@@ -43,15 +44,19 @@ class View:
         """Return the table rows for ``HEADINGS``."""
         return [self._row(job) for job in self.jobs]
 
-    def _record(self, job: Job) -> Record:
+    def _record(self, job: ScheduledJob) -> JobRecord:
         record = self.records.get(job.name)
-        return records.new(job.times, self.now) if record is None else records.settled(record, job.times, self.now)
+        return (
+            job_records.new_record(job.times, self.now)
+            if record is None
+            else job_records.reconcile(record, job.times, self.now)
+        )
 
-    def _running(self, found: Record) -> bool:
+    def _is_running(self, record: JobRecord) -> bool:
         # Without a scheduler, the entry is left over from a crash.
-        return found.running is not None and self.scheduler is not None
+        return record.running is not None and self.scheduler is not None
 
-    def _json(self, job: Job) -> dict[str, Any]:
+    def _json(self, job: ScheduledJob) -> dict[str, Any]:
         record = self._record(job)
         last = record.last
         return {
@@ -61,17 +66,19 @@ class View:
             "time_zone": job.times.zone,
             "limit_seconds": job.limit,
             "command": ["drkit", *job.arguments],
-            "next": to_text(records.upcoming(record)),
-            "running_since": to_text(record.running.started) if record.running and self._running(record) else None,
+            "next": format_timestamp(job_records.next_start(record)),
+            "running_since": format_timestamp(record.running.started)
+            if record.running and self._is_running(record)
+            else None,
             "health": record.health.value,
             "consecutive_failures": record.failures,
-            "last_success": None if record.last_success is None else to_text(record.last_success),
+            "last_success": None if record.last_success is None else format_timestamp(record.last_success),
             "last": None
             if last is None
             else {
-                "due": to_text(last.due),
-                "started": to_text(last.started),
-                "ended": to_text(last.ended),
+                "due": format_timestamp(last.due),
+                "started": format_timestamp(last.started),
+                "ended": format_timestamp(last.ended),
                 "seconds": last.seconds,
                 "outcome": last.outcome.value,
                 "exit_code": last.exit_code,
@@ -79,21 +86,29 @@ class View:
             },
         }
 
-    def _row(self, job: Job) -> list[str]:
+    def _row(self, job: ScheduledJob) -> list[str]:
         record = self._record(job)
         last = record.last
-        following = records.upcoming(record)
-        success = "never" if record.last_success is None else self._local(job, record.last_success)
+        following = job_records.next_start(record)
+        success = "never" if record.last_success is None else self._local_time(job, record.last_success)
         when = f"{job.times.cron} {job.times.zone}"
-        upcoming = "now" if following <= self.now else self._local(job, following)
-        if record.running is not None and self._running(record):
-            upcoming = f"running since {self._local(job, record.running.started)}"
+        upcoming = "now" if following <= self.now else self._local_time(job, following)
+        if record.running is not None and self._is_running(record):
+            upcoming = f"running since {self._local_time(job, record.running.started)}"
         if last is None:
             return [job.name, when, upcoming, "never", "", success, ""]
         streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
-        outcome = last.outcome.value if last.outcome is Outcome.DONE else f"{last.outcome.value.upper()}{streak}"
+        outcome = last.outcome.value if last.outcome is JobOutcome.DONE else f"{last.outcome.value.upper()}{streak}"
         result = printable(f"{outcome}: {last.summary}")
-        return [job.name, when, upcoming, self._local(job, last.started), duration(last.seconds), success, result]
+        return [
+            job.name,
+            when,
+            upcoming,
+            self._local_time(job, last.started),
+            format_duration(last.seconds),
+            success,
+            result,
+        ]
 
-    def _local(self, job: Job, moment: datetime) -> str:
-        return moment.astimezone(zone_of(job.times.zone)).strftime("%Y-%m-%d %H:%M")
+    def _local_time(self, job: ScheduledJob, moment: datetime) -> str:
+        return moment.astimezone(load_time_zone(job.times.zone)).strftime("%Y-%m-%d %H:%M")

@@ -15,31 +15,32 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from drkit import errors, process, state
-from drkit.sources.passing import widen_pipe
+from drkit.common import errors, host_keys, process, state
+from drkit.common.streams import widen_pipe
 from drkit.vault import borg_command as command
 from drkit.vault import borg_outcome as outcome
-from drkit.vault import gate, hostkeys
-from drkit.vault.creation import STALL_SECONDS, Creation
-from drkit.vault.lock import cache_of
-from drkit.vault.multiplex import Multiplexer
-from drkit.vault.port import Archive, StoredArchive
+from drkit.vault import gate
+from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
+from drkit.vault.local_state import borg_cache_dir
+from drkit.vault.ssh_multiplexer import Multiplexer
+from drkit.vault.vault import Archive, StoredArchive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from drkit.vault.creation import Hold
-    from drkit.vault.port import Reader, Stream
+    from drkit.vault.borg_create import SshDelay
+    from drkit.vault.vault import ArchiveInput, VaultReader
+
 
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
 _LONG_SECONDS = 24 * 3600.0
 _BLOCK = 1024 * 1024
-_PERHAPS_GONE = (errors.NoSuchPoint, errors.DrkitError)
+_MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
-_FREE_SPACE_PART = 50
+_FREE_SPACE_DIVISOR = 50
 """Reserves 2 % of a local disk, up to the limit below, so that a full vault can still be pruned."""
-_FREE_SPACE_MOST = 2 * 1024**3
+_MAX_FREE_SPACE_BYTES = 2 * 1024**3
 _NEARLY_FULL_BYTES = 64 * 1024**2
 """Not zero: Borg removes its temporary files when a write fails."""
 
@@ -59,14 +60,14 @@ def find_borg() -> str:
     return path
 
 
-class Opened(NamedTuple):
+class RepositoryInfo(NamedTuple):
     """A repository's id (hex) and encryption mode, such as ``repokey-blake2``."""
 
     repository_id: str
     encryption: str
 
     @property
-    def holds_its_key(self) -> bool:
+    def uses_repokey(self) -> bool:
         """Whether the key is stored in the repository instead of a key file on each client."""
         return not self.encryption.startswith("keyfile")
 
@@ -77,21 +78,21 @@ class BorgVault:
     def __init__(self, name: str, repository: command.Repository, passphrase: str) -> None:
         self.name = name
         self.repository = repository
-        self.identity = command.identity_of(repository.url)
+        self.identity = command.vault_identity(repository.url)
         self._passphrase = passphrase
         self._borg = find_borg()
-        self.places = command.Places(state.state_dir() / "borg", cache_of(self.identity), repository.key_file)
+        self.paths = command.BorgPaths(state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file)
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
-        self._prepared: dict[str, Creation] = {}
+        self._prepared: dict[str, ArchiveCreation] = {}
 
     @property
-    def _called(self) -> str:
+    def _label(self) -> str:
         return f"vault {self.name} ({self.repository.url})"
 
     def with_state_in(self, directory: Path) -> BorgVault:
-        """Return a view with empty local state. Read ``drkit.vault.borg_state`` before writing through it."""
+        """Return a view with empty local state. Read ``drkit.vault.local_state`` before writing through it."""
         view = copy.copy(self)
-        view.places = replace(self.places, cache=directory / "cache", temporary_security=directory / "security")
+        view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
 
     def share_connection(self, other: BorgVault) -> None:
@@ -101,7 +102,7 @@ class BorgVault:
     def connect_ahead(self) -> None:
         """Start connecting in the background."""
         if self._ssh is not None:
-            self._ssh.begin()
+            self._ssh.connect_in_background()
 
     def create(self) -> bool:
         """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
@@ -111,7 +112,7 @@ class BorgVault:
             return False
         if not self.repository.url.startswith("ssh://"):
             total = shutil.disk_usage(self.repository.url).total
-            spare = min(total // _FREE_SPACE_PART, _FREE_SPACE_MOST)
+            spare = min(total // _FREE_SPACE_DIVISOR, _MAX_FREE_SPACE_BYTES)
             self._call(command.set_additional_free_space(self.repository, spare))
         return True
 
@@ -125,21 +126,23 @@ class BorgVault:
             return {}
         listed = self._json(command.list_comments(self.repository, narrowest_glob(requested)))
         return {
-            str(entry["name"]): str(entry.get("comment", "")) for entry in listed["archives"] if entry["name"] in requested
+            str(entry["name"]): str(entry.get("comment", ""))
+            for entry in listed["archives"]
+            if entry["name"] in requested
         }
 
     def prepare(self, name: str, *, file_name: str) -> None:
         """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
         if self._ssh is not None and name not in self._prepared:
-            shell, delay = self._ssh.held()
+            shell, delay = self._ssh.delayed_shell()
             self._prepared[name] = self._create(name, file_name, "", shell, delay)
             self._ssh.shell()  # returns when the shared connection is up or has failed
-            delay.next()
+            delay.advance()
 
     def store(
         self,
         name: str,
-        stream: Stream,
+        stream: ArchiveInput,
         *,
         file_name: str,
         comment: str = "",
@@ -147,7 +150,7 @@ class BorgVault:
     ) -> StoredArchive:
         """Store a stream; see ``drkit.vault.gate`` for why an unfinished one can never be kept."""
         creation = self._prepared.pop(name, None)
-        if creation is not None and not creation.alive():  # lost its connection; a new one may succeed
+        if creation is not None and not creation.is_alive():  # lost its connection; a new one may succeed
             creation.close()
             creation = None
         if creation is None:
@@ -155,22 +158,26 @@ class BorgVault:
         try:
             transfer, stdout = creation.feed(stream, progress, self.repository.lock_wait)
         except errors.ConnectionCut as stall:
-            raise errors.ConnectionCut(f"{self._called} {stall.message}") from stall
+            raise errors.ConnectionCut(f"{self._label} {stall.message}") from stall
         finally:
             creation.close()
         if not outcome.succeeded(creation.borg.returncode):
-            error = self._explain(creation.borg.returncode, creation.last_words.text())
-            if transfer.began and type(error) is errors.VaultUnreachable:
+            error = self._explain(creation.borg.returncode, creation.stderr.text())
+            if transfer.started and type(error) is errors.VaultUnreachable:
                 raise errors.ConnectionCut(
-                    f"{self._called} lost the connection in mid-transfer\n{error.message}",
+                    f"{self._label} lost the connection in mid-transfer\n{error.message}",
                     "check the network, then run it again",
                 )
             raise error
         result = json.loads(stdout)
         archive = Archive(name, str(result["archive"]["id"]))
-        return StoredArchive(archive, transfer.size, transfer.sha256, int(result["archive"]["stats"]["deduplicated_size"]))
+        return StoredArchive(
+            archive, transfer.size, transfer.sha256, int(result["archive"]["stats"]["deduplicated_size"])
+        )
 
-    def _create(self, name: str, file_name: str, comment: str, shell: str | None, hold: Hold | None) -> Creation:
+    def _create(
+        self, name: str, file_name: str, comment: str, shell: str | None, delay: SshDelay | None
+    ) -> ArchiveCreation:
         argv = command.create_archive(
             self.repository,
             name,
@@ -184,17 +191,17 @@ class BorgVault:
                 borg, stderr = self._start(argv, stdin=theirs.fileno(), shell=shell)
             except BaseException:
                 ours.close()
-                if hold is not None:
-                    hold.close()
+                if delay is not None:
+                    delay.close()
                 raise
-        return Creation(borg, stderr, ours, hold)
+        return ArchiveCreation(borg, stderr, ours, delay)
 
     def drop_prepared(self) -> None:
         while self._prepared:
             self._prepared.popitem()[1].close()
 
     @contextmanager
-    def open(self, name: str) -> Iterator[Reader]:
+    def open(self, name: str) -> Iterator[VaultReader]:
         borg, stderr = self._start(command.extract(self.repository, name))
         try:
             yield _Extraction(self, borg, stderr)
@@ -202,12 +209,12 @@ class BorgVault:
             process.stop(borg)
 
     def delete(self, names: Sequence[str]) -> None:
-        for start in range(0, len(names), command.FILES_IN_ARGV):
-            batch = names[start : start + command.FILES_IN_ARGV]
+        for start in range(0, len(names), command.MAX_ARCHIVES_PER_CALL):
+            batch = names[start : start + command.MAX_ARCHIVES_PER_CALL]
             try:
                 self._call(command.delete(self.repository, batch))
             except errors.DrkitError as error:
-                if type(error) not in _PERHAPS_GONE:
+                if type(error) not in _MAYBE_NOT_FOUND:
                     raise
                 present = {archive.name for archive in self.archives()}
                 remaining = [name for name in batch if name in present]
@@ -233,19 +240,19 @@ class BorgVault:
                 lines = outcome.read_log(stderr.text()).splitlines()
                 findings = process.tail("\n".join(line for line in lines if not line.startswith("ID: ")))
                 raise errors.VerificationFailed(
-                    f"{self._called} is damaged: borg check found errors\n{findings}",
+                    f"{self._label} is damaged: borg check found errors\n{findings}",
                     "keep a copy of it, restore what you need, then read: borg check --help (--repair)",
                 )
             raise error
 
-    def opened(self) -> Opened:
+    def info(self) -> RepositoryInfo:
         """Open the repository and return its id and encryption mode.
 
         Raises:
             WrongKey: the passphrase or key is wrong.
         """
         listed = self._json(command.list_archives(self.repository))
-        return Opened(str(listed["repository"]["id"]), str(listed["encryption"]["mode"]))
+        return RepositoryInfo(str(listed["repository"]["id"]), str(listed["encryption"]["mode"]))
 
     def export_key(self) -> str:
         """Return the Borg key as text, still encrypted with the passphrase."""
@@ -261,10 +268,10 @@ class BorgVault:
             ConfigurationError: a passphrase contains a newline.
         """
         if "\n" in self._passphrase + new:
-            raise errors.ConfigurationError(f"{self._called}: expected a passphrase of one line")
-        pipe = _through_pipe(f"{self._passphrase}\n{new}\n")
+            raise errors.ConfigurationError(f"{self._label}: expected a passphrase of one line")
+        pipe = _secret_pipe(f"{self._passphrase}\n{new}\n")
         try:
-            passcommand = command.ask_for(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
+            passcommand = command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
             with self._environment() as (env, secret):
                 self._run(command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS)
         finally:
@@ -276,9 +283,9 @@ class BorgVault:
     @contextmanager
     def _environment(self, shell: str | None = None) -> Iterator[tuple[dict[str, str], int]]:
         """Yield Borg's environment and the file descriptor from which it reads the passphrase."""
-        secret = _through_pipe(self._passphrase)
+        secret = _secret_pipe(self._passphrase)
         try:
-            yield command.environment(process.clean_environment(), shell or self._shell(), self.places, secret), secret
+            yield command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret), secret
         finally:
             os.close(secret)
 
@@ -304,7 +311,7 @@ class BorgVault:
         try:
             result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=descriptors)
         except process.DeadlineExceeded as error:
-            raise errors.VaultUnreachable(f"{self._called}: {error}", "check the network, then: drkit check") from error
+            raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not outcome.succeeded(result.status):
             raise self._explain(result.status, result.stderr)
         return result.stdout
@@ -317,34 +324,34 @@ class BorgVault:
         error = outcome.interpret(
             self.name, self.repository.url, status, stderr, own_disk_full=_is_full(state.state_dir())
         )
-        if type(error) is errors.ConnectionCut and self._ssh is not None and not process.ending():
-            ssh_error = self._ssh.complaint()
+        if type(error) is errors.ConnectionCut and self._ssh is not None and not process.is_stopping():
+            ssh_error = self._ssh.connection_error()
             error = outcome.interpret(self.name, self.repository.url, status, ssh_error) if ssh_error else error
         if isinstance(error, errors.HostKeyError):
-            return hostkeys.explain(self.name, self.repository.url, self.repository.ssh)
+            return host_keys.host_key_error(self.name, self.repository.url, self.repository.ssh)
         return error
 
 
 class _Extraction:
     """The output of ``borg extract``. EOF is reported only after a successful exit."""
 
-    def __init__(self, vault: BorgVault, borg: subprocess.Popen[bytes], last_words: process.TailReader) -> None:
+    def __init__(self, vault: BorgVault, borg: subprocess.Popen[bytes], stderr: process.TailReader) -> None:
         assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        self._vault, self._borg, self._last_words = vault, borg, last_words
+        self._vault, self._borg, self._stderr = vault, borg, stderr
         self._stdout: IO[bytes] = borg.stdout
-        self._patience = vault.repository.lock_wait + STALL_SECONDS  # Borg waits for the lock before any output
+        self._timeout = vault.repository.lock_wait + STALL_SECONDS  # Borg waits for the lock before any output
         widen_pipe(self._stdout.fileno())
 
     def read(self, size: int) -> bytes:
-        ready, _, _ = select.select([self._stdout], [], [], self._patience)
+        ready, _, _ = select.select([self._stdout], [], [], self._timeout)
         if not ready:
-            raise errors.ConnectionCut(f"vault {self._vault.name}: no data received for {self._patience:.0f} s")
-        self._patience = STALL_SECONDS
+            raise errors.ConnectionCut(f"vault {self._vault.name}: no data received for {self._timeout:.0f} s")
+        self._timeout = STALL_SECONDS
         block = os.read(self._stdout.fileno(), min(size, _BLOCK))
         if not block:
             self._borg.wait(_SHORT_SECONDS)
             if not outcome.succeeded(self._borg.returncode):
-                error = self._vault._explain(self._borg.returncode, self._last_words.text())  # noqa: SLF001 - same module
+                error = self._vault._explain(self._borg.returncode, self._stderr.text())  # noqa: SLF001 - same module
                 if type(error) is errors.DrkitError and self._borg.returncode == outcome.UNSPECIFIC:
                     # A missing segment file or an I/O error has no status of its own.
                     raise errors.VerificationFailed(error.message, outcome.DAMAGE_HINT) from error
@@ -369,7 +376,7 @@ def narrowest_glob(names: set[str]) -> str:
     return f"{prefix}*{suffix}"
 
 
-def _through_pipe(secret: str) -> int:
+def _secret_pipe(secret: str) -> int:
     """Return a pipe that holds ``secret``, keeping it out of arguments, environment and disk."""
     read_end, write_end = os.pipe()
     with os.fdopen(write_end, "wb") as pipe:

@@ -7,22 +7,23 @@ import shlex
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit import openssh
+from drkit.common import host_keys
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from drkit.config.model import VaultSsh
+    from drkit.common.config.sections import VaultSsh
+
 
 CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15
 ALIVE_COUNT = 4
-FILES_IN_ARGV = 400
+MAX_ARCHIVES_PER_CALL = 400
 """Keeps the command line well below the kernel's limit."""
 
 
-def identity_of(url: str) -> str:
+def vault_identity(url: str) -> str:
     """Return a short, stable hash of a repository URL; see ``Vault.identity``."""
     return hashlib.sha256(url.encode()).hexdigest()[:16]
 
@@ -49,7 +50,7 @@ def escape(text: str) -> str:
     return text.replace("{", "{{").replace("}", "}}")
 
 
-def _common(repository: Repository) -> list[str]:
+def _common_options(repository: Repository) -> list[str]:
     common = ["--log-json", "--lock-wait", str(max(1, round(repository.lock_wait)))]
     if repository.remote_path is not None:
         common += ["--remote-path", repository.remote_path]
@@ -58,24 +59,31 @@ def _common(repository: Repository) -> list[str]:
 
 def create_repository(repository: Repository) -> list[str]:
     """Build ``borg init``, with BLAKE2b and a passphrase-protected key in the repository."""
-    return ["init", *_common(repository), "--encryption", "repokey-blake2", "--make-parent-dirs", repository.location]
+    return [
+        "init",
+        *_common_options(repository),
+        "--encryption",
+        "repokey-blake2",
+        "--make-parent-dirs",
+        repository.location,
+    ]
 
 
 def set_additional_free_space(repository: Repository, size: int) -> list[str]:
     """Build ``borg config`` to reserve space for pruning. Works for local repositories only."""
-    return ["config", *_common(repository), repository.location, "additional_free_space", str(size)]
+    return ["config", *_common_options(repository), repository.location, "additional_free_space", str(size)]
 
 
 def list_archives(repository: Repository) -> list[str]:
     """Build ``borg list``, which opens no archive. Checkpoints are included because they use space."""
-    return ["list", *_common(repository), "--consider-checkpoints", "--json", repository.location]
+    return ["list", *_common_options(repository), "--consider-checkpoints", "--json", repository.location]
 
 
 def list_comments(repository: Repository, glob: str) -> list[str]:
     """Build ``borg list`` with comments, which opens every archive that matches."""
     return [
         "list",
-        *_common(repository),
+        *_common_options(repository),
         "--json",
         "--format",
         "{comment}",
@@ -91,7 +99,7 @@ def create_archive(
     """Build ``borg create`` to store the output of ``command``, but only if it exits with 0."""
     return [
         "create",
-        *_common(repository),
+        *_common_options(repository),
         "--json",
         "--compression",
         repository.compression,
@@ -111,42 +119,42 @@ def create_archive(
 
 def extract(repository: Repository, name: str) -> list[str]:
     """Build ``borg extract`` to stdout."""
-    return ["extract", *_common(repository), "--stdout", _archive(repository, name)]
+    return ["extract", *_common_options(repository), "--stdout", _archive(repository, name)]
 
 
 def delete(repository: Repository, names: Sequence[str]) -> list[str]:
     """Build ``borg delete`` for the archives in this order."""
-    return ["delete", *_common(repository), _archive(repository, names[0]), *map(escape, names[1:])]
+    return ["delete", *_common_options(repository), _archive(repository, names[0]), *map(escape, names[1:])]
 
 
 def compact(repository: Repository) -> list[str]:
     """Build ``borg compact``."""
-    return ["compact", *_common(repository), repository.location]
+    return ["compact", *_common_options(repository), repository.location]
 
 
 def check(repository: Repository) -> list[str]:
     """Build ``borg check``, which reads all segments and archive metadata."""
-    return ["check", *_common(repository), "--info", repository.location]
+    return ["check", *_common_options(repository), "--info", repository.location]
 
 
 def export_key(repository: Repository) -> list[str]:
     """Build ``borg key export``, which prints the encrypted key."""
-    return ["key", "export", *_common(repository), repository.location]
+    return ["key", "export", *_common_options(repository), repository.location]
 
 
 def change_passphrase(repository: Repository) -> list[str]:
     """Build ``borg key change-passphrase``, which replaces the encrypted key atomically."""
-    return ["key", "change-passphrase", *_common(repository), repository.location]
+    return ["key", "change-passphrase", *_common_options(repository), repository.location]
 
 
-def ask_for(line: Path) -> dict[str, str]:
+def passcommand_environment(pipe: Path) -> dict[str, str]:
     """Return variables that make Borg read the old and new passphrase as two lines from a pipe.
 
     BORG_PASSCOMMAND takes precedence over BORG_PASSPHRASE_FD, which can be read only once, and BORG_NEW_PASSPHRASE
     would expose the secret. The shell reads byte by byte, leaving the second line for the second call. A missing line
     is an error, never an empty passphrase.
     """
-    return {"BORG_PASSCOMMAND": shlex.join(["sh", "-c", 'IFS= read -r line <"$0" && printf %s "$line"', str(line)])}
+    return {"BORG_PASSCOMMAND": shlex.join(["sh", "-c", 'IFS= read -r line <"$0" && printf %s "$line"', str(pipe)])}
 
 
 def _archive(repository: Repository, name: str) -> str:
@@ -154,7 +162,7 @@ def _archive(repository: Repository, name: str) -> str:
 
 
 @dataclass(frozen=True)
-class Places:
+class BorgPaths:
     """Borg's local base directory, and the cache and optional key file of one repository."""
 
     base: Path
@@ -168,17 +176,17 @@ class Places:
         return self.temporary_security or self.base / ".config" / "borg" / "security"
 
 
-def environment(inherited: Mapping[str, str], shell: str, places: Places, passphrase_fd: int) -> dict[str, str]:
+def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, passphrase_fd: int) -> dict[str, str]:
     """Return Borg's environment. It contains no secret: the passphrase comes through a file descriptor.
 
     Borg's local files are kept separate from those of a Borg that the user runs by hand.
     """
     return {
         **inherited,
-        **({} if places.key_file is None else {"BORG_KEY_FILE": str(places.key_file)}),
-        "BORG_BASE_DIR": str(places.base),
-        "BORG_CACHE_DIR": str(places.cache),
-        "BORG_SECURITY_DIR": str(places.security),
+        **({} if paths.key_file is None else {"BORG_KEY_FILE": str(paths.key_file)}),
+        "BORG_BASE_DIR": str(paths.base),
+        "BORG_CACHE_DIR": str(paths.cache),
+        "BORG_SECURITY_DIR": str(paths.security),
         "BORG_EXIT_CODES": "modern",
         "BORG_PASSPHRASE_FD": str(passphrase_fd),
         "BORG_RSH": shell,
@@ -203,7 +211,7 @@ def remote_shell(ssh: VaultSsh) -> str:
         # Borg compresses already. Prefer AES-GCM, the fastest of OpenSSH's default ciphers.
         "Compression=no",
         "Ciphers=^aes128-gcm@openssh.com",
-        *openssh.trust(ssh),
+        *host_keys.trust_options(ssh),
     ]
     argv = ["ssh"]
     for option in options:

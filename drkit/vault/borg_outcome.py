@@ -10,8 +10,8 @@ import json
 import re
 from dataclasses import dataclass
 
-from drkit import errors
-from drkit.process import tail
+from drkit.common import errors
+from drkit.common.process import tail
 
 WARNINGS = range(100, 128)
 UNSPECIFIC = 2
@@ -23,18 +23,18 @@ class _Rule:
     """The error for a set of exit statuses or of substrings in stderr."""
 
     error: type[errors.DrkitError]
-    says: str
+    message: str
     hint: str
     statuses: frozenset[int] = frozenset()
-    signs: tuple[str, ...] = ()
+    patterns: tuple[str, ...] = ()
 
     def applies(self, status: int, text: str) -> bool:
-        return status in self.statuses or any(pattern in text for pattern in self.signs)
+        return status in self.statuses or any(pattern in text for pattern in self.patterns)
 
 
-_OWN_DISK = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
+_LOCAL_DISK_FULL = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
 """A failed write to Borg's local cache, which does not mean that the vault is full."""
-_NO_ROOM = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
+_NO_SPACE = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
 _CRASH_REPORT = re.compile(
     r"^(Traceback \(|During handling |The above exception |  |"
     r"(Borg server: )?(Platform|Linux|Borg|PID|sys\.argv|SSH_\w+):).*",
@@ -54,7 +54,7 @@ _RULES = (
         errors.HostKeyError,
         "has a host key that does not match known_hosts",
         "compare the fingerprints: drkit check",
-        signs=("Host key verification failed", "REMOTE HOST IDENTIFICATION HAS CHANGED", "host key is known for"),
+        patterns=("Host key verification failed", "REMOTE HOST IDENTIFICATION HAS CHANGED", "host key is known for"),
     ),
     _Rule(
         errors.WrongKey,
@@ -72,13 +72,13 @@ _RULES = (
         errors.VaultUnreachable,
         "refused the login",
         "check the vault's ssh.key and the server's authorized_keys",
-        signs=("Permission denied (", "Too many authentication failures"),
+        patterns=("Permission denied (", "Too many authentication failures"),
     ),
     _Rule(
         errors.VaultUnreachable,
         "cannot be reached",
         "check address, port and network, then: drkit check",
-        signs=(
+        patterns=(
             "Connection refused",
             "Could not resolve hostname",
             "No route to host",
@@ -164,11 +164,11 @@ def interpret(vault: str, url: str, status: int, stderr: str, *, own_disk_full: 
     last_lines = tail(_CRASH_REPORT.sub("", log))
     # A failed write() names no file. Borg calls an error local if it did not come from the server.
     is_local = own_disk_full or (url.startswith("ssh://") and "Local Exception" in log)
-    if _OWN_DISK.search(log) or (is_local and _NO_ROOM.search(log)):
+    if _LOCAL_DISK_FULL.search(log) or (is_local and _NO_SPACE.search(log)):
         return errors.PreflightFailed(
             f"this machine's disk is full, so Borg cannot write its cache\n{last_lines}", "free some space: df -h"
         )
     for rule in _RULES:
         if rule.applies(status, log):
-            return rule.error(f"vault {vault} ({url}) {rule.says}\n{last_lines}".rstrip(), rule.hint)
+            return rule.error(f"vault {vault} ({url}) {rule.message}\n{last_lines}".rstrip(), rule.hint)
     return errors.DrkitError(f"vault {vault} ({url}): borg exited with status {status}\n{last_lines}")

@@ -5,17 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from drkit.config import secrets
+from drkit.common.config import secrets
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
-from drkit.vault.lock import clear_dead
-from drkit.vault.named import Named
+from drkit.vault.local_state import clear_stale_locks
+from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
-    from drkit.config.model import Config, VaultConfig
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import VaultConfig
 
 
-def repository(vault: VaultConfig, *, pruning: bool = False) -> Repository:
+def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repository:
     """Return a vault's connection settings. With ``pruning``, use its prune key if it has one."""
     ssh = vault.ssh
     if pruning and ssh.prune_key is not None:
@@ -23,17 +24,17 @@ def repository(vault: VaultConfig, *, pruning: bool = False) -> Repository:
     return Repository(vault.url, ssh, vault.remote_path, vault.compression, vault.lock_wait, vault.key_file)
 
 
-def vaults(config: Config, *, pruning: bool = False) -> Named[BorgVault]:
+def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[BorgVault]:
     """Fetch the passphrases, start connecting in the background, and return all vaults by name.
 
     Raises:
         ConfigurationError: a passphrase cannot be read.
     """
-    opened = Named(
+    opened = ConfiguredVaults(
         {
             str(name): BorgVault(
                 str(name),
-                repository(vault, pruning=pruning),
+                repository_from_config(vault, pruning=pruning),
                 secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase"),
             )
             for name, vault in config.vaults.items()
@@ -44,6 +45,6 @@ def vaults(config: Config, *, pruning: bool = False) -> Named[BorgVault]:
     for vault in opened.values():
         login = (urlsplit(vault.repository.url).netloc, vault.repository.ssh.model_dump_json())
         vault.share_connection(by_login.setdefault(login, vault))
-        clear_dead(vault)
+        clear_stale_locks(vault)
         vault.connect_ahead()
     return opened

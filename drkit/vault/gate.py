@@ -5,7 +5,7 @@ is complete. If drkit dies at any instant, the socket closes, the gate exits wit
 
 The gate's stdin is a socket to drkit. It receives the file descriptor to read, reports progress, then size and SHA-256,
 and waits for the confirmation. It runs with ``python -I -S`` for every archive, so it imports only a few standard
-library modules and duplicates two helpers of ``drkit.sources.passing``.
+library modules and duplicates two helpers of ``drkit.common.streams``.
 """
 
 import fcntl
@@ -22,7 +22,7 @@ PIPE_BYTES = 1024 * 1024
 """The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
 
-def widen(descriptor: int) -> None:
+def widen_pipe(descriptor: int) -> None:
     """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
@@ -43,8 +43,8 @@ def main() -> int:
     if not descriptors:
         return 1
     source = descriptors[0]
-    widen(source)
-    widen(1)
+    widen_pipe(source)
+    widen_pipe(1)
     digest = hashlib.sha256()
     size = 0
     reported = time.monotonic()

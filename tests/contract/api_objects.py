@@ -11,10 +11,11 @@ from uuid import uuid4
 import yaml
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube import Object, Resource
-    from tests.contract.api_fields import Fields
+    from drkit.cluster.kube.api import Object, Resource
+    from tests.contract.api_field_ownership import FieldOwnership
 
-Answered = tuple[int, str, Any]
+
+ApiResponse = tuple[int, str, Any]
 """Status, content type and document."""
 JSON = "application/json"
 APPLY = "application/apply-patch+yaml"
@@ -31,10 +32,10 @@ class MemoryObjects:
         """Held for the duration of a request, which makes requests atomic."""
         self.history: list[tuple[int, str, str, Object]] = []
         """Resource version, list path, event type and object of each change."""
-        self.forgotten = 0
+        self.compacted_version = 0
         """Watches that start before this resource version fail as expired."""
         self.changed = threading.Condition(self.lock)
-        self.fields: Fields | None = None
+        self.fields: FieldOwnership | None = None
         """If None, an applied object replaces the existing one entirely."""
 
     def add(self, kind: Resource, *objects: Object) -> None:
@@ -49,13 +50,17 @@ class MemoryObjects:
     def remove(self, kind: Resource, obj: Object) -> None:
         """Delete the object with this name and notify watchers."""
         with self.lock:
-            self._take(kind.path, next(stored for stored in self.objects[kind.path] if key_of(stored) == key_of(obj)))
+            self._discard(
+                kind.path, next(stored for stored in self.objects[kind.path] if key_of(stored) == key_of(obj))
+            )
 
-    def told(self, path: str, after: int) -> tuple[int, list[tuple[str, Object]]]:
+    def changes_since(self, path: str, after: int) -> tuple[int, list[tuple[str, Object]]]:
         """Wait briefly for changes; return the current version and the events newer than ``after``."""
         with self.changed:
             self.changed.wait_for(lambda: self.resource_version > after, timeout=0.05)
-            found = [(event_type, obj) for version, at, event_type, obj in self.history if at == path and version > after]
+            found = [
+                (event_type, obj) for version, at, event_type, obj in self.history if at == path and version > after
+            ]
             return self.resource_version, found
 
     def _store(self, path: str, obj: Object) -> None:
@@ -65,19 +70,19 @@ class MemoryObjects:
             existing.append(obj)
         else:
             existing[place] = obj
-        self._note(path, "ADDED" if place is None else "MODIFIED", obj)
+        self._record_change(path, "ADDED" if place is None else "MODIFIED", obj)
 
-    def _take(self, path: str, obj: Object) -> None:
+    def _discard(self, path: str, obj: Object) -> None:
         self.objects[path].remove(obj)
-        self._note(path, "DELETED", obj)
+        self._record_change(path, "DELETED", obj)
 
-    def _note(self, path: str, what: str, obj: Object) -> None:
+    def _record_change(self, path: str, event_type: str, obj: Object) -> None:
         self.resource_version += 1
         obj["metadata"]["resourceVersion"] = str(self.resource_version)
-        self.history.append((self.resource_version, path, what, deepcopy(obj)))
+        self.history.append((self.resource_version, path, event_type, deepcopy(obj)))
         self.changed.notify_all()
 
-    def create(self, path: str, namespace: str | None, body: bytes) -> Answered:
+    def create(self, path: str, namespace: str | None, body: bytes) -> ApiResponse:
         """Create an object, or answer 409 if the name is taken."""
         obj: Object = json.loads(body)
         obj["metadata"] = {**obj["metadata"], "uid": str(uuid4())} | ({"namespace": namespace} if namespace else {})
@@ -86,7 +91,7 @@ class MemoryObjects:
         self._store(path, obj)
         return 201, JSON, obj
 
-    def apply(self, kind: Resource, key: tuple[str, str], query: dict[str, str], body: bytes) -> Answered:
+    def apply(self, kind: Resource, key: tuple[str, str], query: dict[str, str], body: bytes) -> ApiResponse:
         """Perform a server-side apply, tracking field ownership if ``fields`` is set."""
         applied: Object = yaml.safe_load(body)
         if key_of(applied) != key:
@@ -94,7 +99,7 @@ class MemoryObjects:
         found = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
         if self.fields is not None:
             manager, persist = query["fieldManager"], query.get("dryRun") != "All"
-            merged = self.fields.apply((kind.path, *key), found, applied, manager, "force" in query, kept=persist)
+            merged = self.fields.apply((kind.path, *key), found, applied, manager, "force" in query, persist=persist)
             if isinstance(merged, list):
                 return 409, JSON, {**failure(409, "Apply failed with conflicts"), "details": {"causes": merged}}
             applied = merged
@@ -105,15 +110,15 @@ class MemoryObjects:
             self._store(kind.path, applied)
         return 200 if found else 201, JSON, applied
 
-    def delete(self, kind: Resource, found: Object, body: bytes) -> Answered:
+    def delete(self, kind: Resource, found: Object, body: bytes) -> ApiResponse:
         """Delete an object if its UID matches the precondition."""
         uid = json.loads(body).get("preconditions", {}).get("uid")
         if uid not in {None, found["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
-        self._take(kind.path, found)
+        self._discard(kind.path, found)
         return 200, JSON, found
 
-    def merge_into(self, kind: Resource, found: Object, body: bytes) -> Answered:
+    def merge_into(self, kind: Resource, found: Object, body: bytes) -> ApiResponse:
         """Apply a merge patch if UID and resource version match."""
         change: Object = json.loads(body)
         version = change.get("metadata", {}).pop("resourceVersion", None)
@@ -122,7 +127,7 @@ class MemoryObjects:
         if change.get("metadata", {}).get("uid") not in {None, found["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
         merge(found, change)
-        self._note(kind.path, "MODIFIED", found)
+        self._record_change(kind.path, "MODIFIED", found)
         return 200, JSON, found
 
 

@@ -16,16 +16,17 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import yaml
 
-from drkit.checks import rights
-from drkit.cluster import discovery
-from drkit.cluster.kube import Resource
-from drkit.cluster.kubeconfig import Access, Credentials
-from tests.contract import api_rights
+from drkit.cli.checks import cluster_checks
+from drkit.cluster.kube import client
+from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from tests.contract import api_permissions
 from tests.contract.api_objects import APPLY, JSON, MemoryObjects, failure, key_of
 from tests.kubernetes_schemas import violations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+
 
 LIST_VERBS = frozenset({"get", "list", "create", "patch", "delete"})
 _OBJECT = re.compile(r"(/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/([^/]+))?/([^/]+)(?:/([^/]+))?")
@@ -71,12 +72,12 @@ class MemoryApi(MemoryObjects):
         self.faults: list[Fault] = []
         self.requests: list[str] = []
         self.headers: list[dict[str, str]] = []
-        self.granted: tuple[rights.Right, ...] | None = None
+        self.granted: tuple[cluster_checks.ApiPermission, ...] | None = None
         """The client's permissions; None allows everything. Access reviews are always allowed."""
         self.ignores_limit = False
-        self.present = threading.Event()
+        self.responsive = threading.Event()
         """Clear this event to stall all responses and watches."""
-        self.present.set()
+        self.responsive.set()
         self.closed = False
         """Set to end all watches."""
         self.watches: set[socket.socket] = set()
@@ -87,13 +88,13 @@ class MemoryApi(MemoryObjects):
         """How request bodies violated Kubernetes' schemas. ``memory_api`` fails the test if there are any."""
 
     @property
-    def access(self) -> Access:
+    def access(self) -> ApiAccess:
         """The client settings for this server."""
-        return Access(self.url, b"", "", Credentials(token="of-the-test"))
+        return ApiAccess(self.url, b"", "", KubeCredentials(token="of-the-test"))
 
-    def fail(self, matches: str, *, times: int = 1, **what: Any) -> Fault:
+    def fail(self, matches: str, *, times: int = 1, **options: Any) -> Fault:
         """Make matching requests fail."""
-        fault = Fault(matches, times, **what)
+        fault = Fault(matches, times, **options)
         self.faults.append(fault)
         return fault
 
@@ -107,14 +108,14 @@ class MemoryApi(MemoryObjects):
         """Return the status, content type and document of the response."""
         if body:
             self._validate(method, urlsplit(target).path, body)
-        if urlsplit(target).path == rights.PATH and method == "POST":
+        if urlsplit(target).path == cluster_checks.ACCESS_REVIEW_PATH and method == "POST":
             review = json.loads(body)
-            allowed = self._may(api_rights.reviewed(review["spec"]))
+            allowed = self._is_allowed(api_permissions.reviewed_permission(review["spec"]))
             return 201, JSON, {**review, "status": {"allowed": allowed}}
-        required = api_rights.asked(method, target)
-        if not self._may(required):
+        required = api_permissions.required_permission(method, target)
+        if not self._is_allowed(required):
             return 403, JSON, failure(403, f"the user of the test cannot {required}")
-        return self._allowed(method, target, headers, body)
+        return self._dispatch(method, target, headers, body)
 
     def _validate(self, method: str, path: str, body: bytes) -> None:
         match = _OBJECT.fullmatch(path)
@@ -125,7 +126,7 @@ class MemoryApi(MemoryObjects):
         if "kind" in document:
             self.violations += violations(document, partial=method == "PATCH")
 
-    def _allowed(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> tuple[int, str, Any]:
+    def _dispatch(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> tuple[int, str, Any]:
         accept = headers.get("Accept", "")
         parts = urlsplit(target)
         query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
@@ -137,19 +138,21 @@ class MemoryApi(MemoryObjects):
         for name, message in self.stale.items():
             if path.startswith(f"/apis/{name}"):
                 return 503, JSON, failure(503, message)
-        documents = {root: name for name in self._versions() for root in discovery.roots([name])}
+        documents = {root: name for name in self._versions() for root in client.discovery_paths([name])}
         if path in documents:
             return 200, JSON, self._kinds(documents[path])
-        listed = self.listed(path)
+        listed = self.parse_list_path(path)
         if listed is not None:
             return self.create(*listed, body) if method == "POST" else self._list(*listed, query)
         kind = headers.get("Content-Type", "")
-        return self._evict(path, query, body) if method == "POST" else self._one(method, path, query, kind, body)
+        return (
+            self._evict(path, query, body) if method == "POST" else self._handle_object(method, path, query, kind, body)
+        )
 
-    def _may(self, wanted: rights.Right) -> bool:
-        return self.granted is None or api_rights.covers(self.granted, wanted)
+    def _is_allowed(self, required: cluster_checks.ApiPermission) -> bool:
+        return self.granted is None or api_permissions.covers(self.granted, required)
 
-    def listed(self, path: str) -> tuple[str, str | None] | None:
+    def parse_list_path(self, path: str) -> tuple[str, str | None] | None:
         """Return the store key and namespace of a list path, or None for other paths."""
         match = _OBJECT.fullmatch(path)
         if match is None or match[4] is not None:
@@ -161,7 +164,7 @@ class MemoryApi(MemoryObjects):
         return list(dict.fromkeys(served.api_version for served in self.resources))
 
     def _roots(self, path: str, accept: str) -> tuple[int, str, Any]:
-        chosen = next((form for form in self.formats if f"v={form};as={discovery.AGGREGATED}" in accept), None)
+        chosen = next((form for form in self.formats if f"v={form};as={client.AGGREGATED_DISCOVERY}" in accept), None)
         groups: dict[str, list[str]] = {}
         for name in [*self._versions(), *self.stale]:
             group, slash, version = name.rpartition("/")
@@ -170,14 +173,21 @@ class MemoryApi(MemoryObjects):
         if chosen is None:
             return 200, JSON, _old_root(path, groups)
         items = [
-            {"metadata": {"name": group}, "versions": [self._aggregated(group, group_version) for group_version in versions]}
+            {
+                "metadata": {"name": group},
+                "versions": [self._aggregated(group, group_version) for group_version in versions],
+            }
             for group, versions in groups.items()
         ]
-        kind = f"{JSON};g=apidiscovery.k8s.io;v={chosen};as={discovery.AGGREGATED}"
-        return 200, kind, {"kind": discovery.AGGREGATED, "apiVersion": f"apidiscovery.k8s.io/{chosen}", "items": items}
+        kind = f"{JSON};g=apidiscovery.k8s.io;v={chosen};as={client.AGGREGATED_DISCOVERY}"
+        return (
+            200,
+            kind,
+            {"kind": client.AGGREGATED_DISCOVERY, "apiVersion": f"apidiscovery.k8s.io/{chosen}", "items": items},
+        )
 
     def _aggregated(self, group: str, version: str) -> dict[str, Any]:
-        if discovery.group_version(group, version) in self.stale:
+        if client.group_version(group, version) in self.stale:
             return {"version": version, "freshness": "Stale"}
         resources = [
             {
@@ -215,9 +225,13 @@ class MemoryApi(MemoryObjects):
             metadata |= {"continue": str(end), "remainingItemCount": len(found) - end}
         return 200, JSON, {"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": found[start:end] or None}
 
-    def _one(self, method: str, path: str, query: dict[str, str], kind: str, body: bytes) -> tuple[int, str, Any]:
+    def _handle_object(
+        self, method: str, path: str, query: dict[str, str], kind: str, body: bytes
+    ) -> tuple[int, str, Any]:
         match = _OBJECT.fullmatch(path)
-        served = next((candidate for candidate in self.resources if match and candidate.path == f"{match[1]}/{match[3]}"), None)
+        served = next(
+            (candidate for candidate in self.resources if match and candidate.path == f"{match[1]}/{match[3]}"), None
+        )
         if match is None or served is None or match[4] is None:
             return 404, JSON, failure(404, "the server could not find the requested resource")
         key = unquote(match[2] or ""), unquote(match[4])
@@ -240,7 +254,7 @@ class MemoryApi(MemoryObjects):
         if name in self.budgets:
             return 429, JSON, failure(429, "Cannot evict pod as it would violate the pod's disruption budget.")
         options = json.dumps(eviction["deleteOptions"]).encode()
-        return self._one("DELETE", path.removesuffix("/eviction"), query, JSON, options)
+        return self._handle_object("DELETE", path.removesuffix("/eviction"), query, JSON, options)
 
 
 def _old_root(path: str, groups: dict[str, list[str]]) -> Any:
@@ -283,9 +297,14 @@ class _Handler(BaseHTTPRequestHandler):
         api.requests.append(f"{self.command} {self.path}")
         api.headers.append(dict(self.headers))
         api.on_request(self.path)
-        api.present.wait()
+        api.responsive.wait()
         fault = next(
-            (candidate for candidate in api.faults if candidate.seen < candidate.times and re.search(candidate.matches, self.path)), None
+            (
+                candidate
+                for candidate in api.faults
+                if candidate.seen < candidate.times and re.search(candidate.matches, self.path)
+            ),
+            None,
         )
         if fault is not None:
             fault.seen += 1
@@ -293,8 +312,12 @@ class _Handler(BaseHTTPRequestHandler):
             content = fault.body or json.dumps(failure(fault.status, "told to fail")).encode()
             self._send(fault.status, {"Content-Type": JSON, **fault.headers}, content)
             return
-        listed = api.listed(urlsplit(self.path).path)
-        if "watch=true" in self.path and listed is not None and api._may(api_rights.asked("GET", self.path)):
+        listed = api.parse_list_path(urlsplit(self.path).path)
+        if (
+            "watch=true" in self.path
+            and listed is not None
+            and api._is_allowed(api_permissions.required_permission("GET", self.path))
+        ):
             self._watch(*listed)
             return
         with api.lock:
@@ -317,11 +340,11 @@ class _Handler(BaseHTTPRequestHandler):
         with api.lock:
             api.watches.add(self.connection)
         try:
-            if version < api.forgotten:
+            if version < api.compacted_version:
                 self._chunk({"type": "ERROR", "object": failure(410, "too old resource version")})
-            while version >= api.forgotten and not api.closed and not _left(self.connection):
-                version, found = api.told(path, version)
-                api.present.wait()
+            while version >= api.compacted_version and not api.closed and not _is_disconnected(self.connection):
+                version, found = api.changes_since(path, version)
+                api.responsive.wait()
                 for event_type, obj in found:
                     if namespace in {None, obj["metadata"].get("namespace")}:
                         self._chunk({"type": event_type, "object": obj})
@@ -346,7 +369,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
 
 
-def _left(connection: socket.socket) -> bool:
+def _is_disconnected(connection: socket.socket) -> bool:
     return bool(select.select([connection], [], [], 0)[0]) and not connection.recv(1, socket.MSG_PEEK)
 
 
@@ -363,7 +386,7 @@ def memory_api() -> Iterator[MemoryApi]:
         yield api
     finally:
         api.closed = True
-        api.present.set()
+        api.responsive.set()
         server.shutdown()
         server.server_close()
         thread.join()

@@ -5,15 +5,16 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from drkit.backup.run import Run
-from drkit.clock import SystemClock
-from drkit.cluster.api import connect
-from drkit.config.model import Config, Secret, VaultConfig
-from drkit.observe.progress import PlainReporter
-from drkit.points import catalogue
-from drkit.points.signing import verifier
-from drkit.sources.manifests import ManifestsSource
-from drkit.sources.topology import TopologySource
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.backup.sources.topology import TopologySource
+from drkit.cluster.kube.client import connect
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Secret, VaultConfig
+from drkit.common.progress import PlainReporter
+from drkit.points import catalog
+from drkit.points.signing import load_verifier
 from tests.contract.api_server import MemoryApi, memory_api
 from tests.contract.memory_vault import MemoryVault
 
@@ -23,9 +24,9 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from drkit.cluster.node import Node
+    from drkit.backup.sources.source import Source
+    from drkit.cluster.nodes.node import Node
     from drkit.points.descriptor import Descriptor
-    from drkit.sources.port import Source
 
 
 class ClusterSite:
@@ -41,12 +42,12 @@ class ClusterSite:
         sources: list[Source] = [ManifestsSource(connect(self.api.access))]
         if topology:
             sources.append(TopologySource(connect(self.api.access), hosts, None))
-        run = Run(self.config, {"cluster": self.vault}, SystemClock(), PlainReporter())
+        run = BackupRun(self.config, {"cluster": self.vault}, SystemClock(), PlainReporter())
         return run.execute(sources).descriptor
 
-    def points(self) -> catalogue.Catalogue:
+    def points(self) -> catalog.Catalog:
         """Return the vault's catalog."""
-        return catalogue.read(self.config.cluster.name, {"cluster": self.vault}, verifier(self.config))
+        return catalog.read_catalog(self.config.cluster.name, {"cluster": self.vault}, load_verifier(self.config))
 
 
 @contextmanager

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.config.model import VaultSsh
-from drkit.lab import box as boxes
+from drkit.common.config.sections import VaultSsh
+from drkit.lab.storage_box_server import run_borg_server
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
 from tests.contract.memory_vault import MemoryVault
@@ -18,8 +18,9 @@ from tests.contract.memory_vault import MemoryVault
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.lab.box import LabBox
-    from drkit.vault.port import Vault
+    from drkit.lab.storage_box_server import BorgServer
+    from drkit.vault.vault import Vault
+
 
 PASSPHRASE = "correct horse battery staple"
 
@@ -34,12 +35,12 @@ def _own_state() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def contract_box() -> Iterator[LabBox]:
+def contract_box() -> Iterator[BorgServer]:
     """Run one Storage Box stand-in per test module."""
     directory = Path(tempfile.mkdtemp(prefix="drkit-contract-"))
     directory.chmod(0o755)
     try:
-        with boxes.box(directory) as running:
+        with run_borg_server(directory) as running:
             yield running
     finally:
         shutil.rmtree(directory, ignore_errors=True)
@@ -49,7 +50,7 @@ def local_repository(path: Path) -> Repository:
     return Repository(str(path), VaultSsh(), None, "zstd,1", 5)
 
 
-def remote_repository(box: LabBox, name: str) -> Repository:
+def remote_repository(box: BorgServer, name: str) -> Repository:
     return Repository(box.url(name), VaultSsh(key=box.key, known_hosts=box.known_hosts), None, "zstd,1", 5)
 
 
@@ -64,7 +65,7 @@ def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
             path = tmp_path_factory.mktemp("vault") / "re po"
             instance = BorgVault("databases", local_repository(path), PASSPHRASE)
         case _:
-            box: LabBox = request.getfixturevalue("contract_box")
+            box: BorgServer = request.getfixturevalue("contract_box")
             instance = BorgVault("databases", remote_repository(box, "suite"), PASSPHRASE)
     instance.create()
     return instance
@@ -79,7 +80,7 @@ def empty_place(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
         case "local":
             return BorgVault("databases", local_repository(tmp_path / "nothing"), PASSPHRASE)
         case _:
-            box: LabBox = request.getfixturevalue("contract_box")
+            box: BorgServer = request.getfixturevalue("contract_box")
             return BorgVault("databases", remote_repository(box, "nothing"), PASSPHRASE)
 
 

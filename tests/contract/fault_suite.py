@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.errors import FaultFailed
+from drkit.common.errors import FaultFailed
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.drill.faults.port import Fault
+    from drkit.drill.faults.fault import Fault
 
-    Make = Callable[[], Fault]
+    FaultFactory = Callable[[], Fault]
     """Creates a new instance of the same fault, as another process would."""
-    There = Callable[[], bool]
+    EffectCheck = Callable[[], bool]
     """Checks for the fault's effect independently of the fault itself."""
 
 LONG = 120.0
@@ -37,25 +37,27 @@ class FaultSuite:
         """Return a function that describes leftovers of the fault, or returns an empty string."""
         return lambda: ""
 
-    def test_looking_changes_nothing(self, make: Make, there: There, remains: Callable[[], str]) -> None:
+    def test_prepare_names_targets_and_changes_nothing(
+        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+    ) -> None:
         found = make().prepare()
-        assert found.impossible == ""
-        assert found.hits
+        assert found.obstacle == ""
+        assert found.affected_nodes
         assert not there()
         assert remains() == ""
 
-    def test_unarmed_it_is_refused(self, make: Make, there: There) -> None:
+    def test_inject_is_refused_without_an_armed_revert(self, make: FaultFactory, there: EffectCheck) -> None:
         fault = make()
         fault.prepare()
         with pytest.raises(FaultFailed):
             fault.inject()
         assert not there()
 
-    def test_it_is_seen_and_undone(
-        self, make: Make, there: There, stirred: Callable[[], object], remains: Callable[[], str]
+    def test_fault_is_injected_confirmed_and_reverted(
+        self, make: FaultFactory, there: EffectCheck, stirred: Callable[[], object], remains: Callable[[], str]
     ) -> None:
         fault = make()
-        assert fault.prepare().impossible == ""
+        assert fault.prepare().obstacle == ""
         assert fault.arm(LONG)
         assert fault.confirm() == ""
         assert not there()
@@ -63,31 +65,37 @@ class FaultSuite:
         assert there()
         stirred()
         until(fault.confirm, every=0.2)
-        assert fault.undo()
+        assert fault.revert()
         assert not there()
         assert remains() == ""
-        assert fault.undo()
+        assert fault.revert()
         assert not there()
 
-    def test_undone_before_it_was_done(self, make: Make, there: There, remains: Callable[[], str]) -> None:
+    def test_revert_before_injection_leaves_nothing(
+        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+    ) -> None:
         fault = make()
         fault.arm(LONG)
-        fault.undo()
+        fault.revert()
         assert not there()
         assert remains() == ""
         with pytest.raises(FaultFailed):
             fault.inject()
 
-    def test_another_process_undoes_it(self, make: Make, there: There, remains: Callable[[], str]) -> None:
+    def test_another_process_can_revert_the_fault(
+        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+    ) -> None:
         """This is how a fault is cleaned up after drkit was killed."""
         fault = make()
         fault.arm(LONG)
         fault.inject()
-        make().undo()
+        make().revert()
         assert not there()
         assert remains() == ""
 
-    def test_the_timer_alone_undoes_it(self, make: Make, there: There, remains: Callable[[], str]) -> None:
+    def test_timer_reverts_the_fault_without_drkit(
+        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+    ) -> None:
         fault = make()
         fault.arm(SHORT)
         fault.inject()
@@ -95,11 +103,13 @@ class FaultSuite:
         until(lambda: remains() == "", every=0.1)
 
     @pytest.mark.usefixtures("no_op")
-    def test_what_did_nothing_is_not_confirmed(self, make: Make, there: There, stirred: Callable[[], object]) -> None:
+    def test_fault_without_effect_is_not_confirmed(
+        self, make: FaultFactory, there: EffectCheck, stirred: Callable[[], object]
+    ) -> None:
         fault = make()
         fault.arm(LONG)
         fault.inject()
         assert not there()
         stirred()
         assert fault.confirm() == ""
-        fault.undo()
+        fault.revert()

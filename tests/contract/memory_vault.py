@@ -9,21 +9,22 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.points.descriptor import OK, SourceEntry
-from drkit.vault.port import Archive, StoredArchive
+from drkit.vault.vault import Archive, StoredArchive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from drkit.sources.port import Source
-    from drkit.vault.port import Reader, Stream
+    from drkit.backup.sources.source import Source
+    from drkit.vault.vault import ArchiveInput, VaultReader
+
 
 _BLOCK = 64 * 1024
 
 
 @dataclass(frozen=True)
-class _Kept:
+class _Entry:
     content: bytes
     comment: str
     archive_id: str
@@ -36,12 +37,12 @@ class MemoryVault:
     def __init__(self, name: str = "databases") -> None:
         self.name = name
         self.identity = f"memory-{name}"
-        self._kept: dict[str, _Kept] | None = None
+        self._entries: dict[str, _Entry] | None = None
 
     def create(self) -> bool:
-        if self._kept is not None:
+        if self._entries is not None:
             return False
-        self._kept = {}
+        self._entries = {}
         return True
 
     def archives(self) -> tuple[Archive, ...]:
@@ -60,7 +61,7 @@ class MemoryVault:
     def store(
         self,
         name: str,
-        stream: Stream,
+        stream: ArchiveInput,
         *,
         file_name: str,
         comment: str = "",
@@ -77,12 +78,12 @@ class MemoryVault:
         sha256 = hashlib.sha256(content).hexdigest()
         archive_id = hashlib.sha256(f"{name}\x00{file_name}\x00{comment}\x00{sha256}".encode()).hexdigest()
         known = {entry.sha256 for entry in repository.values()}
-        repository[name] = _Kept(bytes(content), comment, archive_id, sha256)
+        repository[name] = _Entry(bytes(content), comment, archive_id, sha256)
         added = 0 if sha256 in known else len(content)
         return StoredArchive(Archive(name, archive_id), len(content), sha256, added)
 
     @contextmanager
-    def open(self, name: str) -> Iterator[Reader]:
+    def open(self, name: str) -> Iterator[VaultReader]:
         entry = self._repository().get(name)
         if entry is None:
             raise NoSuchPoint(f"vault {self.name} holds no archive {name}")
@@ -101,13 +102,13 @@ class MemoryVault:
             if hashlib.sha256(entry.content).hexdigest() != entry.sha256:
                 raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
 
-    def _repository(self) -> dict[str, _Kept]:
-        if self._kept is None:
+    def _repository(self) -> dict[str, _Entry]:
+        if self._entries is None:
             raise NoRepository(f"vault {self.name} holds no repository")
-        return self._kept
+        return self._entries
 
 
-def stored(vault: MemoryVault, source: Source) -> SourceEntry:
+def store_source(vault: MemoryVault, source: Source) -> SourceEntry:
     """Store a source and return its descriptor entry."""
     vault.create()
     with source.open() as stream:

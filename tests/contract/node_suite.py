@@ -17,16 +17,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drkit.errors import SourceFailed, VerificationFailed
-from drkit.lab import box as boxes
-from drkit.process import DeadlineExceeded
+from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.lab.storage_box_server import run_borg_server
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.cluster.node import Node, Output
-    from drkit.lab.box import LabBox
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.streams import ProcessOutput
+    from drkit.lab.storage_box_server import BorgServer
+
 
 MARK = "31415"
 """An unusual sleep duration that identifies the processes of these tests."""
@@ -45,7 +47,7 @@ def sleeping(node: Node, mark: str) -> bool:
     return ("sleep", mark) in itertools.pairwise(command_words)
 
 
-def drain(output: Output) -> bytes:
+def drain(output: ProcessOutput) -> bytes:
     """Read a program's output to the end."""
     return b"".join(iter(lambda: os.read(output.fileno(), 65536), b""))
 
@@ -69,19 +71,19 @@ class NodeSuite:
         yield path
         shell(node, 'rm -rf -- "$1"', path)
 
-    def test_it_has_the_name_that_the_cluster_gave_it(self, node: Node) -> None:
+    def test_name_is_the_cluster_node_name(self, node: Node) -> None:
         assert node.name == "server-1"
 
-    def test_output_and_status_come_back(self, node: Node) -> None:
+    def test_run_returns_status_stdout_and_stderr(self, node: Node) -> None:
         done = node.run(["sh", "-c", "printf 'a\\0\\377'; echo words >&2; exit 255"], deadline=30)
         assert (done.status, done.stdout, done.stderr.strip()) == (255, b"a\0\xff", "words")
 
-    def test_a_program_that_is_not_there_is_an_answer(self, node: Node) -> None:
+    def test_missing_program_returns_status_127(self, node: Node) -> None:
         done = node.run(["drkit-no-such-program", "x"], deadline=30)
         assert done.status == 127
         assert "drkit-no-such-program" in done.stderr
 
-    def test_arguments_arrive_exactly(self, node: Node) -> None:
+    def test_arguments_are_passed_unchanged(self, node: Node) -> None:
 
         @settings(max_examples=15, deadline=None)
         @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=30), max_size=5))
@@ -92,51 +94,51 @@ class NodeSuite:
         check()
         check.hypothesis.inner_test(["", "'", '"', "\\", "a\n b", "*", "-n", "$HOME `id` !1", "~", "\r\t"])  # type: ignore[attr-defined]
 
-    def test_an_argument_that_no_program_can_get_is_refused(self, node: Node) -> None:
+    def test_argument_with_nul_is_refused(self, node: Node) -> None:
         """A NUL would silently truncate the argument."""
         with pytest.raises(SourceFailed, match="NUL"):
             node.run(["echo", "a\0b"], deadline=30)
 
     @pytest.mark.parametrize("size", [0, 1, 100_000, 3_000_000])
-    def test_input_arrives_whole(self, node: Node, size: int) -> None:
+    def test_stdin_is_passed_completely(self, node: Node, size: int) -> None:
         content = os.urandom(size)
         assert node.run(["cat"], stdin=content, deadline=30).stdout == content
 
-    def test_a_program_need_not_read_its_input(self, node: Node) -> None:
+    def test_unread_stdin_does_not_block(self, node: Node) -> None:
         assert node.run(["true"], stdin=bytes(3_000_000), deadline=30).status == 0
 
-    def test_it_ends_by_its_deadline(self, node: Node) -> None:
+    def test_deadline_kills_the_program_and_its_children(self, node: Node) -> None:
         mark = f"{MARK}1"
         with pytest.raises(DeadlineExceeded):
             node.run(["sh", "-c", f"sleep {mark} & sleep {mark}; true"], deadline=1)
         until(lambda: not sleeping(node, mark), seconds=10)
 
-    def test_a_stream_comes_whole(self, node: Node) -> None:
+    def test_output_is_streamed_completely(self, node: Node) -> None:
         with node.open(["sh", "-c", "head -c 3000000 /dev/zero; echo end"]) as output:
             assert drain(output) == bytes(3_000_000) + b"end\n"
             output.finish()
 
-    def test_a_stream_that_broke_off_is_not_whole(self, node: Node) -> None:
+    def test_failed_program_fails_the_stream_with_its_stderr(self, node: Node) -> None:
         with node.open(["sh", "-c", "echo some; echo no more room >&2; exit 7"]) as output:
             assert drain(output) == b"some\n"
             with pytest.raises(SourceFailed, match=r"status 7\n.*no more room"):
                 output.finish()
 
-    def test_leaving_the_body_ends_the_program(self, node: Node) -> None:
+    def test_closing_the_stream_stops_the_program(self, node: Node) -> None:
         mark = f"{MARK}2"
         with node.open(["sh", "-c", f"echo on; sleep {mark}; true"]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
             assert sleeping(node, mark)
         until(lambda: not sleeping(node, mark), seconds=10)
 
-    def test_leaving_the_body_at_once_ends_the_program(self, node: Node) -> None:
+    def test_closing_the_stream_during_startup_stops_the_program(self, node: Node) -> None:
         mark = f"{MARK}4"
         for _ in range(4):
             with node.open(["sleep", mark]):
                 pass
         until(lambda: not sleeping(node, mark), seconds=15)
 
-    def test_a_program_may_clean_up(self, node: Node, directory: str) -> None:
+    def test_stopped_program_gets_time_to_clean_up(self, node: Node, directory: str) -> None:
         undo = 'trap \'sleep 1; rm "$1/there"; exit\' TERM; touch "$1/there"; echo on; sleep 60 & wait'
         with node.open(["sh", "-c", undo, "sh", directory]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
@@ -156,13 +158,13 @@ class NodeSuite:
         assert node.read(path) == content
         assert shell(node, 'stat -c %a "$1"; ls "$2" | wc -l', path, directory).split() == ["600", "2"]
 
-    def test_a_file_that_cannot_be_written_is_said(self, node: Node, directory: str) -> None:
+    def test_failed_write_is_reported_and_leaves_nothing(self, node: Node, directory: str) -> None:
         with pytest.raises(SourceFailed, match="cannot be written"):
             node.write(f"{directory}/nowhere/file", b"x", mode=0o600)
         assert shell(node, 'ls "$1"', directory) == ""
 
     @pytest.mark.parametrize("size", [0, 1, 5_000_000])
-    def test_a_file_is_sent(self, node: Node, directory: str, size: int) -> None:
+    def test_send_replaces_content_and_mode(self, node: Node, directory: str, size: int) -> None:
         path = f"{directory}/file '\n x"
         content = os.urandom(size)
         for mode in (0o644, 0o600):
@@ -171,7 +173,7 @@ class NodeSuite:
             assert found == [digest(content), "-", f"{mode:o}", "2"]
 
     @pytest.mark.parametrize("size", [100_000, 300_000, 5_000_000])
-    def test_what_was_not_sent_whole_is_not_there(self, node: Node, directory: str, size: int) -> None:
+    def test_send_with_wrong_size_or_digest_keeps_the_old_file(self, node: Node, directory: str, size: int) -> None:
         path, content = f"{directory}/file", os.urandom(300_000)
         node.write(path, b"old", mode=0o600)
         expected = digest(content[:-1] + bytes([content[-1] ^ 1])) if size == len(content) else digest(content)
@@ -180,7 +182,7 @@ class NodeSuite:
         until(lambda: shell(node, 'ls "$1"', directory) == "file\n", seconds=60)
         assert node.read(path) == b"old"
 
-    def test_a_stream_that_fails_is_not_sent(self, node: Node, directory: str) -> None:
+    def test_send_propagates_a_source_error_and_leaves_nothing(self, node: Node, directory: str) -> None:
 
         def failing() -> Iterator[bytes]:
             yield bytes(100_000)
@@ -190,20 +192,20 @@ class NodeSuite:
             node.send(f"{directory}/file", failing(), size=200_000, sha256=digest(bytes(200_000)), mode=0o600)
         until(lambda: shell(node, 'ls "$1"', directory) == "", seconds=10)
 
-    def test_a_file_that_cannot_be_sent_is_said(self, node: Node, directory: str) -> None:
+    def test_send_to_an_unwritable_path_is_reported(self, node: Node, directory: str) -> None:
         content = bytes(20_000_000)
         with pytest.raises(SourceFailed, match=r"cannot be written: .*nowhere"):
             node.send(
                 f"{directory}/nowhere/file", pieces(content), size=len(content), sha256=digest(content), mode=0o600
             )
 
-    def test_what_is_no_file_is_not_read(self, node: Node, directory: str) -> None:
+    def test_reading_a_directory_or_endless_device_fails(self, node: Node, directory: str) -> None:
         with pytest.raises(SourceFailed, match="cannot be read"):
             node.read(directory)
         with pytest.raises(SourceFailed, match="more than"):
             node.read("/dev/zero")
 
-    def test_a_port_that_the_node_reaches_is_reached(self, node: Node) -> None:
+    def test_forward_reaches_a_port_on_the_node(self, node: Node) -> None:
         serve = (
             "import http.server as h; s = h.HTTPServer(('127.0.0.1', 0), h.SimpleHTTPRequestHandler);"
             "print(s.server_port, flush=True); s.serve_forever()"
@@ -216,7 +218,7 @@ class NodeSuite:
                 assert connection.getresponse().status == 200
                 connection.close()
 
-    def test_nothing_outlives_a_killed_drkit(self, node: Node, killed_while: str) -> None:
+    def test_killing_drkit_stops_the_program_and_its_children(self, node: Node, killed_while: str) -> None:
         mark = f"{MARK}3"
         script = f"{killed_while}\nwith node.open(['sh', '-c', 'sleep {mark} & sleep {mark}; true']): time.sleep(60)"
         child = os.posix_spawn(sys.executable, [sys.executable, "-c", script], os.environ)
@@ -228,23 +230,23 @@ class NodeSuite:
         until(lambda: not sleeping(node, mark), seconds=10)
 
 
-def over_ssh(address: str, user: str, key: str, known_hosts: str, port: int) -> str:
+def ssh_node_script(address: str, user: str, key: str, known_hosts: str, port: int) -> str:
     """Return Python source that creates ``node`` over SSH in a child process."""
     return (
-        "import time; from pathlib import Path; from drkit.cluster.ssh import SshNode;"
-        "from drkit.config.model import Ssh;"
+        "import time; from pathlib import Path; from drkit.cluster.nodes.ssh import SshNode;"
+        "from drkit.common.config.sections import SshConfig as Ssh;"
         f"node = SshNode('server-1', {address!r}, Ssh(user={user!r}, key=Path({key!r}),"
         f" known_hosts=Path({known_hosts!r}), port={port}))"
     )
 
 
 @contextmanager
-def shell_host() -> Iterator[LabBox]:
+def shell_host() -> Iterator[BorgServer]:
     """Run an sshd with shell access on loopback."""
     directory = Path(tempfile.mkdtemp(prefix="drkit-host-"))
     directory.chmod(0o755)
     try:
-        with boxes.box(directory) as running:
+        with run_borg_server(directory) as running:
             (running.directory / "authorized_keys").write_text(running.key.with_suffix(".pub").read_text())
             yield running
     finally:

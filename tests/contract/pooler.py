@@ -16,11 +16,12 @@ from drkit.postgres.connection import Dsn
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+
 _ENCRYPTION = (80877103, 80877104)
 """The request codes for TLS and GSSAPI (PostgreSQL, "Message Formats")."""
-_FAKE = 7
+_BACKEND_PID = 7
 """The backend PID that is reported to every client."""
-_TOLD = {"server_version": "17.0", "client_encoding": "UTF8", "standard_conforming_strings": "on"}
+_SERVER_PARAMETERS = {"server_version": "17.0", "client_encoding": "UTF8", "standard_conforming_strings": "on"}
 
 
 class Pooler:
@@ -29,17 +30,17 @@ class Pooler:
     def __init__(self, server: Dsn, *, by_transaction: bool) -> None:
         self._server, self._by_transaction = server, by_transaction
         self._idle: list[socket.socket] = []
-        self._made: list[psycopg.Connection[tuple[object, ...]]] = []
+        self._connections: list[psycopg.Connection[tuple[object, ...]]] = []
 
     def serve(self, client: socket.socket) -> None:
         """Serve a client until it disconnects."""
         session: socket.socket | None = None
         with client, suppress(EOFError, OSError):
-            _welcome(client)
-            while (message := _message(client))[0] != b"X":
+            _handshake(client)
+            while (message := _read_message(client))[0] != b"X":
                 session = session or self._take()
                 session.sendall(b"".join(message))
-                if message[0] in {b"Q", b"S"} and _answer(session, client) == b"I" and self._by_transaction:
+                if message[0] in {b"Q", b"S"} and _relay_response(session, client) == b"I" and self._by_transaction:
                     self._idle.append(session)
                     session = None
         if session is not None:
@@ -48,13 +49,13 @@ class Pooler:
     def _take(self) -> socket.socket:
         if not self._idle:
             connection = psycopg.connect(password=self._server.password, sslmode="disable", **self._server.parameters)  # type: ignore[arg-type]
-            self._made.append(connection)
+            self._connections.append(connection)
             self._idle.append(socket.socket(fileno=os.dup(connection.fileno())))
             self._idle[-1].settimeout(None)
         return self._idle.pop()
 
     def close(self) -> None:
-        for connection in self._made:
+        for connection in self._connections:
             connection.close()
         for session in self._idle:
             session.close()
@@ -81,35 +82,35 @@ def pooler(server: Dsn, *, by_transaction: bool) -> Iterator[Dsn]:
             pool.close()
 
 
-def _welcome(client: socket.socket) -> None:
+def _handshake(client: socket.socket) -> None:
     """Complete the startup exchange without asking for a password."""
     while True:
-        (size,) = struct.unpack("!I", _exactly(client, 4))
-        (code,) = struct.unpack("!I", _exactly(client, size - 4)[:4])
+        (size,) = struct.unpack("!I", _read_exactly(client, 4))
+        (code,) = struct.unpack("!I", _read_exactly(client, size - 4)[:4])
         if code not in _ENCRYPTION:
             break
         client.sendall(b"N")
     messages = [(b"R", struct.pack("!I", 0))]
-    messages += [(b"S", f"{name}\0{value}\0".encode()) for name, value in _TOLD.items()]
-    messages += [(b"K", struct.pack("!II", _FAKE, 0)), (b"Z", b"I")]
+    messages += [(b"S", f"{name}\0{value}\0".encode()) for name, value in _SERVER_PARAMETERS.items()]
+    messages += [(b"K", struct.pack("!II", _BACKEND_PID, 0)), (b"Z", b"I")]
     client.sendall(b"".join(kind + struct.pack("!I", len(body) + 4) + body for kind, body in messages))
 
 
-def _answer(session: socket.socket, client: socket.socket) -> bytes:
+def _relay_response(session: socket.socket, client: socket.socket) -> bytes:
     """Relay the server's response and return the transaction status."""
     while True:
-        kind, size, body = _message(session)
+        kind, size, body = _read_message(session)
         client.sendall(kind + size + body)
         if kind == b"Z":
             return body
 
 
-def _message(connection: socket.socket) -> tuple[bytes, bytes, bytes]:
-    kind, size = _exactly(connection, 1), _exactly(connection, 4)
-    return kind, size, _exactly(connection, int.from_bytes(size) - 4)
+def _read_message(connection: socket.socket) -> tuple[bytes, bytes, bytes]:
+    kind, size = _read_exactly(connection, 1), _read_exactly(connection, 4)
+    return kind, size, _read_exactly(connection, int.from_bytes(size) - 4)
 
 
-def _exactly(connection: socket.socket, size: int) -> bytes:
+def _read_exactly(connection: socket.socket, size: int) -> bytes:
     found = b""
     while len(found) < size:
         block = connection.recv(size - len(found))

@@ -6,12 +6,13 @@ import tempfile
 from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING
 
-from drkit.errors import SourceFailed
+from drkit.common.errors import SourceFailed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.vault.port import Vault
+    from drkit.vault.vault import Vault
+
 
 NAME = "docfast.20260301T120000Z-abc123.database-billing-0123abcd"
 """An archive name in drkit's format."""
@@ -25,26 +26,26 @@ def name(number: int) -> str:
 class ContentStream:
     """A stream that is backed by a file."""
 
-    def __init__(self, file: IO[bytes], *, whole: bool) -> None:
+    def __init__(self, file: IO[bytes], *, complete: bool) -> None:
         self._file = file
-        self._whole = whole
+        self._complete = complete
 
     def fileno(self) -> int:
         return self._file.fileno()
 
     def finish(self) -> None:
-        if not self._whole:
+        if not self._complete:
             raise SourceFailed("the source went away in the middle")
 
 
 @contextmanager
-def stream(content: bytes, *, whole: bool = True) -> Iterator[ContentStream]:
+def stream(content: bytes, *, complete: bool = True) -> Iterator[ContentStream]:
     """Yield a stream of ``content`` whose ``finish`` fails unless ``complete`` is true."""
     with tempfile.TemporaryFile() as file:
         file.write(content)
         file.flush()
         file.seek(0)
-        yield ContentStream(file, whole=whole)
+        yield ContentStream(file, complete=complete)
 
 
 def read(vault: Vault, archive: str) -> bytes:

@@ -11,29 +11,30 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from drkit.config.load import load
-from drkit.cronjobs.tree import render
-from drkit.points.signing import signer
-from tests.lab.labs import kubectl
+from drkit.common.config.loader import load_config
+from drkit.points.signing import load_or_create_signer
+from drkit.schedule.cronjobs.kustomize import render_tree as kustomize_render_tree
+from tests.lab.lab_commands import kubectl
 from tests.lab.site import DRKIT
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.cronjobs.tree import Tree
+    from drkit.schedule.cronjobs.kustomize import KustomizeTree
+
 
 Lab = dict[str, Any]
 NAMESPACE = "test-cronjobs"
 IMAGE = os.environ.get("DRKIT_IMAGE", "")
 """A drkit image in the local Docker engine. Build it with ``docker build -t drkit:lab .``."""
-MISSING = "NOT TESTED: DRKIT_IMAGE names no image of drkit; docker build -t drkit:lab ."
+NO_IMAGE_REASON = "NOT TESTED: DRKIT_IMAGE names no image of drkit; docker build -t drkit:lab ."
 SUITE = "from-a-pod"
-_PLACE = "/var/lib/lab/test-cronjobs"
-_ENDS = {"Complete", "Failed"}
+_TREE_DIRECTORY = "/var/lib/lab/test-cronjobs"
+_FINAL_CONDITIONS = {"Complete", "Failed"}
 
 
-def put_image(lab: Lab) -> None:
+def import_image(lab: Lab) -> None:
     """Import the drkit image on every node, without a registry."""
     for node in lab["nodes"]:
         command = ["docker", "exec", "-i", node["container"], "k3s", "ctr", "images"]
@@ -42,14 +43,14 @@ def put_image(lab: Lab) -> None:
         assert saved.returncode == 0
 
 
-def rendered(
+def render_tree(
     lab: Lab,
     directory: Path,
     *,
     drills: Mapping[str, Any] | None = None,
-    named: list[str] | None = None,
+    database_names: list[str] | None = None,
     **cronjobs: Any,
-) -> Tree:
+) -> KustomizeTree:
     """Render the kustomize tree for the lab's configuration.
 
     Args:
@@ -61,44 +62,46 @@ def rendered(
     """
     document = yaml.safe_load(Path(lab["config"]).read_text())
     cronjobs = {"namespace": NAMESPACE, "image": IMAGE or "drkit:lab", "storage": "64Mi", **cronjobs}
-    cluster = {"cnpg": "postgres/main-db"} | ({} if named is None else {"databases": named})
+    cluster = {"cnpg": "postgres/main-db"} | ({} if database_names is None else {"databases": database_names})
     changed = {**document, "databases": [cluster], "cronjobs": cronjobs}
     changed.pop("drills", None)
     if drills is not None:
         changed |= {"schedule": {"drills": {"cron": "0 1 1 1 *", "suite": SUITE}}, "drills": dict(drills)}
-    _anchored(changed, Path(lab["config"]).parent)
+    _make_paths_absolute(changed, Path(lab["config"]).parent)
     (directory / "drkit.yaml").write_text(json.dumps(changed))
-    return render(load(directory / "drkit.yaml"), "lab", {}, {})
+    return kustomize_render_tree(load_config(directory / "drkit.yaml"), "lab", {}, {})
 
 
-def _anchored(document: Any, place: Path) -> None:
+def _make_paths_absolute(document: Any, directory: Path) -> None:
     for key, value in document.items() if isinstance(document, dict) else enumerate(document):
         if isinstance(value, dict | list):
-            _anchored(value, place)
-        elif isinstance(value, str) and (place / value).is_file():
-            document[key] = str(place / value)
+            _make_paths_absolute(value, directory)
+        elif isinstance(value, str) and (directory / value).is_file():
+            document[key] = str(directory / value)
 
 
-def _server(lab: Lab) -> str:
+def _server_container(lab: Lab) -> str:
     return str(next(node["container"] for node in lab["nodes"] if node["name"] == "server-1"))
 
 
-def built(lab: Lab, tree: Tree, directory: Path) -> str:
+def kustomize_tree(lab: Lab, tree: KustomizeTree, directory: Path) -> str:
     """Build the tree with the cluster's own kubectl and return the manifest."""
     for path, text in tree.files.items():
         file = directory / "tree" / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    subprocess.run(["docker", "cp", f"{directory}/tree", f"{_server(lab)}:{_PLACE}"], check=True, timeout=60)
+    subprocess.run(
+        ["docker", "cp", f"{directory}/tree", f"{_server_container(lab)}:{_TREE_DIRECTORY}"], check=True, timeout=60
+    )
     try:
-        result = kubectl(lab, "kustomize", f"{_PLACE}/overlays/lab")
+        result = kubectl(lab, "kustomize", f"{_TREE_DIRECTORY}/overlays/lab")
     finally:
-        subprocess.run(["docker", "exec", _server(lab), "rm", "-rf", _PLACE], check=True, timeout=60)
+        subprocess.run(["docker", "exec", _server_container(lab), "rm", "-rf", _TREE_DIRECTORY], check=True, timeout=60)
     assert result.status == 0, result.err
     return result.out
 
 
-def without_times(manifest: str) -> str:
+def suspend_cronjobs(manifest: str) -> str:
     """Suspend every CronJob in the manifest, so that only the test starts Jobs."""
     objects = [obj for obj in yaml.safe_load_all(manifest) if obj]
     for obj in objects:
@@ -128,35 +131,35 @@ def psql(lab: Lab, script: str) -> None:
 
 def run_job(lab: Lab, job: str, namespace: str, seconds: float) -> None:
     """Let the CronJob controller start a Job at the next minute, and assert that the Job completes."""
-    change(lab, job, namespace, schedule="* * * * *", suspend=False)
-    until(lambda: started(lab, job, namespace), 150, 1)
-    change(lab, job, namespace, suspend=True)
-    name = started(lab, job, namespace)
-    condition, logs = _to_its_end(lab, name, namespace, seconds)
+    patch_cronjob(lab, job, namespace, schedule="* * * * *", suspend=False)
+    until(lambda: find_job(lab, job, namespace), 150, 1)
+    patch_cronjob(lab, job, namespace, suspend=True)
+    name = find_job(lab, job, namespace)
+    condition, logs = _wait_for_job(lab, name, namespace, seconds)
     assert condition == "Complete", logs
 
 
-def try_job(lab: Lab, job: str, namespace: str, seconds: float) -> tuple[str, str]:
+def run_job_manually(lab: Lab, job: str, namespace: str, seconds: float) -> tuple[str, str]:
     """Create a Job from a CronJob and return its final condition and last log lines."""
     name = f"{job}-by-hand"
     result = kubectl(lab, "create", "job", f"--from=cronjob/{job}", name, "-n", namespace)
     assert result.status == 0, result.err
-    return _to_its_end(lab, name, namespace, seconds)
+    return _wait_for_job(lab, name, namespace, seconds)
 
 
-def _to_its_end(lab: Lab, name: str, namespace: str, seconds: float) -> tuple[str, str]:
-    until(lambda: ended(lab, name, namespace), seconds, 1)
+def _wait_for_job(lab: Lab, name: str, namespace: str, seconds: float) -> tuple[str, str]:
+    until(lambda: job_outcome(lab, name, namespace), seconds, 1)
     logs = kubectl(lab, "logs", "-n", namespace, "-l", f"batch.kubernetes.io/job-name={name}", "--tail=50")
-    return ended(lab, name, namespace), logs.out + logs.err
+    return job_outcome(lab, name, namespace), logs.out + logs.err
 
 
-def change(lab: Lab, job: str, namespace: str, **spec: Any) -> None:
+def patch_cronjob(lab: Lab, job: str, namespace: str, **spec: Any) -> None:
     patch = ["--type=merge", "-p", json.dumps({"spec": spec})]
     result = kubectl(lab, "patch", "cronjob", job, "-n", namespace, *patch)
     assert result.status == 0, result.err
 
 
-def started(lab: Lab, cron_job: str, namespace: str) -> str:
+def find_job(lab: Lab, cron_job: str, namespace: str) -> str:
     """Return the name of the Job that the controller created, or an empty string."""
     result = kubectl(lab, "get", "jobs", "-n", namespace, "-o", "json")
     for job in json.loads(result.out)["items"]:
@@ -166,22 +169,29 @@ def started(lab: Lab, cron_job: str, namespace: str) -> str:
     return ""
 
 
-def ended(lab: Lab, name: str, namespace: str) -> str:
+def job_outcome(lab: Lab, name: str, namespace: str) -> str:
     """Return ``Complete`` or ``Failed``, or an empty string while the Job runs."""
     result = kubectl(lab, "get", "job", name, "-n", namespace, "-o", "json")
     conditions = json.loads(result.out).get("status", {}).get("conditions", []) if result.status == 0 else []
-    return next((condition["type"] for condition in conditions if condition["status"] == "True" and condition["type"] in _ENDS), "")
+    return next(
+        (
+            condition["type"]
+            for condition in conditions
+            if condition["status"] == "True" and condition["type"] in _FINAL_CONDITIONS
+        ),
+        "",
+    )
 
 
-def points(lab: Lab, *first: str) -> list[dict[str, Any]]:
+def list_points(lab: Lab, *command: str) -> list[dict[str, Any]]:
     """Return the recovery points, after running the drkit ``command`` if one is given."""
-    if first:
-        run(lab, *first)
-    listing: list[dict[str, Any]] = json.loads(run(lab, "points", "list", "--json"))["points"]
+    if command:
+        run_drkit(lab, *command)
+    listing: list[dict[str, Any]] = json.loads(run_drkit(lab, "points", "list", "--json"))["points"]
     return listing
 
 
-def run(lab: Lab, *words: str, config: str = "") -> str:
+def run_drkit(lab: Lab, *words: str, config: str = "") -> str:
     """Run a local drkit command that must succeed and return its output."""
     argv = [DRKIT, *words, "--config", config or lab["config"]]
     result = subprocess.run(argv, capture_output=True, text=True, timeout=600, check=False)
@@ -189,7 +199,7 @@ def run(lab: Lab, *words: str, config: str = "") -> str:
     return result.stdout
 
 
-def secrets(lab: Lab, tree: Tree) -> list[dict[str, Any]]:
+def build_secrets(lab: Lab, tree: KustomizeTree) -> list[dict[str, Any]]:
     """Build the Secrets that the user has to provide, from the lab's files."""
     directory = Path(lab["config"]).parent
     files = {
@@ -205,7 +215,7 @@ def secrets(lab: Lab, tree: Tree) -> list[dict[str, Any]]:
 
     def content(key: str) -> str:
         if key == "databases-signing.key":
-            return signer(load(Path(lab["config"])), may_create=False).delegate()
+            return load_or_create_signer(load_config(Path(lab["config"])), may_create=False).delegate()
         name = files.get(key) or files[key.removeprefix("cluster-").removeprefix("databases-")]
         return (directory / name).read_text()
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.releases import Release
+    from drkit.lab.releases import PublishedImage
+
 
 _TYPE = "application/vnd.oci.image"
 
@@ -47,14 +48,14 @@ class Mirror(ThreadingHTTPServer):
         self.files[path] = self._directory / hashlib.sha256(content).hexdigest()
         self.files[path].write_bytes(content)
 
-    def add_image(self, release: Release, image: str) -> None:
+    def add_image(self, release: PublishedImage, image: str) -> None:
         """Serve an image of the Docker engine as the release."""
         saved = self._directory / "saved.tar"
         subprocess.run(["docker", "save", "--output", str(saved), image], check=True)
         self.add_archive(release, saved)
         saved.unlink()
 
-    def add_archive(self, release: Release, saved: Path) -> None:
+    def add_archive(self, release: PublishedImage, saved: Path) -> None:
         """Serve an archive in the format of ``docker save`` as the release."""
         prefix = f"/v2/{release.repository}"
 

@@ -9,19 +9,19 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from drkit.cluster.api import connect
-from drkit.cluster.transport import ALONE
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.lab.control_plane import control_plane
-from tests.exported import export
 from tests.lab.waiting import until
+from tests.manifest_export import export
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from drkit.cluster.api import HttpApi
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.client import HttpApi
     from drkit.lab.control_plane import ControlPlane
-    from tests.exported import Exported
+    from tests.manifest_export import Exported
 
 
 class Plane:
@@ -29,7 +29,7 @@ class Plane:
 
     def __init__(self, running: ControlPlane) -> None:
         self.running = running
-        self.api: HttpApi = connect(running.access, ALONE)
+        self.api: HttpApi = connect(running.access, BULK_LIMITS)
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
         """Run a kubectl command that must succeed and return its output."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
+
 _PROGRAMS = ("pg_dump", "pg_restore")
 
 

@@ -42,7 +42,7 @@ def environment(pid: int) -> str:
         return ""
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -50,12 +50,12 @@ def alive(pid: int) -> bool:
         return False
 
 
-def named(pid: int, program: str) -> int | None:
+def find_descendant(pid: int, program: str) -> int | None:
     """Return the first descendant of ``pid`` that runs ``program``, if any."""
-    return next(all_named(pid, program), None)
+    return next(find_descendants(pid, program), None)
 
 
-def all_named(pid: int, program: str) -> Iterator[int]:
+def find_descendants(pid: int, program: str) -> Iterator[int]:
     """Yield the descendants of ``pid`` that run ``program``."""
     for child in descendants(pid):
         if any(Path(word).name == program for word in command_line(child)[:2]):

@@ -23,20 +23,21 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.x509.oid import NameOID
 
-from drkit import process
-from drkit.lab.k3s import build
-from drkit.lab.k3s.recipe import Module
+from drkit.common import process
+from drkit.lab.k3s import standin_build
+from drkit.lab.k3s.standin_build import GoModule
 from drkit.lab.ports import free_port
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MODULE = Module(
+
+MODULE = GoModule(
     "registry",
     requires=(("github.com/distribution/distribution/v3", "3.0.0"),),
     packages=("github.com/distribution/distribution/v3/cmd/registry",),
-    place=Path(__file__).parent / "modules",
+    parent_directory=Path(__file__).parent / "modules",
 )
 USER, PASSWORD = "somebody", "pass-word-of-the-test"
 _HTPASSWD = f"{USER}:$2b$05$xDdpLo8CT..Og12rws9lmOt4Wzzj1wSNeSeUI4j04aViO5ufNO7mC\n"
@@ -144,7 +145,7 @@ def with_tokens() -> Iterator[Registry]:
 
 @contextmanager
 def _running(directory: Path, auth: dict[str, Any]) -> Iterator[int]:
-    program = build.build(MODULE, lambda _: None)["registry"]
+    program = standin_build.compile_module(MODULE, lambda _: None)["registry"]
     port = free_port()
     configuration = {
         "version": 0.1,

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from drkit.clock import to_text
+from drkit.common.clock import format_timestamp
 from tests.lab.site import finish
 from tests.lab.waiting import until
 
@@ -19,32 +19,33 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 BACKUP = "backup/databases"
 
 
-def record(site: Site, job: str = BACKUP) -> Path:
+def job_record_path(site: Site, job: str = BACKUP) -> Path:
     return site.path / f"state/drkit/schedule/shop/{job.replace('/', '.')}.json"
 
 
-def standing(site: Site, job: str = BACKUP) -> dict[str, Any]:
+def job_status(site: Site, job: str = BACKUP) -> dict[str, Any]:
     """Return a job's entry in ``drkit schedule show``."""
     jobs = site.run("schedule", "show", "--json").json()["jobs"]
     return next(entry for entry in jobs if entry["job"] == job)
 
 
 @contextmanager
-def scheduler(site: Site) -> Iterator[subprocess.Popen[str]]:
+def running_scheduler(site: Site) -> Iterator[subprocess.Popen[str]]:
     """Run a scheduler, and kill it on exit."""
     child = site.start("schedule", "run")
     try:
-        until(lambda: _holder(site) == child.pid or child.poll() is not None)
+        until(lambda: _lock_holder(site) == child.pid or child.poll() is not None)
         yield child
     finally:
         child.kill()
         child.communicate()
 
 
-def _holder(site: Site) -> int | None:
+def _lock_holder(site: Site) -> int | None:
     lock = site.path / "state/drkit/locks/schedule-shop.lock"
     try:
         return int(json.loads(lock.read_text())["pid"])
@@ -52,7 +53,7 @@ def _holder(site: Site) -> int | None:
         return None
 
 
-def ended(child: subprocess.Popen[str]) -> list[dict[str, Any]]:
+def stop_scheduler(child: subprocess.Popen[str]) -> list[dict[str, Any]]:
     """Stop a scheduler with SIGTERM and return its log records."""
     child.send_signal(signal.SIGTERM)
     result = finish(child)
@@ -60,13 +61,13 @@ def ended(child: subprocess.Popen[str]) -> list[dict[str, Any]]:
     return [json.loads(line) for line in result.err.splitlines()]
 
 
-def off_for_days(site: Site, *jobs: str) -> None:
+def simulate_downtime(site: Site, *jobs: str) -> None:
     """Backdate ``jobs`` by two days so that they are overdue. The default is the backup job."""
-    due = [record(site, job) for job in jobs or (BACKUP,)]
-    with scheduler(site) as child:
+    due = [job_record_path(site, job) for job in jobs or (BACKUP,)]
+    with running_scheduler(site) as child:
         until(lambda: all(path.exists() for path in due))
-        ended(child)
+        stop_scheduler(child)
     for path in due:
         state = json.loads(path.read_text())
-        state["served"] = to_text(datetime.now(UTC) - timedelta(days=2))
+        state["served"] = format_timestamp(datetime.now(UTC) - timedelta(days=2))
         path.write_text(json.dumps(state))

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
     from tests.runbooks import Block, Page
 
+
 DRKIT = str(Path(sys.executable).parent / "drkit")
 BORG = str(Path(sys.executable).parent / "borg")
 PASSPHRASE = "correct horse battery staple"
@@ -25,7 +26,7 @@ _DEADLINE = 120.0
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """The exit status and output of a command."""
 
     status: int
@@ -81,12 +82,12 @@ class Site:
         for name, address in (copies or {}).items():
             lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}, lock_wait: 2}}"]
         vault_list = f", vaults: [{', '.join(['databases', *copies])}]" if copies else ""
-        lines += ["databases:", *self._databases("  ", "from", databases, vault_list)]
+        lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]
         if targets is not None:
-            lines += ["clusters:", "  spare:", "    databases:", *self._databases("      ", "to", targets)]
+            lines += ["clusters:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]
         self.config.write_text("\n".join([*lines, more, ""]), encoding="utf-8")
 
-    def _databases(self, indent: str, prefix: str, databases: Mapping[str, str], more: str = "") -> list[str]:
+    def _database_lines(self, indent: str, prefix: str, databases: Mapping[str, str], more: str = "") -> list[str]:
         lines = []
         for number, (name, database) in enumerate(databases.items()):
             secret = self.path / f"{prefix}-{number}.dsn"
@@ -119,17 +120,17 @@ class Site:
             text=True,
         )
 
-    def run(self, *arguments: str, expect: int | None = 0) -> Ran:
+    def run(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run drkit and assert its exit status, unless ``expect`` is None."""
         result = finish(self.start(*arguments))
         if expect is not None:
             assert result.status == expect, f"drkit {' '.join(arguments)}: {result.status}\n{result.out}\n{result.err}"
         return result
 
-    def follow(self, page: Page) -> list[Ran]:
-        return [self.give(block) for block in page.blocks]
+    def run_runbook(self, page: Page) -> list[CommandResult]:
+        return [self.run_block(block) for block in page.blocks]
 
-    def give(self, block: Block) -> Ran:
+    def run_block(self, block: Block) -> CommandResult:
         """Run a command block and assert the exit status that the runbook documents."""
         env = self.env()
         env["PATH"] = f"{Path(DRKIT).parent}:{env['PATH']}"
@@ -142,18 +143,18 @@ class Site:
             timeout=_DEADLINE,
             check=False,
         )
-        ran = Ran(result.returncode, result.stdout, result.stderr)
+        ran = CommandResult(result.returncode, result.stdout, result.stderr)
         assert ran.status == block.status, f"{block.text}{ran}"
         return ran
 
-    def borg(self, *arguments: str, expect: int | None = 0) -> Ran:
+    def borg(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run Borg directly on the site's vault, bypassing drkit."""
         env = {**self.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_EXIT_CODES": "modern", "BORG_REPO": str(self.vault)}
         env |= {"BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes", "BORG_BASE_DIR": str(self.path / "other-borg")}
         result = subprocess.run(
             [BORG, *arguments], env=env, cwd=self.path, capture_output=True, text=True, timeout=_DEADLINE, check=False
         )
-        ran = Ran(result.returncode, result.stdout, result.stderr)
+        ran = CommandResult(result.returncode, result.stdout, result.stderr)
         assert expect is None or ran.status == expect, f"borg {' '.join(arguments)}: {ran}"
         return ran
 
@@ -170,7 +171,7 @@ class Site:
         return self.postgres.dsn(database).connect()
 
 
-def finish(child: subprocess.Popen[str], seconds: float = _DEADLINE) -> Ran:
+def finish(child: subprocess.Popen[str], seconds: float = _DEADLINE) -> CommandResult:
     """Wait for a started command. Kill it and fail after ``seconds``."""
     try:
         out, err = child.communicate(timeout=seconds)
@@ -178,4 +179,4 @@ def finish(child: subprocess.Popen[str], seconds: float = _DEADLINE) -> Ran:
         child.kill()
         out, err = child.communicate()
         raise AssertionError(f"did not end within {seconds} s\n{out}\n{err}") from None
-    return Ran(child.returncode, out, err)
+    return CommandResult(child.returncode, out, err)

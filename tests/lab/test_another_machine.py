@@ -12,21 +12,21 @@ if TYPE_CHECKING:
     from tests.lab.site import Site
 
 
-def _blank_machine(site: Site, there: str) -> Path:
+def _wipe_machine(site: Site, target: str) -> Path:
     """Remove the site's state, cache and keys, and return the path of the old public key."""
     (site.path / "signing.key").unlink()
     public_key = site.path / "kept.pub"
     (site.path / "signing.key.pub").rename(public_key)
     for directory in ("state", "cache"):
         shutil.rmtree(site.path / directory)
-    site.write({"shop": there}, targets={"shop": there})
+    site.write({"shop": target}, targets={"shop": target})
     return public_key
 
 
-def test_without_a_pinned_key_nothing_is_trusted(site: Site, small: str) -> None:
+def test_points_are_not_trusted_without_a_pinned_key(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
-    _blank_machine(site, small)
+    _wipe_machine(site, small)
     listing = site.run("points", expect=12)
     assert "which is not trusted" in listing.err
     site.run("restore", "--into", "out", expect=12)
@@ -34,11 +34,11 @@ def test_without_a_pinned_key_nothing_is_trusted(site: Site, small: str) -> None
     assert "restore the key" in result.err
 
 
-def test_with_the_public_key_alone_everything_comes_back(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_public_key_is_enough_to_list_verify_and_restore(site: Site, small: str, absent: Callable[..., str]) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
-    public_key = _blank_machine(site, target)
+    public_key = _wipe_machine(site, target)
     with site.config.open("a", encoding="utf-8") as config:
         config.write(f'trusted_keys: ["{public_key.read_text().strip()}"]\n')
     assert len(site.points()) == 1

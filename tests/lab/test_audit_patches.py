@@ -16,43 +16,45 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 import yaml
 
-from drkit.config.patches import ObjectPatch
+from drkit.audit.audit_report import format_fix
+from drkit.audit.audit_snapshot import qualified_kind
+from drkit.audit.from_live_cluster import collect_objects
+from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
+from drkit.cluster.patches import apply
+from drkit.cluster.patches.apply import APPLIED, UNCHANGED
+from drkit.common.config.patch_section import ObjectPatch
 from drkit.lab import cnpg
-from drkit.lab.workload.real import MANIFEST_VARIABLE
-from drkit.manifests.diff import REMOVED, compare
-from drkit.posture import collect, harden
-from drkit.posture.drift import APPLIED, KEPT
-from drkit.posture.report.words import ways
-from drkit.posture.snapshot import kind_of
+from drkit.lab.releases import MANIFEST_VARIABLE
 from tests.lab.planes import Plane, plane
-from tests.unit.posture_cases import CASES
-from tests.unit.posture_changes import config_map, deployment, put
-from tests.unit.posture_cluster import NOW, hardened, snapshot
-from tests.unit.posture_mending import KINDS, rescheduled
-from tests.unit.test_harden import readmes
-from tests.unit.test_posture_fixes import broken, found
+from tests.unit.audit.cluster_changes import add_objects, config_map, deployment
+from tests.unit.audit.fix_simulator import KINDS, reschedule
+from tests.unit.audit.reference_cluster import NOW, hardened, snapshot
+from tests.unit.audit.rule_violations import CASES
+from tests.unit.audit.test_fixes import broken_cluster, rule_findings
+from tests.unit.cluster.test_patches import load_readme_patches
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.cluster.kube import Object
-    from drkit.posture.rules.rule import Finding
-    from drkit.posture.snapshot import Snapshot
-    from tests.unit.posture_changes import Case
-    from tests.unit.posture_cluster import Objects
+    from drkit.audit.audit_snapshot import AuditSnapshot
+    from drkit.audit.rules.rule import Finding
+    from drkit.cluster.kube.api import Object
+    from tests.unit.audit.cluster_changes import Case
+    from tests.unit.audit.reference_cluster import Objects
+
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
 
-_OF_THE_API: Final = ("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields")
+_SERVER_MANAGED_FIELDS: Final = ("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields")
 
 
-def patches(case: Case) -> list[Finding]:
-    return [finding for finding in found(broken(case), case.rule) if finding.fix.by == "apply"]
+def findings_with_patches(case: Case) -> list[Finding]:
+    return [finding for finding in rule_findings(broken_cluster(case), case.rule) if finding.fix.by == "apply"]
 
 
-PATCHED: Final = [case for case in CASES if patches(case)]
-TYPED: Final = {
+PATCH_CASES: Final = [case for case in CASES if findings_with_patches(case)]
+COMMAND_RULES: Final = {
     "disruption-budget-idle": "poddisruptionbudgets.policy",
     "secret-in-configmap": "configmaps",
     "server-takes-workloads": "nodes",
@@ -60,8 +62,8 @@ TYPED: Final = {
 """Rules whose commands alone resolve the finding, mapped to the kind that they change."""
 
 
-_ANYTHING: Final = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-CHARTS: Final = {
+_OPEN_SCHEMA: Final = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+HELM_CHART_CONFIG_CRD: Final = {
     "apiVersion": "apiextensions.k8s.io/v1",
     "kind": "CustomResourceDefinition",
     "metadata": {"name": "helmchartconfigs.helm.cattle.io"},
@@ -69,7 +71,7 @@ CHARTS: Final = {
         "group": "helm.cattle.io",
         "scope": "Namespaced",
         "names": {"kind": "HelmChartConfig", "plural": "helmchartconfigs", "singular": "helmchartconfig"},
-        "versions": [{"name": "v1", "served": True, "storage": True, "schema": _ANYTHING}],
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": _OPEN_SCHEMA}],
     },
 }
 """A minimal version of k3s's definition, enough to store chart values."""
@@ -79,21 +81,23 @@ CHARTS: Final = {
 def cluster() -> Iterator[Plane]:
     """Run a control plane with the CloudNativePG and HelmChartConfig definitions."""
     manifest_path = os.environ.get(MANIFEST_VARIABLE)
-    text = (Path(manifest_path) if manifest_path else Path(cnpg.__file__).with_name("crds.yaml")).read_text(encoding="utf-8")
+    text = (Path(manifest_path) if manifest_path else Path(cnpg.__file__).with_name("crds.yaml")).read_text(
+        encoding="utf-8"
+    )
     kinds = [obj for obj in yaml.safe_load_all(text) if obj and obj["kind"] == "CustomResourceDefinition"]
     with plane() as cluster:
-        cluster.make([*kinds, CHARTS])
+        cluster.make([*kinds, HELM_CHART_CONFIG_CRD])
         cluster.kubectl("wait", "--for=condition=Established", "crd", "--all")
         yield cluster
 
 
-def fill(cluster: Plane, seen: Snapshot) -> None:
+def reset_objects(cluster: Plane, state: AuditSnapshot) -> None:
     """Replace the cluster's patchable objects with those in ``state``."""
     cluster.kubectl("delete", ",".join(KINDS.values()), "--all", "--all-namespaces")
-    make(cluster, [obj for kind in KINDS.values() for obj in seen.of(kind)])
+    create_objects(cluster, [obj for kind in KINDS.values() for obj in state.objects(kind)])
 
 
-def make(cluster: Plane, objects: list[Object]) -> None:
+def create_objects(cluster: Plane, objects: list[Object]) -> None:
     """Apply objects and their namespaces as a field manager other than drkit."""
     desired = copy.deepcopy(objects)
     for obj in desired:
@@ -104,23 +108,23 @@ def make(cluster: Plane, objects: list[Object]) -> None:
     cluster.make(desired)
 
 
-def listed(cluster: Plane) -> dict[str, tuple[Object, ...]]:
-    now = collect.objects(cluster.api, NOW)
-    return {kind: now.of(kind) for kind in KINDS.values()}
+def list_patchable_objects(cluster: Plane) -> dict[str, tuple[Object, ...]]:
+    now = collect_objects(cluster.api, NOW)
+    return {kind: now.objects(kind) for kind in KINDS.values()}
 
 
-def audited(cluster: Plane, before: Snapshot, patched: list[Finding]) -> Snapshot:
+def state_after_rollout(cluster: Plane, before: AuditSnapshot, patched: list[Finding]) -> AuditSnapshot:
     """Return the cluster state after the pods of the patched workloads are recreated."""
-    after = replace(copy.deepcopy(before), listed={**copy.deepcopy(before.listed), **listed(cluster)})
+    after = replace(copy.deepcopy(before), listed={**copy.deepcopy(before.listed), **list_patchable_objects(cluster)})
     for finding in patched:
         namespace, name = (finding.fix.patch["metadata"][key] for key in ("namespace", "name"))
-        for obj in after.of(KINDS[finding.fix.patch["kind"]]):
+        for obj in after.objects(KINDS[finding.fix.patch["kind"]]):
             if (obj["metadata"]["namespace"], obj["metadata"]["name"]) == (namespace, name):
-                rescheduled(after, {**obj, "kind": finding.fix.patch["kind"]})  # list items have no kind field
+                reschedule(after, {**obj, "kind": finding.fix.patch["kind"]})  # list items have no kind field
     return after
 
 
-def type_in(cluster: Plane, line: str) -> None:
+def paste_into_shell(cluster: Plane, line: str) -> None:
     env = {"PATH": f"{cluster.running.programs}:{os.environ['PATH']}", "KUBECONFIG": str(cluster.running.kubeconfig)}
     env["HOME"] = str(cluster.running.kubeconfig.parent)  # kubectl keeps a cache there
     argv = ["bash", "-euo", "pipefail", "-c", line.removeprefix("$ ")]
@@ -128,81 +132,91 @@ def type_in(cluster: Plane, line: str) -> None:
     assert result.returncode == 0, f"{line}\n{result.stderr}"
 
 
-def lost(cluster: Plane, before: dict[str, tuple[Object, ...]], after: dict[str, tuple[Object, ...]]) -> set[str]:
+def removed_fields(
+    cluster: Plane, before: dict[str, tuple[Object, ...]], after: dict[str, tuple[Object, ...]]
+) -> set[str]:
 
     def declared(kinds: dict[str, tuple[Object, ...]]) -> list[tuple[Any, Object]]:
         return [
-            (resource, {**obj, "status": None, "metadata": _without(obj["metadata"])})
+            (resource, {**obj, "status": None, "metadata": _strip_server_fields(obj["metadata"])})
             for resource in cluster.api.discover().resources
-            for obj in kinds.get(kind_of(resource), ())
+            for obj in kinds.get(qualified_kind(resource), ())
         ]
 
-    changes = compare(declared(before), declared(after))
+    changes = diff_objects(declared(before), declared(after))
     removed_objects = {f"{change.kind} {change.name}" for change in changes if change.change == REMOVED}
     return removed_objects | {field.path for change in changes for field in change.fields if field.change == REMOVED}
 
 
-def _without(metadata: dict[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in metadata.items() if key not in _OF_THE_API}
+def _strip_server_fields(metadata: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in metadata.items() if key not in _SERVER_MANAGED_FIELDS}
 
 
-@pytest.mark.parametrize("case", [case for case in CASES if case.rule in TYPED], ids=lambda case: case.rule)
-def test_the_commands_that_are_shown_end_the_finding(cluster: Plane, case: Case) -> None:
-    faulty, kind = broken(case), TYPED[case.rule]
-    make(cluster, list(faulty.of(kind)))
-    for finding in found(faulty, case.rule):
+@pytest.mark.parametrize("case", [case for case in CASES if case.rule in COMMAND_RULES], ids=lambda case: case.rule)
+def test_suggested_commands_resolve_the_finding(cluster: Plane, case: Case) -> None:
+    faulty, kind = broken_cluster(case), COMMAND_RULES[case.rule]
+    create_objects(cluster, list(faulty.objects(kind)))
+    for finding in rule_findings(faulty, case.rule):
         for line in finding.fix.commands:
-            type_in(cluster, line)
-    fixed = replace(faulty, listed={**faulty.listed, kind: collect.objects(cluster.api, NOW).of(kind)})
-    assert found(fixed, case.rule) == ()
+            paste_into_shell(cluster, line)
+    fixed = replace(faulty, listed={**faulty.listed, kind: collect_objects(cluster.api, NOW).objects(kind)})
+    assert rule_findings(fixed, case.rule) == ()
 
 
-def test_a_secret_arrives_as_it_was(cluster: Plane) -> None:
+def test_value_moved_to_a_secret_is_preserved_byte_for_byte(cluster: Plane) -> None:
     value = "HOST=db\nAPI_KEY=0123456789abcdef\n\n"
     exposed = config_map("exposed", **{"app.env": value})
-    make(cluster, [exposed])
-    (finding,) = found(hardened(put("configmaps", exposed)), "secret-in-configmap")
+    create_objects(cluster, [exposed])
+    (finding,) = rule_findings(hardened(add_objects("configmaps", exposed)), "secret-in-configmap")
     for line in finding.fix.commands:
-        type_in(cluster, line)
+        paste_into_shell(cluster, line)
     secret = cluster.api.get("/api/v1/namespaces/docfast/secrets/exposed-app.env")
     assert base64.b64decode(secret["data"]["app.env"]).decode() == value
 
 
-@pytest.mark.parametrize("case", PATCHED, ids=lambda case: case.rule)
-def test_the_line_that_is_shown_ends_the_finding(cluster: Plane, case: Case) -> None:
-    faulty = broken(case)
-    fill(cluster, faulty)
-    before = listed(cluster)
-    for finding in patches(case):
-        type_in(cluster, ways(finding.fix)[0])
+@pytest.mark.parametrize("case", PATCH_CASES, ids=lambda case: case.rule)
+def test_suggested_patch_resolves_the_finding_and_removes_nothing_else(cluster: Plane, case: Case) -> None:
+    faulty = broken_cluster(case)
+    reset_objects(cluster, faulty)
+    before = list_patchable_objects(cluster)
+    for finding in findings_with_patches(case):
+        paste_into_shell(cluster, format_fix(finding.fix)[0])
     # minAvailable and maxUnavailable are mutually exclusive, so setting one removes the other.
-    assert lost(cluster, before, listed(cluster)) <= {"spec.minAvailable"}
-    assert found(audited(cluster, faulty, patches(case)), case.rule) == ()
+    assert removed_fields(cluster, before, list_patchable_objects(cluster)) <= {"spec.minAvailable"}
+    assert rule_findings(state_after_rollout(cluster, faulty, findings_with_patches(case)), case.rule) == ()
 
 
-@pytest.mark.parametrize("case", PATCHED, ids=lambda case: case.rule)
-def test_a_patch_that_is_declared_is_kept(cluster: Plane, case: Case) -> None:
-    faulty = broken(case)
-    fill(cluster, faulty)
+@pytest.mark.parametrize("case", PATCH_CASES, ids=lambda case: case.rule)
+def test_declared_patch_is_applied_once_and_resolves_the_finding(cluster: Plane, case: Case) -> None:
+    faulty = broken_cluster(case)
+    reset_objects(cluster, faulty)
     declared = [
-        ObjectPatch.model_validate({**finding.fix.patch, "take_over": True, "create": case.rule == "no-disruption-budget"})
-        for finding in patches(case)
+        ObjectPatch.model_validate(
+            {**finding.fix.patch, "take_over": True, "create": case.rule == "no-disruption-budget"}
+        )
+        for finding in findings_with_patches(case)
     ]
-    assert [(result.state, result.why) for result in harden.apply(cluster.api, declared)] == [(APPLIED, "")] * len(declared)
-    assert [(result.state, result.why) for result in harden.look(cluster.api, declared)] == [(KEPT, "")] * len(declared)
-    assert found(audited(cluster, faulty, patches(case)), case.rule) == ()
+    assert [(result.state, result.reason) for result in apply.apply_declared_patches(cluster.api, declared)] == [
+        (APPLIED, "")
+    ] * len(declared)
+    assert [(result.state, result.reason) for result in apply.check_patches(cluster.api, declared)] == [
+        (UNCHANGED, "")
+    ] * len(declared)
+    assert rule_findings(state_after_rollout(cluster, faulty, findings_with_patches(case)), case.rule) == ()
 
 
-def _called_as_there(listed: Objects) -> None:
+def _use_readme_container_name(objects: Objects) -> None:
     """Rename the container, because patches merge containers by name."""
-    deployment("docfast")(listed)["spec"]["template"]["spec"]["containers"][0]["name"] = "docfast"
+    deployment("docfast")(objects)["spec"]["template"]["spec"]["containers"][0]["name"] = "docfast"
 
 
-def test_the_readmes_patches_are_kept(cluster: Plane, tmp_path: Path) -> None:
-    reference = snapshot(_called_as_there)
-    fill(cluster, reference)
-    declared = readmes(tmp_path)
-    assert {result.state for result in harden.apply(cluster.api, declared)} <= {APPLIED, KEPT}
-    assert [(result.state, result.why) for result in harden.look(cluster.api, declared)] == [(KEPT, "")] * len(declared)
-    patched = replace(reference, listed={**reference.listed, **listed(cluster)})
-    assert found(patched, "no-spread") == ()
+def test_readme_patches_apply_to_the_reference_cluster(cluster: Plane, tmp_path: Path) -> None:
+    reference = snapshot(_use_readme_container_name)
+    reset_objects(cluster, reference)
+    declared = load_readme_patches(tmp_path)
+    assert {result.state for result in apply.apply_declared_patches(cluster.api, declared)} <= {APPLIED, UNCHANGED}
+    assert [(result.state, result.reason) for result in apply.check_patches(cluster.api, declared)] == [
+        (UNCHANGED, "")
+    ] * len(declared)
+    patched = replace(reference, listed={**reference.listed, **list_patchable_objects(cluster)})
+    assert rule_findings(patched, "no-spread") == ()

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.lab.labs import COLD_SECONDS, kubectl
-from tests.lab.pairs import Pair, pair
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.lab.postgres_pairs import PostgresPair, postgres_pair
 from tests.lab.processes import command_line, descendants, environment
 from tests.lab.site import PASSPHRASE, finish
 from tests.lab.waiting import until
@@ -19,15 +19,16 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 NAMESPACE = "test-cnpg-backup"
 PREFIX = f"database/{NAMESPACE}/pair/"
 BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 600000) g"
 """About 250 MB, so that a test has time to interrupt the dump."""
-ODD = """Größe "a=b" :c %s \\d"""
-OLD = "Œuvre"
+UNUSUAL_DATABASE = """Größe "a=b" :c %s \\d"""
+LATIN1_DATABASE = "Œuvre"
 TABLES = [
     """create table "Zeile\n\\d :x ""y"" 'z';--" (id int primary key, t text)""",
     """insert into "Zeile\n\\d :x ""y"" 'z';--" select g, E'é\\t\\n\\\\N' || g from generate_series(1, 300) g""",
@@ -41,22 +42,22 @@ TABLES = [
 
 
 @pytest.fixture(scope="module")
-def shop(workload: Lab) -> Iterator[Pair]:
+def shop(workload: Lab) -> Iterator[PostgresPair]:
     """Create two instances with a populated ``shop`` database."""
-    with pair(workload, NAMESPACE) as cluster:
+    with postgres_pair(workload, NAMESPACE) as cluster:
         cluster.sql("shop", "create table item as select g as id from generate_series(1, 1000) g", BULK)
-        cluster.settled()
+        cluster.wait_until_in_sync()
         yield cluster
 
 
 @pytest.fixture
-def there(site: Site, shop: Pair) -> Site:
+def there(site: Site, shop: PostgresPair) -> Site:
     """Return a site with the lab's cluster and local vaults."""
     configure(site, shop)
     return site
 
 
-def configure(site: Site, shop: Pair, databases: str = "[]", more: str = "") -> None:
+def configure(site: Site, shop: PostgresPair, databases: str = "[]", more: str = "") -> None:
     """Write the site's ``drkit.yaml``."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
@@ -66,37 +67,41 @@ def configure(site: Site, shop: Pair, databases: str = "[]", more: str = "") -> 
     site.config.write_text("\n".join([*lines, ""]))
 
 
-def sealed(site: Site, *, expect: int = 0) -> dict[str, Any]:
+def back_up(site: Site, *, expect: int = 0) -> dict[str, Any]:
     """Back up the databases and return the descriptor."""
     result = site.run("backup", "databases", "--json", expect=expect)
     point: dict[str, Any] = result.json()["point"]
     return point
 
 
-def source(point: dict[str, Any], name: str) -> dict[str, Any]:
+def find_source(point: dict[str, Any], name: str) -> dict[str, Any]:
     return next(dict(source) for source in point["sources"] if source["name"] == name)
 
 
-def test_databases_come_and_go(there: Site, shop: Pair) -> None:
+def test_added_removed_and_missing_databases_are_reported(there: Site, shop: PostgresPair) -> None:
     shop.sql("postgres", "create database doomed", "create database old_name")
-    sealed(there)
+    back_up(there)
     shop.sql("postgres", "drop database doomed", "alter database old_name rename to new_name")
-    first = sealed(there)
+    first = back_up(there)
     [new] = [warning for warning in first["warnings"] if warning.startswith("new since")]
     [removed] = [warning for warning in first["warnings"] if warning.startswith("removed since")]
-    assert (f"{PREFIX}new_name" in new, f"{PREFIX}old_name" in removed, f"{PREFIX}doomed" in removed) == (True, True, True)
+    assert (f"{PREFIX}new_name" in new, f"{PREFIX}old_name" in removed, f"{PREFIX}doomed" in removed) == (
+        True,
+        True,
+        True,
+    )
     restored = there.run("restore", "--only", f"{PREFIX}doomed", "--into", "kept", "--json").json()
     assert restored["files"], "what was dropped can be had back for as long as retention keeps it"
     shop.sql("postgres", "drop database new_name")
     names = {source["name"] for source in first["sources"]}
     assert {f"{PREFIX}shop", f"globals/{NAMESPACE}/pair", "database/postgres/main-db/docfast"} <= names
     assert first["complete"] is True
-    assert source(first, f"globals/{NAMESPACE}/pair")["details"]["passwords"] is True
-    assert source(first, f"{PREFIX}shop")["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
+    assert find_source(first, f"globals/{NAMESPACE}/pair")["details"]["passwords"] is True
+    assert find_source(first, f"{PREFIX}shop")["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
 
     shop.sql("postgres", "create database later")
     configure(there, shop, f"[{{cnpg: {NAMESPACE}/none}}, {{cnpg: {NAMESPACE}/pair, databases: [later, never]}}]")
-    second = sealed(there, expect=3)
+    second = back_up(there, expect=3)
     failed = {source["name"]: source["error"] for source in second["sources"] if source["status"] == "failed"}
     assert failed == {
         f"database/{NAMESPACE}/none": f"CloudNativePG cluster {NAMESPACE}/none not found",
@@ -107,8 +112,8 @@ def test_databases_come_and_go(there: Site, shop: Pair) -> None:
     shop.sql("postgres", "drop database later")
 
 
-def test_a_failover_in_the_middle_of_a_dump(there: Site, shop: Pair) -> None:
-    shop.settled()
+def test_dump_restarts_on_the_new_primary_after_a_failover(there: Site, shop: PostgresPair) -> None:
+    shop.wait_until_in_sync()
     before = shop.primary
     running = there.start("backup", "databases", "--json")
     until(lambda: shop.is_being_dumped(before), 120)
@@ -116,18 +121,18 @@ def test_a_failover_in_the_middle_of_a_dump(there: Site, shop: Pair) -> None:
     result = finish(running)
     assert result.status == 0, result.err
     assert "; retrying" in result.err
-    entry = source(result.json()["point"], f"{PREFIX}shop")
+    entry = find_source(result.json()["point"], f"{PREFIX}shop")
     assert entry["details"]["instance"] == {"pod": shop.primary, "role": "primary"}
     assert entry["details"]["proof"]["tables"]["public.item"]["rows"] == 1000
-    shop.settled()
+    shop.wait_until_in_sync()
 
 
-def test_a_replica_is_read_where_it_is_preferred(there: Site, shop: Pair) -> None:
-    shop.settled()
+def test_preferred_replica_is_dumped_and_its_eviction_is_survived(there: Site, shop: PostgresPair) -> None:
+    shop.wait_until_in_sync()
     configure(there, shop, f"[{{cnpg: {NAMESPACE}/pair, databases: [shop], read_from: replica}}]")
     shop.sql("shop", "create table just_written ()")
     replica = shop.replica
-    details = source(sealed(there), f"{PREFIX}shop")["details"]
+    details = find_source(back_up(there), f"{PREFIX}shop")["details"]
     assert details["instance"] == {"pod": replica, "role": "replica"}
     assert "public.just_written" in details["proof"]["tables"]
 
@@ -137,13 +142,13 @@ def test_a_replica_is_read_where_it_is_preferred(there: Site, shop: Pair) -> Non
     result = finish(running)
     assert result.status == 0, result.err
     assert "; retrying" in result.err
-    assert "public.just_written" in source(result.json()["point"], f"{PREFIX}shop")["details"]["proof"]["tables"]
+    assert "public.just_written" in find_source(result.json()["point"], f"{PREFIX}shop")["details"]["proof"]["tables"]
     shop.sql("shop", "drop table just_written")
-    shop.settled()
+    shop.wait_until_in_sync()
 
 
-def test_a_killed_backup_leaves_nothing_in_the_pod(there: Site, shop: Pair) -> None:
-    shop.settled()
+def test_killed_backup_leaves_no_process_in_the_pod_and_leaks_no_secret(there: Site, shop: PostgresPair) -> None:
+    shop.wait_until_in_sync()
     pod = shop.primary
     running = there.start("backup", "databases")
     until(lambda: shop.is_being_dumped(pod), 120)
@@ -156,22 +161,25 @@ def test_a_killed_backup_leaves_nothing_in_the_pod(there: Site, shop: Pair) -> N
     key = next(line for line in kubeconfig if "client-key-data" in line).split()[1]
     assert process_details
     assert not [line for line in process_details if PASSPHRASE in line or key in line]
-    assert sealed(there)["complete"] is True
+    assert back_up(there)["complete"] is True
 
 
-def test_odd_databases_come_back_equal(there: Site, shop: Pair) -> None:
-    for name, encoding in ((ODD, "UTF8"), (OLD, "LATIN1")):
+def test_unusual_names_encodings_and_large_objects_pass_deep_verification(there: Site, shop: PostgresPair) -> None:
+    for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1")):
         quoted = '"' + name.replace('"', '""') + '"'
         locale = "template template0 lc_collate 'C' lc_ctype 'C'"
         shop.sql("postgres", f"create database {quoted} owner keeper encoding '{encoding}' {locale}")
         # A shared catalog stores the comment in the current database's encoding. The escape bypasses psql's own.
         shop.sql(name, f"comment on database {quoted} is U&'\\00FCber'", *TABLES)
     configure(there, shop, more=f"postgresql: {{scratch_image: {json.dumps(shop.image)}}}")
-    point = sealed(there)
-    old = source(point, PREFIX + OLD)["details"]
+    point = back_up(there)
+    old = find_source(point, PREFIX + LATIN1_DATABASE)["details"]
     assert (old["encoding"], old["properties"]["comment"], old["proof"]["large_objects"]) == ("LATIN1", "über", 7)
-    assert source(point, PREFIX + ODD)["details"]["proof"]["tables"].keys() == old["proof"]["tables"].keys()
+    assert (
+        find_source(point, PREFIX + UNUSUAL_DATABASE)["details"]["proof"]["tables"].keys()
+        == old["proof"]["tables"].keys()
+    )
     assert "everything is intact" in there.run("verify", "--deep").out
-    for name in (ODD, OLD):
+    for name in (UNUSUAL_DATABASE, LATIN1_DATABASE):
         quoted = '"' + name.replace('"', '""') + '"'
         shop.sql("postgres", f"drop database {quoted}")

@@ -11,187 +11,204 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.lab.clusters import CLUSTERS, get, items, state
-from tests.lab.labs import COLD_SECONDS, kubectl
-from tests.lab.pairs import Pair
+from tests.lab.cluster_queries import CLUSTERS, cluster_status, get_object, list_objects
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.lab.postgres_pairs import PostgresPair
 from tests.lab.processes import descendants
 from tests.lab.site import PASSPHRASE
-from tests.lab.test_cnpg_backup import ODD, OLD, TABLES
+from tests.lab.test_cnpg_backup import LATIN1_DATABASE, TABLES, UNUSUAL_DATABASE
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from tests.lab.labs import LabUser
+    from tests.lab.lab_commands import LabUser
     from tests.lab.site import Site
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 NAMESPACE = "postgres"
 NAME = "main-db"
 BULKY = "bulky"
 BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 500000) g"
-READER = "the one of the reader"
-ID = "20260301t120000z-abc123"
+READER_PASSWORD = "the one of the reader"
+RESTORE_ID = "20260301t120000z-abc123"
 _STEP_SECONDS = 400.0
 
 
 @dataclass(frozen=True)
-class Restoring:
+class StepRunner:
     """A runner for individual restore steps, on a site that has a backup of the cluster."""
 
     site: Site
-    pair: Pair
+    pair: PostgresPair
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         """Start a step without waiting for it."""
-        argv = [sys.executable, "-m", "tests.lab.cnpg_steps", str(self.site.config), f"{NAMESPACE}/{NAME}", ID, *words]
+        argv = [
+            sys.executable,
+            "-m",
+            "tests.lab.run_cnpg_step",
+            str(self.site.config),
+            f"{NAMESPACE}/{NAME}",
+            RESTORE_ID,
+            *words,
+        ]
         env = {**self.site.env(), "PYTHONPATH": "."}
         return subprocess.Popen(argv, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
-    def take(self, *words: str) -> Any:
+    def run(self, *words: str) -> Any:
         """Run a step and return its result."""
-        return said(self.start(*words), *words)
+        return step_result(self.start(*words), *words)
 
-    def take_twice(self, moment: Callable[[], object], *words: str) -> Any:
+    def kill_and_rerun(self, condition: Callable[[], object], *words: str) -> Any:
         """Start a step, kill it once ``condition`` holds unless it has finished, and run it again."""
         child = self.start(*words)
-        until(lambda: moment() or child.poll() is not None, _STEP_SECONDS, 0.05)
+        until(lambda: condition() or child.poll() is not None, _STEP_SECONDS, 0.05)
         child.kill()
         child.communicate()
-        return self.take(*(["again"] if words[0] == "load" else []), *words)
+        return self.run(*(["again"] if words[0] == "load" else []), *words)
 
-    def works(self, program: str) -> bool:
+    def is_running(self, program: str) -> bool:
         """Return whether ``program`` is running in the primary's pod."""
-        primary = state(self.pair.lab, NAME, NAMESPACE).get("currentPrimary")
+        primary = cluster_status(self.pair.lab, NAME, NAMESPACE).get("currentPrimary")
         return bool(primary) and any(program in line for line in self.pair.processes(str(primary)))
 
 
-def said(child: subprocess.Popen[str], *words: str) -> Any:
+def step_result(child: subprocess.Popen[str], *words: str) -> Any:
     """Wait for a step that must succeed and return its result."""
     out, err = child.communicate(timeout=_STEP_SECONDS)
     assert child.returncode == 0, f"{words}: {child.returncode}\n{out}\n{err}"
     return json.loads(out.splitlines()[-1])
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
 @pytest.fixture(scope="module")
-def main_db(workload: Lab) -> Iterator[Pair]:
+def main_db(workload: Lab) -> Iterator[PostgresPair]:
     """Add unusual and large databases and a login role to the sample workload's cluster."""
-    cluster = get(workload, CLUSTERS, NAME, NAMESPACE)
+    cluster = get_object(workload, CLUSTERS, NAME, NAMESPACE)
     assert cluster is not None
-    pair = Pair(workload, NAMESPACE, cluster["spec"]["imageName"], NAME)
-    pair.settled()
-    pair.sql("postgres", f"create role reader login password '{READER}'")
-    for name, encoding in ((ODD, "UTF8"), (OLD, "LATIN1"), (BULKY, "UTF8")):
+    pair = PostgresPair(workload, NAMESPACE, cluster["spec"]["imageName"], NAME)
+    pair.wait_until_in_sync()
+    pair.sql("postgres", f"create role reader login password '{READER_PASSWORD}'")
+    for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1"), (BULKY, "UTF8")):
         locale = "template template0 lc_collate 'C' lc_ctype 'C'"
-        pair.sql("postgres", f"create database {quoted(name)} owner docfast encoding '{encoding}' {locale}")
-    pair.sql(ODD, f"comment on database {quoted(ODD)} is U&'\\00FCber'", *TABLES)
+        pair.sql("postgres", f"create database {quote_identifier(name)} owner docfast encoding '{encoding}' {locale}")
+    pair.sql(UNUSUAL_DATABASE, f"comment on database {quote_identifier(UNUSUAL_DATABASE)} is U&'\\00FCber'", *TABLES)
     pair.sql(
-        OLD, *TABLES, "grant select on scan to reader", "alter default privileges grant select on tables to reader"
+        LATIN1_DATABASE,
+        *TABLES,
+        "grant select on scan to reader",
+        "alter default privileges grant select on tables to reader",
     )
-    pair.sql(OLD, f"alter database {quoted(OLD)} set work_mem = '7MB'")
+    pair.sql(LATIN1_DATABASE, f"alter database {quote_identifier(LATIN1_DATABASE)} set work_mem = '7MB'")
     pair.sql(BULKY, BULK, "create index on bulk (t)")
     yield pair
-    for name in (ODD, OLD, BULKY):
-        pair.sql("postgres", f"drop database if exists {quoted(name)}")
+    for name in (UNUSUAL_DATABASE, LATIN1_DATABASE, BULKY):
+        pair.sql("postgres", f"drop database if exists {quote_identifier(name)}")
     pair.sql("postgres", "drop role if exists reader")
 
 
 @pytest.fixture
-def restoring(site: Site, main_db: Pair) -> Restoring:
+def restoring(site: Site, main_db: PostgresPair) -> StepRunner:
     """Back up the cluster and return a runner for its restore."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
     lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(main_db.lab['kubeconfig'])}}}", "proofs: content"]
     lines += ["vaults:", f"  databases: {{url: vault, {vault}}}", f"  cluster: {{url: other, {vault}}}", ""]
     site.config.write_text("\n".join(lines))
-    main_db.settled()
+    main_db.wait_until_in_sync()
     assert site.run("backup", "databases", "--json").json()["point"]["complete"] is True
-    return Restoring(site, main_db)
+    return StepRunner(site, main_db)
 
 
-def login(pair: Pair, user: str, password: str, host: str, database: str) -> str:
+def login(pair: PostgresPair, user: str, password: str, host: str, database: str) -> str:
     """Log in through a service and return ``current_user``, or an empty string on failure."""
     address = f"host={host} user={user} password='{password}' dbname={database}"
     command = ["psql", "-XqtA", f"{address} connect_timeout=5", "-c", "select current_user"]
     return kubectl(pair.lab, "exec", "-n", NAMESPACE, pair.primary, "-c", "postgres", "--", *command).out.strip()
 
 
-def secrets(lab: Lab) -> dict[str, Any]:
-    candidates = items(lab, "secrets", NAMESPACE, f"cnpg.io/cluster={NAME}") + items(lab, "secrets", NAMESPACE)
+def secret_data(lab: Lab) -> dict[str, Any]:
+    candidates = list_objects(lab, "secrets", NAMESPACE, f"cnpg.io/cluster={NAME}") + list_objects(
+        lab, "secrets", NAMESPACE
+    )
     names = {f"{NAME}-{suffix}" for suffix in ("app", "replication", "pooler")}
     return {secret["metadata"]["name"]: secret["data"] for secret in candidates if secret["metadata"]["name"] in names}
 
 
-def test_killed_in_each_step_it_comes_back(restoring: Restoring, lab_user: LabUser) -> None:
+def test_cluster_is_restored_although_every_step_is_killed(restoring: StepRunner, lab_user: LabUser) -> None:
     pair, lab = restoring.pair, restoring.pair.lab
-    original_secrets, volumes = secrets(lab), {claim["metadata"]["uid"] for claim in items(lab, "pvc", NAMESPACE)}
+    original_secrets, volumes = (
+        secret_data(lab),
+        {claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE)},
+    )
     assert len(original_secrets) == 3
 
     def saved_spec() -> object:
-        return get(lab, "configmap", f"drkit-recreated-{NAME}", NAMESPACE)
+        return get_object(lab, "configmap", f"drkit-recreated-{NAME}", NAMESPACE)
 
-    warnings = restoring.take_twice(saved_spec, "prepare")
+    warnings = restoring.kill_and_rerun(saved_spec, "prepare")
     assert warnings == ["one-time bootstrap steps are not run again (postInitSQL)"]
-    restoring.take_twice(lambda: get(lab, CLUSTERS, NAME, NAMESPACE), "make")
+    restoring.kill_and_rerun(lambda: get_object(lab, CLUSTERS, NAME, NAMESPACE), "make")
     assert saved_spec() is None
-    assert volumes.isdisjoint(claim["metadata"]["uid"] for claim in items(lab, "pvc", NAMESPACE))
-    restoring.take_twice(lambda: restoring.works("psql"), "roles")
+    assert volumes.isdisjoint(claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE))
+    restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "roles")
     for name in ("docfast", BULKY):
-        restoring.take_twice(lambda: restoring.works("psql"), "create", name)
-        restoring.take_twice(lambda: restoring.works("pg_restore"), "load", name)
+        restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "create", name)
+        restoring.kill_and_rerun(lambda: restoring.is_running("pg_restore"), "load", name)
         for step in ("analyze", "verify", "rename-database"):
-            restoring.take_twice(lambda: restoring.works("psql"), step, name)
-        assert restoring.take_twice(lambda: restoring.works("psql"), "settings", name) == []
-    for name in ("docfast_staging", ODD, OLD):
-        assert restoring.take("whole", name) == []
-    assert not restoring.works("pg_restore")
-    assert restoring.take("owners") == []
+            restoring.kill_and_rerun(lambda: restoring.is_running("psql"), step, name)
+        assert restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "settings", name) == []
+    for name in ("docfast_staging", UNUSUAL_DATABASE, LATIN1_DATABASE):
+        assert restoring.run("whole", name) == []
+    assert not restoring.is_running("pg_restore")
+    assert restoring.run("owners") == []
 
-    assert secrets(lab) == original_secrets
+    assert secret_data(lab) == original_secrets
     password = base64.b64decode(original_secrets[f"{NAME}-app"]["password"]).decode()
     for host in (f"{NAME}-rw", f"{NAME}-pooler"):
         until(lambda host=host: login(pair, "docfast", password, host, "docfast") == "docfast", 90, 0.5)  # type: ignore[misc]
-    assert login(pair, "reader", READER, f"{NAME}-rw", "docfast") == "reader"
+    assert login(pair, "reader", READER_PASSWORD, f"{NAME}-rw", "docfast") == "reader"
     assert pair.sql("postgres", "select rolcanlogin from pg_roles where rolname = 'Berichte & Export'") == "f"
-    assert pair.sql(OLD, "show server_encoding") == "LATIN1"
+    assert pair.sql(LATIN1_DATABASE, "show server_encoding") == "LATIN1"
     assert pair.sql("docfast", "select count(*) from pg_largeobject_metadata") == "20"
-    pair.settled()
+    pair.wait_until_in_sync()
     assert pair.sql("postgres", "select count(*) from pg_database where datname like 'drkit%'") == "0"
-    until(lambda: healthy(lab, lab_user), 120, 2)
+    until(lambda: is_workload_healthy(lab, lab_user), 120, 2)
 
 
-def healthy(lab: Lab, lab_user: LabUser) -> bool:
+def is_workload_healthy(lab: Lab, lab_user: LabUser) -> bool:
     status = lab_user.run("status", "--json", name=lab["name"]).json()["workload"]
     return status is not None and status["healthy"] is True
 
 
-def test_a_primary_that_goes_in_mid_load_is_followed(restoring: Restoring) -> None:
+def test_load_restarts_on_the_new_primary_after_a_failover(restoring: StepRunner) -> None:
     pair = restoring.pair
     pair.sql("postgres", f"drop database {BULKY}")
-    restoring.take("create", BULKY)
+    restoring.run("create", BULKY)
     before = pair.primary
     child = restoring.start("load", BULKY)
-    until(lambda: restoring.works("--section=data"), _STEP_SECONDS, 0.05)
+    until(lambda: restoring.is_running("--section=data"), _STEP_SECONDS, 0.05)
     kubectl(pair.lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
-    said(child, "load")
+    step_result(child, "load")
     for step in ("analyze", "verify", "rename-database", "settings"):
-        restoring.take(step, BULKY)
+        restoring.run(step, BULKY)
     assert pair.sql(BULKY, "select count(*) from bulk") == "500000"
-    pair.settled()
+    pair.wait_until_in_sync()
 
 
-def test_a_killed_load_leaves_nothing_in_the_pod(restoring: Restoring) -> None:
+def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(restoring: StepRunner) -> None:
     pair = restoring.pair
     pair.sql("postgres", f"drop database {BULKY}")
-    restoring.take("create", BULKY)
+    restoring.run("create", BULKY)
     child = restoring.start("load", BULKY)
-    until(lambda: restoring.works("--section=data"), _STEP_SECONDS, 0.05)
+    until(lambda: restoring.is_running("--section=data"), _STEP_SECONDS, 0.05)
     lines = pair.processes(pair.primary)
     started = descendants(child.pid)
     child.kill()
@@ -201,6 +218,6 @@ def test_a_killed_load_leaves_nothing_in_the_pod(restoring: Restoring) -> None:
     assert "drkit" not in kubectl(pair.lab, *command).out
     assert started
     assert not [line for line in lines if PASSPHRASE in line]
-    restoring.take("again", "load", BULKY)
+    restoring.run("again", "load", BULKY)
     for step in ("analyze", "verify", "rename-database", "settings"):
-        restoring.take(step, BULKY)
+        restoring.run(step, BULKY)

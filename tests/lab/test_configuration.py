@@ -10,7 +10,8 @@ import pytest
 if TYPE_CHECKING:
     from tests.lab.site import Site
 
-GOOD = """cluster: {name: shop}
+
+VALID_CONFIG = """cluster: {name: shop}
 vaults:
   databases: {url: vault, passphrase: {env: DRKIT_PASSPHRASE}}
 databases:
@@ -21,18 +22,20 @@ databases:
 @pytest.mark.parametrize(
     ("text", "line", "column", "says"),
     [
-        (GOOD + "surprise: 1\n", 6, 1, "unknown key"),
-        (GOOD.replace("passphrase:", "pasphrase:"), 3, 27, "unknown key"),
-        (GOOD + "cluster: {name: again}\n", 6, 1, "duplicated key"),
-        (GOOD + "databases: [\n", 7, 1, "expected"),
-        (GOOD.replace("{env: SHOP_DSN}", "{}"), 5, 18, "exactly one of"),
-        (GOOD.replace("{env: SHOP_DSN}", "postgresql://user:pw@host/db"), 5, 18, "expected"),
-        (GOOD.replace("url: vault", "url: ftp://box/vault"), 3, 15, "expected ssh://"),
-        (GOOD.replace("name: shop, ", ""), 5, 5, "missing"),
+        (VALID_CONFIG + "surprise: 1\n", 6, 1, "unknown key"),
+        (VALID_CONFIG.replace("passphrase:", "pasphrase:"), 3, 27, "unknown key"),
+        (VALID_CONFIG + "cluster: {name: again}\n", 6, 1, "duplicated key"),
+        (VALID_CONFIG + "databases: [\n", 7, 1, "expected"),
+        (VALID_CONFIG.replace("{env: SHOP_DSN}", "{}"), 5, 18, "exactly one of"),
+        (VALID_CONFIG.replace("{env: SHOP_DSN}", "postgresql://user:pw@host/db"), 5, 18, "expected"),
+        (VALID_CONFIG.replace("url: vault", "url: ftp://box/vault"), 3, 15, "expected ssh://"),
+        (VALID_CONFIG.replace("name: shop, ", ""), 5, 5, "missing"),
         ("just words\n", 1, 1, "expected"),
     ],
 )
-def test_says_where_and_what_was_expected(site: Site, text: str, line: int, column: int, says: str) -> None:
+def test_invalid_key_is_reported_with_line_column_and_reason(
+    site: Site, text: str, line: int, column: int, says: str
+) -> None:
     site.config.write_text(text)
     site.environment |= {"DRKIT_PASSPHRASE": "long enough", "SHOP_DSN": "postgresql://localhost/shop"}
     result = site.run("backup", expect=4)
@@ -43,7 +46,7 @@ def test_says_where_and_what_was_expected(site: Site, text: str, line: int, colu
 
 
 def test_missing_secret_is_named(site: Site) -> None:
-    site.config.write_text(GOOD)
+    site.config.write_text(VALID_CONFIG)
     assert "vaults.databases.passphrase" in site.run("backup", expect=4).err
     site.environment["DRKIT_PASSPHRASE"] = "long enough"
     result = site.run("backup", expect=4)
@@ -51,19 +54,19 @@ def test_missing_secret_is_named(site: Site) -> None:
     assert "databases.shop.dsn" in result.err
 
 
-def test_malformed_connection_string_is_not_shown(site: Site) -> None:
-    site.config.write_text(GOOD)
+def test_malformed_connection_string_does_not_leak_its_password(site: Site) -> None:
+    site.config.write_text(VALID_CONFIG)
     site.environment |= {"DRKIT_PASSPHRASE": "long enough", "SHOP_DSN": "postgresql://u:hush-hush@host:port:/%zz"}
     result = site.run("backup", expect=4)
     assert "hush-hush" not in result.out + result.err
 
 
-def test_no_configuration(site: Site) -> None:
+def test_missing_configuration_lists_the_searched_paths(site: Site) -> None:
     assert "/etc/drkit/drkit.yaml" in site.run("points", expect=4).err
 
 
-def test_unknown_target_and_contradicting_options(site: Site) -> None:
-    site.config.write_text(GOOD)
+def test_invalid_options_exit_2_and_unknown_target_exits_4(site: Site) -> None:
+    site.config.write_text(VALID_CONFIG)
     site.environment |= {"DRKIT_PASSPHRASE": "long enough", "SHOP_DSN": "postgresql://localhost/shop"}
     site.run("restore", expect=2)
     site.run("restore", "--to", "x", "--into", "y", expect=2)

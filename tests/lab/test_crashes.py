@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.restore.aside import working_name
-from tests.lab.processes import alive, command_line, descendants, environment, named
+from drkit.restore.databases.staging_database import staging_name
+from tests.lab.processes import command_line, descendants, environment, find_descendant, is_alive
 from tests.lab.site import PASSPHRASE, Site, finish
-from tests.lab.test_vault_trouble import BULKY
+from tests.lab.test_vault_failures import BULKY
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def _stored(site: Site) -> int:
+def _vault_size(site: Site) -> int:
     return sum(file.stat().st_size for file in (site.vault / "data").rglob("*") if file.is_file())
 
 
@@ -33,15 +33,15 @@ def _kill(child: subprocess.Popen[str], number: signal.Signals = signal.SIGKILL)
 
 
 MOMENTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
-    "while connecting": lambda _, child: named(child.pid, "borg") is not None,
-    "when pg_dump starts": lambda _, child: named(child.pid, "pg_dump") is not None,
-    "with data in the vault": lambda site, _: _stored(site) > 4_000_000,
-    "after the first archive": lambda _, child: "database/first: done" in _so_far(child),
-    "before the descriptor": lambda _, child: "globals/first: done" in _so_far(child),
+    "while connecting": lambda _, child: find_descendant(child.pid, "borg") is not None,
+    "when pg_dump starts": lambda _, child: find_descendant(child.pid, "pg_dump") is not None,
+    "with data in the vault": lambda site, _: _vault_size(site) > 4_000_000,
+    "after the first archive": lambda _, child: "database/first: done" in _stderr_so_far(child),
+    "before the descriptor": lambda _, child: "globals/first: done" in _stderr_so_far(child),
 }
 
 
-def _so_far(child: subprocess.Popen[str]) -> str:
+def _stderr_so_far(child: subprocess.Popen[str]) -> str:
     """Return everything that the command has written to stderr, without blocking."""
     assert child.stderr is not None
     output = getattr(child, "said", "")
@@ -53,7 +53,9 @@ def _so_far(child: subprocess.Popen[str]) -> str:
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_backup_killed(site: Site, database: Callable[..., str], small: str, moment: str) -> None:
+def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
+    site: Site, database: Callable[..., str], small: str, moment: str
+) -> None:
     site.write({"first": small, "bulky": database(BULKY)})
     site.run("backup")
     before = [point["id"] for point in site.points()]
@@ -62,7 +64,7 @@ def test_backup_killed(site: Site, database: Callable[..., str], small: str, mom
         until(lambda: MOMENTS[moment](site, child) or child.poll() is not None)
         assert child.poll() is None, "it was over before it could be killed"
         started = _kill(child)
-    until(lambda: not any(alive(pid) for pid in started))
+    until(lambda: not any(is_alive(pid) for pid in started))
     assert [point["id"] for point in site.points()] == before
     site.run("verify")
     site.run("backup")
@@ -74,12 +76,14 @@ def test_backup_killed(site: Site, database: Callable[..., str], small: str, mom
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_backup_interrupted(site: Site, database: Callable[..., str], small: str, number: signal.Signals) -> None:
+def test_interrupted_backup_exits_130_and_removes_its_archives(
+    site: Site, database: Callable[..., str], small: str, number: signal.Signals
+) -> None:
     site.write({"first": small, "bulky": database(BULKY)})
     site.run("backup")
     before = site.archives()
     child = site.start("backup")
-    until(lambda: "database/first: done" in _so_far(child) or child.poll() is not None)
+    until(lambda: "database/first: done" in _stderr_so_far(child) or child.poll() is not None)
     child.send_signal(number)
     result = finish(child)
     assert result.status == 130, result
@@ -88,36 +92,36 @@ def test_backup_interrupted(site: Site, database: Callable[..., str], small: str
 
 
 @pytest.mark.parametrize("option", [["--resume"], []], ids=["resumed", "anew"])
-def test_restore_killed(
+def test_killed_restore_publishes_nothing_and_the_next_run_completes(
     site: Site, database: Callable[..., str], absent: Callable[..., str], option: list[str]
 ) -> None:
     second = absent()
     site.write({"b": database(BULKY)}, targets={"b": second})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, working_name(second)) or child.poll() is not None)
+    until(lambda: _is_loading(site, staging_name(second)) or child.poll() is not None)
     started = _kill(child)
-    until(lambda: not any(alive(pid) for pid in started))
+    until(lambda: not any(is_alive(pid) for pid in started))
     assert not _exists(site, second)
-    assert _exists(site, working_name(second))
+    assert _exists(site, staging_name(second))
     report = site.run("restore", "--to", "spare", *option, "--json").json()
     assert report["proofs_equal"] is True
     assert [attempt["status"] for attempt in report["attempts"]] == [*(["killed"] if option else []), "finished"]
     site.run("restore", "--to", "spare", "--resume", expect=16)
-    assert not _exists(site, working_name(second))
+    assert not _exists(site, staging_name(second))
     with site.connect(second) as connection:
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
-def test_restore_killed_in_a_database_that_was_there(site: Site, database: Callable[..., str]) -> None:
+def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: Callable[..., str]) -> None:
     target = database()
     site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, target) or child.poll() is not None)
+    until(lambda: _is_loading(site, target) or child.poll() is not None)
     started = _kill(child)
-    until(lambda: not any(alive(pid) for pid in started))
-    until(lambda: not _others(site, target))
+    until(lambda: not any(is_alive(pid) for pid in started))
+    until(lambda: not _has_sessions(site, target))
     with site.connect(target) as connection:
         assert connection.execute("select to_regclass('public.bulky')").fetchone() == (None,)
     assert site.run("restore", "--to", "spare", "--resume", "--json").json()["proofs_equal"] is True
@@ -125,19 +129,19 @@ def test_restore_killed_in_a_database_that_was_there(site: Site, database: Calla
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
-def test_a_name_that_is_taken_meanwhile_is_left_alone(
+def test_database_created_during_the_restore_is_not_overwritten(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
     target = absent()
     site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, working_name(target)) or child.poll() is not None)
+    until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
     with site.connect("postgres") as server:
         server.execute(f"create database {target}")
     result = finish(child)
     assert result.status == 14, result
-    assert working_name(target) in result.err
+    assert staging_name(target) in result.err
     with site.connect("postgres") as server:
         server.execute(f"drop database {target}")
     site.run("restore", "--to", "spare", "--resume")
@@ -150,7 +154,7 @@ def _exists(site: Site, database: str) -> bool:
         return server.execute("select from pg_database where datname = %s", [database]).fetchone() is not None
 
 
-def _loading(site: Site, database: str) -> bool:
+def _is_loading(site: Site, database: str) -> bool:
     with site.connect("postgres") as server:
         row = server.execute(
             "select count(*) from pg_stat_activity where datname = %s and query like 'COPY%%'", [database]
@@ -158,29 +162,31 @@ def _loading(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
-def _others(site: Site, database: str) -> bool:
+def _has_sessions(site: Site, database: str) -> bool:
     with site.connect("postgres") as server:
         row = server.execute("select count(*) from pg_stat_activity where datname = %s", [database]).fetchone()
     return row is not None and row[0] > 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_restore_interrupted(
+def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent: Callable[..., str], number: signal.Signals
 ) -> None:
     target = absent()
     site.write({"b": database(BULKY)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
-    until(lambda: _loading(site, working_name(target)) or child.poll() is not None)
+    until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
     child.send_signal(number)
     assert finish(child).status == 130
     assert not _exists(site, target)
-    assert not _exists(site, working_name(target))
+    assert not _exists(site, staging_name(target))
     site.run("restore", "--to", "spare", "--resume")
 
 
-def test_resume_after_the_load_was_committed(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_resume_detects_a_load_that_was_committed_but_not_journaled(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"a": small}, targets={"a": target})
     site.run("backup")
@@ -192,7 +198,7 @@ def test_resume_after_the_load_was_committed(site: Site, small: str, absent: Cal
     assert site.run("restore", "--to", "spare", "--resume", "--json").json()["proofs_equal"] is True
 
 
-def test_secrets_are_in_no_process_and_no_output(site: Site, database: Callable[..., str]) -> None:
+def test_secrets_appear_in_no_argument_environment_or_output(site: Site, database: Callable[..., str]) -> None:
     site.write({"bulky": database(BULKY)})
     secrets = [PASSPHRASE, site.postgres.password]
     child = site.start("backup", "--json")
@@ -207,5 +213,9 @@ def test_secrets_are_in_no_process_and_no_output(site: Site, database: Callable[
     result = finish(child)
     assert result.status == 0
     assert {"borg", "pg_dump", "gate.py"} <= programs
-    texts = [result.out, result.err, *(file.read_text(errors="replace") for file in (site.path / "state").rglob("*.json*"))]
+    texts = [
+        result.out,
+        result.err,
+        *(file.read_text(errors="replace") for file in (site.path / "state").rglob("*.json*")),
+    ]
     assert not any(secret in text for secret in secrets for text in texts)

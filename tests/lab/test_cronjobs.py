@@ -10,31 +10,32 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 
-from drkit.cronjobs.pods import labels
+from drkit.schedule.cronjobs.pods import labels
 from tests.lab.cronjobs import (
     IMAGE,
-    MISSING,
     NAMESPACE,
+    NO_IMAGE_REASON,
     SUITE,
     applied,
-    built,
-    points,
+    build_secrets,
+    import_image,
+    kustomize_tree,
+    list_points,
     psql,
-    put_image,
-    rendered,
-    run,
+    render_tree,
+    run_drkit,
     run_job,
-    secrets,
-    try_job,
-    without_times,
+    run_job_manually,
+    suspend_cronjobs,
 )
-from tests.lab.labs import COLD_SECONDS, kubectl
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 DATABASES = f"system:serviceaccount:{NAMESPACE}:drkit-databases"
@@ -42,8 +43,8 @@ EVERYTHING = f"system:serviceaccount:{NAMESPACE}:drkit-everything"
 DRILLS = f"system:serviceaccount:{NAMESPACE}:drkit-drills"
 
 
-def test_the_cluster_takes_the_tree(workload: Lab, tmp_path: Path) -> None:
-    manifest = built(workload, rendered(workload, tmp_path, drills={}), tmp_path)
+def test_api_server_accepts_the_rendered_tree_with_strict_validation(workload: Lab, tmp_path: Path) -> None:
+    manifest = kustomize_tree(workload, render_tree(workload, tmp_path, drills={}), tmp_path)
     namespace = next(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] == "Namespace")
     with applied(workload, yaml.safe_dump(namespace)):
         dry_run = ["apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", "-"]
@@ -56,7 +57,7 @@ def test_the_cluster_takes_the_tree(workload: Lab, tmp_path: Path) -> None:
 def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Apply the service accounts and their RBAC objects, without the jobs."""
     directory = tmp_path_factory.mktemp("rights")
-    manifest = built(workload, rendered(workload, directory, drills={}), directory)
+    manifest = kustomize_tree(workload, render_tree(workload, directory, drills={}), directory)
     kinds = {"Namespace", "ServiceAccount", "Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"}
     rbac = yaml.safe_dump_all(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] in kinds)
     with applied(workload, rbac):
@@ -93,7 +94,7 @@ def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         (DRILLS, False, "delete", "persistentvolumeclaims", "postgres"),
     ],
 )
-def test_an_account_may_what_its_job_needs(
+def test_service_account_has_only_the_permissions_its_job_needs(
     rights: Lab, who: str, may: bool, verb: str, resource: str, namespace: str
 ) -> None:
     namespace_args = ["-n", namespace] if namespace else []
@@ -124,14 +125,14 @@ def talker(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
         yield reaches
 
 
-def test_a_jobs_pod_reaches_what_it_needs_alone(
+def test_network_policy_allows_only_the_storage_box_api_and_dns(
     workload: Lab, tmp_path: Path, talker: Callable[[str, int], bool]
 ) -> None:
     box = urlsplit(next(iter(yaml.safe_load(Path(workload["config"]).read_text())["vaults"].values()))["url"])
     needed = [(str(box.hostname), box.port or 23), ("kubernetes.default", 443), ("kube-dns.kube-system", 53)]
     blocked = [("main-db-rw.postgres", 5432)]
     assert [endpoint for endpoint in needed + blocked if not talker(*endpoint)] == []
-    manifest = yaml.safe_load_all(built(workload, rendered(workload, tmp_path), tmp_path))
+    manifest = yaml.safe_load_all(kustomize_tree(workload, render_tree(workload, tmp_path), tmp_path))
     policies = [
         obj for obj in manifest if (obj["kind"], obj["metadata"]["name"]) == ("NetworkPolicy", "drkit-databases")
     ]
@@ -145,11 +146,11 @@ def test_a_jobs_pod_reaches_what_it_needs_alone(
 @pytest.fixture(scope="module")
 def image(workload: Lab) -> None:
     """Import the drkit image on every node."""
-    put_image(workload)
+    import_image(workload)
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=MISSING)
+@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
 @pytest.mark.parametrize(
     ("job", "namespace", "sources"),
     [
@@ -157,37 +158,37 @@ def image(workload: Lab) -> None:
         ("drkit-everything", NAMESPACE, {"database/postgres/main-db/docfast", "manifests", "datastore"}),
     ],
 )
-def test_a_job_ends_with_a_recovery_point(
+def test_job_creates_a_complete_recovery_point(
     workload: Lab, tmp_path: Path, job: str, namespace: str, sources: set[str]
 ) -> None:
     # The first backup creates the repositories and the signing key, which pods only read.
-    before = points(workload, "backup", "databases")
-    tree = rendered(workload, tmp_path)
-    manifest = without_times(built(workload, tree, tmp_path))
-    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
+    before = list_points(workload, "backup", "databases")
+    tree = render_tree(workload, tmp_path)
+    manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
+    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         run_job(workload, job, namespace, 600)
-    new = [entry for entry in points(workload) if entry["id"] not in {point["id"] for point in before}]
+    new = [entry for entry in list_points(workload) if entry["id"] not in {point["id"] for point in before}]
     assert len(new) == 1
     assert new[0]["complete"]
     assert sources <= {source["name"] for source in new[0]["sources"]}
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=MISSING)
-def test_the_jobs_of_a_night(workload: Lab, tmp_path: Path) -> None:
-    run(workload, "backup", "databases")  # creates the signing key
+@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
+def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Path) -> None:
+    run_drkit(workload, "backup", "databases")  # creates the signing key
     drills = {"allow": [SUITE], "address": workload["load_balancer"]["address"]}
-    tree = rendered(workload, tmp_path, storage="256Mi", drills=drills)
-    manifest = _with_scenario(without_times(built(workload, tree, tmp_path)))
-    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
+    tree = render_tree(workload, tmp_path, storage="256Mi", drills=drills)
+    manifest = _with_scenario(suspend_cronjobs(kustomize_tree(workload, tree, tmp_path)))
+    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         for job in ("drkit-everything", "drkit-prune", "drkit-verify", "drkit-verify-deep"):
-            condition, logs = try_job(workload, job, NAMESPACE, 1800)
+            condition, logs = run_job_manually(workload, job, NAMESPACE, 1800)
             assert condition == "Complete", logs
-        condition, logs = try_job(workload, "drkit-drills", NAMESPACE, 1800)
+        condition, logs = run_job_manually(workload, "drkit-drills", NAMESPACE, 1800)
         # On an overloaded machine the verdict is "invalid".
         assert f"suite {SUITE}: kept, 1 drills" in logs or "invalid: the prober was late" in logs, logs
         assert (condition == "Complete") is ("kept, 1 drills" in logs)
-    newest = points(workload)[0]
+    newest = list_points(workload)[0]
     assert newest["complete"]
     assert newest["verified"]
 
@@ -228,23 +229,25 @@ def hundred(workload: Lab) -> Iterator[list[str]]:
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=MISSING)
-def test_a_hundred_databases_end_in_one_point(workload: Lab, tmp_path: Path, hundred: list[str]) -> None:
+@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
+def test_hundred_databases_sharded_over_four_pods_form_one_point(
+    workload: Lab, tmp_path: Path, hundred: list[str]
+) -> None:
     """Each pod writes to its own repository, and a fifth pod seals the point."""
-    run(workload, "backup", "manifests")  # creates the signing key
-    tree = rendered(workload, tmp_path, named=hundred, shares=4)
-    manifest = without_times(built(workload, tree, tmp_path))
+    run_drkit(workload, "backup", "manifests")  # creates the signing key
+    tree = render_tree(workload, tmp_path, database_names=hundred, shares=4)
+    manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
     config = str(tmp_path / "drkit.yaml")
-    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(secrets(workload, tree))):
+    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         run_job(workload, "drkit-databases", NAMESPACE, 1500)
-    listing = json.loads(run(workload, "points", "list", "--json", config=config))["points"]
+    listing = json.loads(run_drkit(workload, "points", "list", "--json", config=config))["points"]
     shared = [entry for entry in listing if len({source["vault"] for source in entry["sources"]}) > 1]
-    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred[0]}" in _names(entry)]
+    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred[0]}" in _source_names(entry)]
     assert point["complete"]
-    assert {f"database/postgres/main-db/{name}" for name in hundred} <= _names(point)
+    assert {f"database/postgres/main-db/{name}" for name in hundred} <= _source_names(point)
     assert len({source["vault"] for source in point["sources"]}) == 4
-    run(workload, "verify", point["id"], config=config)
+    run_drkit(workload, "verify", point["id"], config=config)
 
 
-def _names(point: dict[str, Any]) -> set[str]:
+def _source_names(point: dict[str, Any]) -> set[str]:
     return {source["name"] for source in point["sources"]}

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 TARGETS = (
     ("provider: ssh\n    servers: []", ()),
     ("provider: hetzner\n    token: {env: UNSET}", ()),

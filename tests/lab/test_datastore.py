@@ -11,20 +11,27 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit import process
-from drkit.cluster import ssh_command
-from drkit.cluster.k3s import Settings
-from drkit.datastore import external
-from drkit.datastore.look import Seen, look
-from drkit.errors import SourceFailed
-from drkit.lab import box as boxes
-from drkit.lab.containers import answers
-from drkit.sources import datastore
-from drkit.sources.datastore import DatastoreSource
-from tests.contract.node_suite import NodeSuite, over_ssh
+from drkit.backup.datastore.detect import ServerInspection, inspect_server
+from drkit.backup.datastore.external_datastores import snapshot_external_etcd
+from drkit.backup.sources import datastore
+from drkit.backup.sources.datastore import DatastoreSource
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes import ssh
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.lab.containers import is_listening
+from drkit.lab.storage_box_server import _generate_key
+from tests.contract.node_suite import NodeSuite, ssh_node_script
 from tests.lab import postgres_clients
-from tests.lab.labs import COLD_SECONDS, LabUser, kubectl
-from tests.lab.machines import DATABASE, copied, killed_when, machine, remains, shell
+from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
+from tests.lab.node_access import (
+    DATASTORE_DIRECTORY,
+    connect_node,
+    find_leftovers,
+    kill_backup_when,
+    read_source,
+    shell,
+)
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -34,16 +41,17 @@ if TYPE_CHECKING:
     from docker import DockerClient
     from docker.models.containers import Container
 
-    from drkit.cluster.ssh import SshNode
+    from drkit.cluster.nodes.ssh import SshNode
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
 TLS = "/var/lib/rancher/k3s/server/tls/etcd"
 
 
-def fill(lab: Lab) -> None:
+def fill_datastore(lab: Lab) -> None:
     """Store more data than fits into the buffers between a server and drkit."""
     for number in range(8):
         large = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"large-{number}"}}
@@ -56,7 +64,7 @@ def trio(lab_user: LabUser) -> Iterator[Lab]:
     """Start three servers whose embedded etcd holds a few megabytes, including deleted keys."""
     name = f"{lab_user.prefix}-trio"
     lab = lab_user.run("up", "--servers", "3", "--agents", "0", "--json", name=name).json()
-    fill(lab)
+    fill_datastore(lab)
     assert kubectl(lab, "delete", "configmap", "large-3", "large-5").status == 0
     yield lab
     lab_user.run("down", name=name)
@@ -64,13 +72,13 @@ def trio(lab_user: LabUser) -> Iterator[Lab]:
 
 @pytest.fixture
 def first(trio: Lab) -> Iterator[SshNode]:
-    with machine(trio, "server-1") as node:
+    with connect_node(trio, "server-1") as node:
         yield node
 
 
 @pytest.fixture
 def second(trio: Lab) -> Iterator[SshNode]:
-    with machine(trio, "server-2") as node:
+    with connect_node(trio, "server-2") as node:
         yield node
 
 
@@ -85,7 +93,7 @@ class TestLabNode(NodeSuite):
     def killed_while(self, trio: Lab) -> str:
         """Return Python source that creates the node in another process."""
         ssh = trio["ssh"]
-        return over_ssh(trio["nodes"][0]["address"], ssh["user"], ssh["key"], ssh["known_hosts"], 22)
+        return ssh_node_script(trio["nodes"][0]["address"], ssh["user"], ssh["key"], ssh["known_hosts"], 22)
 
 
 _COUNT_KEYS = """
@@ -113,8 +121,8 @@ def etcdutl(node: SshNode, snapshot: bytes) -> dict[str, Any]:
     return {**status, "totalKey": json.loads(counted.stdout)["count"]}
 
 
-def test_a_snapshot_is_what_etcd_says_of_it(trio: Lab, first: SshNode) -> None:
-    content, details = copied(DatastoreSource((first,), "20260301T120000Z-abc123"))
+def test_snapshot_details_match_etcdutl(trio: Lab, first: SshNode) -> None:
+    content, details = read_source(DatastoreSource((first,), "20260301T120000Z-abc123"))
     expected = etcdutl(first, content)
     assert (details["revision"], details["keys"], details["size"]) == (
         expected["revision"],
@@ -125,119 +133,119 @@ def test_a_snapshot_is_what_etcd_says_of_it(trio: Lab, first: SshNode) -> None:
     assert (details["datastore"], details["server"], len(details["bootstrap"])) == ("embedded-etcd", "server-1", 1)
     assert details["k3s"].startswith("v1.34")
     assert len(content) > 5_000_000
-    assert remains(first) == []
+    assert find_leftovers(first) == []
 
 
-def test_nothing_stays_after_kill_9(trio: Lab, first: SshNode) -> None:
-    killed_when(trio, lambda: [name for name in remains(first) if "/snapshots/" in name])
-    until(lambda: remains(first) == [], seconds=60)
+def test_sigkill_leaves_no_snapshot_or_process_on_the_server(trio: Lab, first: SshNode) -> None:
+    kill_backup_when(trio, lambda: [name for name in find_leftovers(first) if "/snapshots/" in name])
+    until(lambda: find_leftovers(first) == [], seconds=60)
 
 
-def test_what_a_dead_run_left_is_removed(trio: Lab, first: SshNode) -> None:
+def test_next_run_removes_only_its_own_stale_snapshots(trio: Lab, first: SshNode) -> None:
     script = """
     mkdir -p "$1/snapshots" "$1/.metadata"
     for name in drkit-4194303-old-server-1-1 drkit-someone-else on-demand-server-1-1; do
         echo x >"$1/snapshots/$name"; echo x >"$1/.metadata/$name"
     done
     """
-    shell(first, script, DATABASE)
-    copied(DatastoreSource((first,), "next"))
-    remaining = shell(first, 'ls "$1/snapshots"', DATABASE).split()
+    shell(first, script, DATASTORE_DIRECTORY)
+    read_source(DatastoreSource((first,), "next"))
+    remaining = shell(first, 'ls "$1/snapshots"', DATASTORE_DIRECTORY).split()
     assert remaining == ["drkit-someone-else", "on-demand-server-1-1"]
-    shell(first, 'cd "$1" && rm snapshots/* .metadata/*', DATABASE)
+    shell(first, 'cd "$1" && rm snapshots/* .metadata/*', DATASTORE_DIRECTORY)
 
 
-def test_a_leaving_reader_leaves_nothing(trio: Lab, first: SshNode) -> None:
+def test_reader_that_stops_early_leaves_nothing_on_the_server(trio: Lab, first: SshNode) -> None:
     with DatastoreSource((first,), "left").open() as stream:
         assert os.read(stream.fileno(), 1000)
-    until(lambda: remains(first) == [], seconds=30)
+    until(lambda: find_leftovers(first) == [], seconds=30)
 
 
-def test_a_token_that_does_not_open_it_fails(trio: Lab, first: SshNode) -> None:
+def test_snapshot_that_the_server_token_cannot_restore_is_refused(trio: Lab, first: SshNode) -> None:
     path = "/var/lib/rancher/k3s/server/token"
     token = first.read(path)
     assert token is not None
     first.write(path, b"another-token", mode=0o600)
     try:
         with pytest.raises(SourceFailed, match="bootstrap data") as caught:
-            copied(DatastoreSource((first,), "token"))
+            read_source(DatastoreSource((first,), "token"))
         assert "token" in caught.value.hint
     finally:
         first.write(path, token, mode=0o600)
 
 
-def test_etcd_down_on_one_server_is_no_loss(trio: Lab, first: SshNode, second: SshNode) -> None:
+def test_server_with_unhealthy_etcd_is_skipped(trio: Lab, first: SshNode, second: SshNode) -> None:
     shell(first, "systemctl stop k3s; pkill -x etcd || true; pkill -x kube-apiserver || true")
     try:
         with pytest.raises(SourceFailed, match="etcd is not healthy"):
-            copied(DatastoreSource((first,), "down"))
-        assert copied(DatastoreSource((first, second), "down"))[1]["server"] == "server-2"
+            read_source(DatastoreSource((first,), "down"))
+        assert read_source(DatastoreSource((first, second), "down"))[1]["server"] == "server-2"
     finally:
         shell(first, "systemctl start k3s")
         until(lambda: kubectl(trio, "get", "--raw=/readyz").out == "ok", seconds=120, every=1)
 
 
-def resumed(container: Container) -> None:
+def unpause(container: Container) -> None:
     container.reload()
     if container.status == "paused":
         container.unpause()
 
 
-def test_without_a_quorum_nothing_is_sealed(
+def test_snapshot_requires_a_quorum_and_waits_for_it(
     trio: Lab, first: SshNode, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ssh_command, "CONNECT_SECONDS", 3)
+    monkeypatch.setattr(ssh, "CONNECT_SECONDS", 3)
     monkeypatch.setattr(datastore, "ELECTION_SECONDS", 20)
     lost = [docker_engine.containers.get(node["container"]) for node in trio["nodes"][1:]]
     lost[0].kill()
     # If the leader was killed, wait for the election.
     until(lambda: kubectl(trio, "get", "--raw=/readyz/etcd").out == "ok", 120, every=1)
-    with machine(trio, "server-2") as killed, machine(trio, "server-3") as paused:
+    with connect_node(trio, "server-2") as killed, connect_node(trio, "server-3") as paused:
         try:
-            assert copied(DatastoreSource((killed, first), "one-lost"))[1]["server"] == "server-1"
+            assert read_source(DatastoreSource((killed, first), "one-lost"))[1]["server"] == "server-1"
             lost[1].pause()
             with pytest.raises(SourceFailed) as caught:
-                copied(DatastoreSource((killed, paused, first), "two-lost"))
+                read_source(DatastoreSource((killed, paused, first), "two-lost"))
             for fragment in ("server-2", "server-3", "is unreachable", "server-1: etcd is not healthy"):
                 assert fragment in caught.value.message.replace("server-1: sh ended with status 1\n", "server-1: ")
             # The quorum returns during the pause before the retry.
-            monkeypatch.setattr(process, "pause", lambda _: resumed(lost[1]))
-            assert copied(DatastoreSource((first,), "found-again"))[1]["server"] == "server-1"
+            monkeypatch.setattr(process, "pause", lambda _: unpause(lost[1]))
+            assert read_source(DatastoreSource((first,), "found-again"))[1]["server"] == "server-1"
         finally:
-            resumed(lost[1])
+            unpause(lost[1])
             lost[0].start()
             for server in ("server-1", "server-2", "server-3"):
                 until(lambda s=server: kubectl(trio, "get", "--raw=/readyz", server=s).out == "ok", 120, every=1)  # type: ignore[misc]
-            until(lambda: answers(trio["nodes"][1]["address"], 22, b"SSH-"))
-    assert remains(first) == []
+            until(lambda: is_listening(trio["nodes"][1]["address"], 22, b"SSH-"))
+    assert find_leftovers(first) == []
 
 
-def test_a_refused_key_and_a_changed_host_key_are_said(trio: Lab, tmp_path: Path) -> None:
-    boxes._generate(tmp_path / "other")
+def test_refused_key_and_changed_host_key_are_reported_per_server(trio: Lab, tmp_path: Path) -> None:
+    _generate_key(tmp_path / "other")
     address = trio["nodes"][1]["address"]
     key = (tmp_path / "other.pub").read_text().split()[1]
     (tmp_path / "changed").write_text(f"{address} ssh-ed25519 {key}\n")
     with (
-        machine(trio, "server-1", key=tmp_path / "other") as refused,
-        machine(trio, "server-2", known_hosts=tmp_path / "changed") as changed,
+        connect_node(trio, "server-1", key=tmp_path / "other") as refused,
+        connect_node(trio, "server-2", known_hosts=tmp_path / "changed") as changed,
         pytest.raises(SourceFailed) as caught,
     ):
-        copied(DatastoreSource((refused, changed), "refused"))
+        read_source(DatastoreSource((refused, changed), "refused"))
     assert "rejected the SSH key" in caught.value.message
     assert "host key has changed" in caught.value.message
 
 
-def seen_from_outside(node: SshNode, endpoint: str) -> Seen:
+def as_external_etcd(node: SshNode, endpoint: str) -> ServerInspection:
     """Describe the server's embedded etcd as an external one, with the same certificates and token."""
-    settings = Settings(
+    settings = K3sSettings(
         endpoint=endpoint, cafile=f"{TLS}/server-ca.crt", certfile=f"{TLS}/client.crt", keyfile=f"{TLS}/client.key"
     )
-    return Seen(settings, etcd=False, sqlite=False, version="", token=look(node).token)
+    return ServerInspection(settings, has_etcd=False, has_sqlite=False, version="", token=inspect_server(node).token)
 
 
-def test_external_etcd_gives_its_snapshot(trio: Lab, first: SshNode) -> None:
-    detected = seen_from_outside(first, "https://127.0.0.1:9,https://127.0.0.1:2379")
-    with external.snapshot(first, detected) as stream:
+def test_external_etcd_snapshot_comes_from_the_first_healthy_endpoint(trio: Lab, first: SshNode) -> None:
+    detected = as_external_etcd(first, "https://127.0.0.1:9,https://127.0.0.1:2379")
+    with snapshot_external_etcd(first, detected) as stream:
         content = b"".join(iter(lambda: os.read(stream.fileno(), 1 << 20), b""))
         stream.finish()
         details = stream.details()
@@ -246,16 +254,16 @@ def test_external_etcd_gives_its_snapshot(trio: Lab, first: SshNode) -> None:
     assert details["keys"] == expected["totalKey"]
 
 
-def test_external_etcd_without_its_certificates_is_refused(trio: Lab, first: SshNode) -> None:
-    detected = seen_from_outside(first, "https://127.0.0.1:2379")
+def test_external_etcd_with_missing_or_wrong_certificates_is_refused(trio: Lab, first: SshNode) -> None:
+    detected = as_external_etcd(first, "https://127.0.0.1:2379")
     no_client_cert = replace(detected.settings, certfile="", keyfile="")
     wrong_ca = replace(detected.settings, cafile="/var/lib/rancher/k3s/server/tls/client-ca.crt")
     for settings in (no_client_cert, wrong_ca):
         wrong = replace(detected, settings=settings)
-        with pytest.raises(SourceFailed, match="no etcd endpoint is healthy"), external.snapshot(first, wrong):
+        with pytest.raises(SourceFailed, match="no etcd endpoint is healthy"), snapshot_external_etcd(first, wrong):
             pass
     missing_key = replace(detected, settings=replace(detected.settings, keyfile="/nowhere/key"))
-    with pytest.raises(SourceFailed, match="/nowhere/key not found"), external.snapshot(first, missing_key):
+    with pytest.raises(SourceFailed, match="/nowhere/key not found"), snapshot_external_etcd(first, missing_key):
         pass
 
 
@@ -264,16 +272,16 @@ def simple(lab_user: LabUser) -> Iterator[Lab]:
     """Start one server with a few megabytes in SQLite, the default datastore of k3s."""
     name = f"{lab_user.prefix}-simple"
     lab = lab_user.run("up", "--agents", "0", "--datastore", "sqlite", "--json", name=name).json()
-    fill(lab)
+    fill_datastore(lab)
     yield lab
     lab_user.run("down", name=name)
 
 
-def test_sqlite_is_copied_while_it_is_used(simple: Lab, tmp_path: Path) -> None:
+def test_sqlite_is_copied_consistently_while_in_use(simple: Lab, tmp_path: Path) -> None:
     assert kubectl(simple, "create", "configmap", "written").status == 0
-    with machine(simple, "server-1") as node:
-        content, details = copied(DatastoreSource((node,), "sqlite"))
-        assert remains(node) == []
+    with connect_node(simple, "server-1") as node:
+        content, details = read_source(DatastoreSource((node,), "sqlite"))
+        assert find_leftovers(node) == []
     assert details["datastore"] == "sqlite"
     (tmp_path / "state.db").write_bytes(content)
     with sqlite3.connect(tmp_path / "state.db") as database:
@@ -284,10 +292,10 @@ def test_sqlite_is_copied_while_it_is_used(simple: Lab, tmp_path: Path) -> None:
         )
 
 
-def test_nothing_stays_of_sqlite_after_kill_9(simple: Lab) -> None:
-    with machine(simple, "server-1") as node:
-        killed_when(simple, lambda: [name for name in remains(node) if "state.db.drkit" in name])
-        until(lambda: remains(node) == [], seconds=60)
+def test_sigkill_leaves_no_sqlite_copy_on_the_server(simple: Lab) -> None:
+    with connect_node(simple, "server-1") as node:
+        kill_backup_when(simple, lambda: [name for name in find_leftovers(node) if "state.db.drkit" in name])
+        until(lambda: find_leftovers(node) == [], seconds=60)
 
 
 @pytest.fixture(scope="module")
@@ -304,9 +312,9 @@ def clients(outside: Lab, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return postgres_clients.unpack(outside["nodes"][0]["container"], tmp_path_factory.mktemp("clients"))
 
 
-def test_external_postgresql_is_dumped(outside: Lab, clients: Path) -> None:
-    with machine(outside, "server-1") as node:
-        content, details = copied(DatastoreSource((node,), "postgres", (clients,)))
+def test_external_postgresql_is_dumped_with_row_counts(outside: Lab, clients: Path) -> None:
+    with connect_node(outside, "server-1") as node:
+        content, details = read_source(DatastoreSource((node,), "postgres", (clients,)))
     assert (details["datastore"], details["server"], len(details["bootstrap"])) == ("postgresql", "server-1", 1)
     assert details["revision"] > 100
     (rows,) = [table["rows"] for name, table in details["proof"]["tables"].items() if "kine" in name]

@@ -9,22 +9,23 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.api import connect
-from drkit.cluster.transport import PROMPT
-from drkit.drill import lease, record
-from drkit.drill.lease import Timing, hold, look
-from drkit.drill.record import Event, Recorder
-from drkit.drill.watch import servers
-from drkit.drill.watch.watcher import Watcher
-from drkit.errors import ClusterBusy
+from drkit.cluster import lease
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
+from drkit.common.errors import ClusterBusy
+from drkit.drill import record
+from drkit.drill.record import ClusterEvent, Recorder
+from drkit.drill.watch.watcher import SILENCE_SECONDS, ClusterWatcher
 from tests.lab.planes import Plane, plane
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600), pytest.mark.xdist_group("control-plane")]
-QUICK = Timing(lasts=2, renewed=0.3, look=0.1)
+QUICK = LeaseTiming(duration=2, renew_interval=0.3, poll_interval=0.1)
 _SLICE = {
     "apiVersion": "discovery.k8s.io/v1",
     "kind": "EndpointSlice",
@@ -40,17 +41,19 @@ def real() -> Iterator[Plane]:
         yield cluster
 
 
-def test_a_real_api_is_watched_through_its_death(real: Plane) -> None:
+def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> None:
     slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
     with TemporaryDirectory() as directory:
         path = Path(directory) / "record.jsonl"
 
-        def events(what: str) -> list[Event]:
-            return [event for event in record.read(path) if isinstance(event, Event) and event.what == what]
+        def events(what: str) -> list[ClusterEvent]:
+            return [
+                event for event in record.read_record(path) if isinstance(event, ClusterEvent) and event.what == what
+            ]
 
-        apis = [connect(real.running.access, PROMPT)]
-        with Recorder(path, time.monotonic()) as recorder, Watcher(recorder, apis) as watcher:
-            assert watcher.missing(60) == ()
+        apis = [connect(real.running.access, FAIL_FAST_LIMITS)]
+        with Recorder(path, time.monotonic()) as recorder, ClusterWatcher(recorder, apis) as watcher:
+            assert watcher.wait_for_sync(60) == ()
             real.api.create(slices, _SLICE)
             until(lambda: events(record.ENDPOINT_ADDED))
             real.running.stop_api()
@@ -63,22 +66,22 @@ def test_a_real_api_is_watched_through_its_death(real: Plane) -> None:
         assert (added.who, added.more) == ("default/web", {"address": "10.42.1.5"})
         assert added.stamp
         (lost,) = events(record.API_LOST)
-        assert float(lost.more[record.WITHIN]) >= servers.SILENCE
+        assert float(lost.more[record.WITHIN]) >= SILENCE_SECONDS
         assert not events(record.WATCH_TROUBLE)
 
 
-def test_a_real_api_knows_the_lease(real: Plane) -> None:
-    api = connect(real.running.access, PROMPT)
-    with hold(api, "drill one", timing=QUICK) as holding:
-        first = look(api)
+def test_lease_is_renewed_exclusive_and_taken_over_after_expiry(real: Plane) -> None:
+    api = connect(real.running.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill one", timing=QUICK) as holding:
+        first = read_holder(api)
         assert first is not None
-        until(lambda: look(api) != first)
-        with pytest.raises(ClusterBusy, match="drill one"), hold(api, "drill two", timing=QUICK):
+        until(lambda: read_holder(api) != first)
+        with pytest.raises(ClusterBusy, match="drill one"), acquire_lease(api, "drill two", timing=QUICK):
             raise AssertionError
         assert not holding.lost
-    assert look(api) is None
+    assert read_holder(api) is None
     dead = {"spec": {"holderIdentity": "dead", "renewTime": "2099-01-01T00:00:00.000000Z"}}
     api.patch(f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases/{lease.NAME}", dead)
     began = time.monotonic()
-    with hold(api, "drill three", timing=QUICK):
-        assert time.monotonic() - began >= QUICK.lasts
+    with acquire_lease(api, "drill three", timing=QUICK):
+        assert time.monotonic() - began >= QUICK.duration

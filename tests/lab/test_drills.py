@@ -12,21 +12,22 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.lab.clusters import state
-from tests.lab.driller import EXCEEDED, INVALID, KEPT, LOST, Driller, Lab
-from tests.lab.labs import COLD_SECONDS, kubectl, ssh
+from tests.lab.cluster_queries import cluster_status
+from tests.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl, ssh
 from tests.lab.site import finish
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tests.lab.labs import LabUser
-    from tests.lab.site import Ran
+    from tests.lab.lab_commands import LabUser
+    from tests.lab.site import CommandResult
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
 
-_IDLE_NFT = """#!/bin/sh
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
+
+_NO_OP_NFT = """#!/bin/sh
 # Looks and checks as ever; who asks for a table gets the word that it is there.
 case "$*" in *list*|*--check*) exec /usr/sbin/nft.real "$@";; esac
 exit 0
@@ -34,23 +35,23 @@ exit 0
 
 
 @pytest.fixture
-def driller(workload: Lab, lab_user: LabUser) -> Iterator[Driller]:
+def driller(workload: Lab, lab_user: LabUser) -> Iterator[DrillRunner]:
     """Yield a drill runner, and wait for a healthy cluster before and after the test."""
-    runner = Driller(workload, lab_user)
-    runner.settle()
+    runner = DrillRunner(workload, lab_user)
+    runner.wait_until_healthy()
     yield runner
-    runner.clean()
-    runner.settle()
+    runner.remove_scenarios()
+    runner.wait_until_healthy()
 
 
-def series(verdict: dict[str, Any], probe: str, *, session: bool = False) -> dict[str, Any]:
+def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) -> dict[str, Any]:
     return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
 
 
-def test_a_killed_primary_is_replaced_and_nothing_is_lost(driller: Driller) -> None:
-    before = state(driller.lab, "main-db", "postgres")["currentPrimary"]
+def test_killed_primary_is_replaced_without_losing_writes(driller: DrillRunner) -> None:
+    before = cluster_status(driller.lab, "main-db", "postgres")["currentPrimary"]
     status, verdict = driller.run("primary-pod-killed")
-    assert status in {KEPT, EXCEEDED}, verdict["reasons"]
+    assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     promoted = [event["who"] for event in verdict["happened"] if event["what"] == "promoted"]
     assert promoted
     assert before not in promoted[0]
@@ -66,14 +67,14 @@ def test_a_killed_primary_is_replaced_and_nothing_is_lost(driller: Driller) -> N
     for path in verdict["files"].values():
         assert Path(path).stat().st_size
     # The verdict is reproducible from the record.
-    again = driller.finish("report", verdict["files"]["record"]).json()
+    again = driller.run_command("report", verdict["files"]["record"]).json()
     assert {key: again[key] for key in ("outcome", "reasons", "series")} == {
         key: verdict[key] for key in ("outcome", "reasons", "series")
     }
 
 
 @pytest.fixture
-def slow_to_start(driller: Driller) -> Iterator[None]:
+def slow_to_start(driller: DrillRunner) -> Iterator[None]:
     """Delay the readiness of the single-replica application by three seconds."""
 
     def delay(seconds: int) -> None:
@@ -89,9 +90,9 @@ def slow_to_start(driller: Driller) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("slow_to_start")
-def test_an_application_without_a_second_replica_exceeds_its_window(driller: Driller) -> None:
+def test_application_with_a_single_replica_exceeds_its_window(driller: DrillRunner) -> None:
     zone = driller.lab["dns"]["zone"]
-    driller.scenario(
+    driller.write_scenario(
         "single-replica",
         f"""
 title: The only pod of an application is deleted
@@ -108,29 +109,29 @@ faults:
     )
     status, verdict = driller.run("single-replica")
     assert status == EXCEEDED, verdict["reasons"]
-    assert series(verdict, "alone")["beyond"] > 0
-    assert series(verdict, "replicated")["beyond"] <= 0
+    assert probe_series(verdict, "alone")["beyond"] > 0
+    assert probe_series(verdict, "replicated")["beyond"] <= 0
 
 
 @pytest.fixture
-def asynchronous(driller: Driller) -> Iterator[None]:
+def asynchronous(driller: DrillRunner) -> Iterator[None]:
     """Switch the sample workload to asynchronous replication during the test."""
-    assert replicate(driller, "false").status == 0
+    assert set_synchronous_mode(driller, "false").status == 0
     yield
-    driller.settle()
-    assert replicate(driller, "true").status == 0
+    driller.wait_until_healthy()
+    assert set_synchronous_mode(driller, "true").status == 0
 
 
-def replicate(driller: Driller, synchronously: str) -> Ran:
-    primary = state(driller.lab, "main-db", "postgres")["currentPrimary"]
+def set_synchronous_mode(driller: DrillRunner, synchronously: str) -> CommandResult:
+    primary = cluster_status(driller.lab, "main-db", "postgres")["currentPrimary"]
     arguments = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
     patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *arguments]
     return kubectl(driller.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)
 
 
 @pytest.mark.usefixtures("asynchronous")
-def test_writes_that_a_cut_off_primary_acknowledged_are_counted_as_lost(driller: Driller) -> None:
-    driller.scenario(
+def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(driller: DrillRunner) -> None:
+    driller.write_scenario(
         "split",
         """
 title: The primary's node is cut off from its peers, with clients beside it
@@ -144,15 +145,15 @@ settle: 5m
 """,
     )
     status, verdict = driller.run("split")
-    assert status == LOST, verdict["reasons"]
+    assert status == WRITES_LOST, verdict["reasons"]
     (ledger,) = verdict["ledgers"]
     assert ledger["lost"]
     assert str(len(ledger["lost"])) in verdict["reasons"][0]
 
 
-def test_a_prober_that_was_held_up_makes_the_drill_invalid(driller: Driller) -> None:
-    child = driller.hurt("primary-pod-killed")
-    prober = children(child.pid, "drkit.drill.probes")
+def test_stalled_prober_makes_the_drill_invalid(driller: DrillRunner) -> None:
+    child = driller.start_until_fault("primary-pod-killed")
+    prober = find_process(child.pid, "drkit.drill.probes")
     os.kill(prober, signal.SIGSTOP)
     try:
         # The prober's lag cannot be observed from outside, so wait for a fixed time.
@@ -160,12 +161,12 @@ def test_a_prober_that_was_held_up_makes_the_drill_invalid(driller: Driller) -> 
             child.wait(3.0)
     finally:
         os.kill(prober, signal.SIGCONT)
-    result = finish(child, COLD_SECONDS)
+    result = finish(child, COLD_START_SECONDS)
     assert result.status == INVALID, result.out
     assert "late" in " ".join(result.json()["verdicts"][0]["reasons"])
 
 
-def children(parent: int, word: str) -> int:
+def find_process(parent: int, word: str) -> int:
     """Return the descendant of ``parent`` whose command line contains ``word``."""
     output = subprocess.run(["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
     rows = [line.split(None, 2) for line in output.splitlines()]
@@ -175,9 +176,9 @@ def children(parent: int, word: str) -> int:
     return next(int(pid) for pid, _, args in rows if int(pid) in family and word in args and "setpriv" not in args)
 
 
-def test_a_fault_that_did_nothing_makes_the_drill_invalid(driller: Driller) -> None:
+def test_fault_without_effect_makes_the_drill_invalid(driller: DrillRunner) -> None:
     zone = driller.lab["dns"]["zone"]
-    driller.scenario(
+    driller.write_scenario(
         "idle",
         f"""
 title: Nothing happens
@@ -188,7 +189,7 @@ faults:
   - {{fault: isolate, on: {{node: worker, name: agent-1}}, lasts: 10s}}
 """,
     )
-    fake = base64.b64encode(_IDLE_NFT.encode()).decode()
+    fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
     nft = "/usr/sbin/nft"
     install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
     assert ssh(driller.lab, "agent-1", install).status == 0
@@ -201,10 +202,10 @@ faults:
 
 
 @pytest.mark.parametrize("fault", ["power-off", "isolate"])
-def test_a_drkit_that_was_killed_leaves_a_whole_cluster(driller: Driller, fault: str) -> None:
+def test_fault_is_reverted_after_drkit_is_killed(driller: DrillRunner, fault: str) -> None:
     """A timer on the node, or the watchdog, reverts the fault."""
     zone = driller.lab["dns"]["zone"]
-    driller.scenario(
+    driller.write_scenario(
         "killed",
         f"""
 title: Nobody is left to undo it
@@ -215,20 +216,20 @@ faults:
   - {{fault: {fault}, on: {{node: worker, name: agent-2}}, lasts: 5s}}
 """,
     )
-    child = driller.hurt("killed")
+    child = driller.start_until_fault("killed")
     child.kill()
     finish(child)
-    driller.settle()
-    undone = driller.finish("undo")
+    driller.wait_until_healthy()
+    undone = driller.run_command("undo")
     assert undone.status == 0, undone.err
     assert undone.json()["failed"] == []
 
 
-def test_a_suite_comes_to_one_total(driller: Driller) -> None:
+def test_suite_outcome_is_the_worst_of_its_drills(driller: DrillRunner) -> None:
     """A scenario that cannot run on this cluster makes the suite invalid."""
     zone = driller.lab["dns"]["zone"]
     for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
-        driller.scenario(
+        driller.write_scenario(
             name,
             f"""
 title: One of a suite
@@ -241,7 +242,7 @@ faults:
   - {{fault: isolate, on: {{node: {node}}}, lasts: 15s}}
 """,
         )
-    result = driller.finish("run", "--suite", "evening")
+    result = driller.run_command("run", "--suite", "evening")
     total = result.json()
     outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
     assert outcomes == {"one": "kept", "two": "exceeded"}, result.err
@@ -249,19 +250,19 @@ faults:
     assert [entry["scenario"] for entry in total["unrun"]] == ["three"]
 
 
-def test_two_drills_at_once_are_refused(driller: Driller) -> None:
+def test_concurrent_drill_is_refused_and_names_the_lease_holder(driller: DrillRunner) -> None:
     first = driller.start("run", "coredns-gone")
     # The Lease may still name a drill that another test killed.
     until(lambda: f"-{first.pid}-" in lease_holder(driller) or first.poll() is not None, 120.0, every=0.2)
-    second = driller.finish("run", "coredns-gone")
+    second = driller.run_command("run", "coredns-gone")
     first.send_signal(signal.SIGINT)
-    ended = finish(first, COLD_SECONDS)
+    ended = finish(first, COLD_START_SECONDS)
     assert second.status == 16, second.err
     assert "drill run" in second.json()["error"]["message"]
     assert ended.status == 130, ended.err
 
 
-def lease_holder(driller: Driller) -> str:
+def lease_holder(driller: DrillRunner) -> str:
     path = "jsonpath={.spec.holderIdentity}"
-    result: Ran = kubectl(driller.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
+    result: CommandResult = kubectl(driller.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
     return result.out.strip() if result.status == 0 else ""

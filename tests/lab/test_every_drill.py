@@ -6,26 +6,29 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.drill.scenario.listing import shipped
-from tests.lab.driller import EXCEEDED, INVALID, KEPT, Driller, Lab
-from tests.lab.labs import COLD_SECONDS
+from drkit.drill.scenario.scenario_files import bundled_dir
+from tests.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner, Lab
+from tests.lab.lab_commands import COLD_START_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from tests.lab.labs import LabUser
-    from tests.lab.site import Ran
+    from tests.lab.lab_commands import LabUser
+    from tests.lab.site import CommandResult
 
-pytestmark = [pytest.mark.lab, pytest.mark.drill, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.drill, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REFERENCE = ("--memory", "2", "--disk", "6")
 """The reference topology, with memory and disk limits that a fault can exhaust."""
 THREE_SERVERS = ("--servers", "3", "--agents", "1")
-OF_THREE_SERVERS = {"one-server-down", "one-server-unreachable-for-client"}
-MOST_TRIES = 3
+THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}
+MAX_ATTEMPTS = 3
 """A drill is invalid if the probes are starved of CPU, for example while another lab starts."""
 
-SCENARIOS = sorted((path.stem for path in shipped().glob("*.yaml")), key=lambda name: (name in OF_THREE_SERVERS, name))
+SCENARIOS = sorted(
+    (path.stem for path in bundled_dir().glob("*.yaml")), key=lambda name: (name in THREE_SERVER_SCENARIOS, name)
+)
 """Sorted by topology. Each scenario is its own xdist group, so it goes to the next free worker."""
 
 
@@ -47,17 +50,17 @@ def drilled(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
 
 
 @pytest.mark.parametrize("scenario", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in SCENARIOS])
-def test_a_shipped_scenario_comes_to_a_verdict(
+def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
     drilled: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
 ) -> None:
-    lab = drilled(THREE_SERVERS if scenario in OF_THREE_SERVERS else REFERENCE)
-    driller = Driller(lab, lab_user)
+    lab = drilled(THREE_SERVERS if scenario in THREE_SERVER_SCENARIOS else REFERENCE)
+    driller = DrillRunner(lab, lab_user)
 
-    def run_until_valid(left: int) -> Ran:
-        driller.settle()
-        result = driller.finish("run", scenario)
+    def run_until_valid(left: int) -> CommandResult:
+        driller.wait_until_healthy()
+        result = driller.run_command("run", scenario)
         return run_until_valid(left - 1) if result.status == INVALID and left else result
 
-    done = run_until_valid(MOST_TRIES - 1)
-    assert done.status in {KEPT, EXCEEDED}, f"{done.out}\n{done.err}"
-    driller.settle()
+    done = run_until_valid(MAX_ATTEMPTS - 1)
+    assert done.status in {PASSED, EXCEEDED}, f"{done.out}\n{done.err}"
+    driller.wait_until_healthy()

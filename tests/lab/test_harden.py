@@ -13,14 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.lab.labs import COLD_SECONDS, LabUser, kubectl, ssh
-from tests.lab.site import DRKIT, Ran
+from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
+from tests.lab.site import DRKIT, CommandResult
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 MANIFESTS = "/var/lib/rancher/k3s/server/manifests"
@@ -33,8 +34,8 @@ faults: [{fault: upgrade-k3s, on: {node: control-plane}, after: 1s, lasts: 20s}]
 hold: [patches kept]
 """
 K3S = "/usr/local/bin/k3s"
-FIRST, NEXT = "v1.34.3+standin", "v1.34.3+standin2"
-DECLARED, PACKAGED = 5, 2
+OLD_RELEASE, NEW_RELEASE = "v1.34.3+standin", "v1.34.3+standin2"
+DECLARED_PERIOD, PACKAGED_PERIOD = 5, 2
 EXCEEDED, INVALID = 20, 22
 """Exit codes of ``drkit drill``."""
 PATCH = f"""
@@ -43,9 +44,9 @@ patches:
   kind: Deployment
   metadata: {{namespace: kube-system, name: coredns}}
   take_over: true
-  spec: {{template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED}}}}}]}}}}}}
+  spec: {{template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}}}
 """
-BARE = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
+EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
 
 
 class Hardener:
@@ -69,32 +70,32 @@ class Hardener:
     def period(self) -> int:
         """Return the current period of CoreDNS's readiness probe, in seconds."""
         path = "jsonpath={.spec.template.spec.containers[0].readinessProbe.periodSeconds}"
-        return int(ok(kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", "-o", path)).out)
+        return int(assert_ok(kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", "-o", path)).out)
 
     def packaged_by(self) -> str:
         """Return the k3s release that packaged the deployed CoreDNS."""
         path = "jsonpath={.spec.template.metadata.annotations.drkit\\.dev/packaged-by}"
-        return ok(kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", "-o", path)).out
+        return assert_ok(kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", "-o", path)).out
 
     def upgrade(self) -> None:
         """Replace the server's k3s with the next release, as the installer does."""
         container = next(node["container"] for node in self.lab["nodes"] if node["name"] == "server-1")
         binary = Path(self.lab["config"]).with_name("k3s-next")
         subprocess.run(["docker", "cp", str(binary), f"{container}:{K3S}.new"], check=True, capture_output=True)
-        ok(ssh(self.lab, "server-1", f"cp {K3S} {K3S}.old && chmod 755 {K3S}.new && mv {K3S}.new {K3S}"))
+        assert_ok(ssh(self.lab, "server-1", f"cp {K3S} {K3S}.old && chmod 755 {K3S}.new && mv {K3S}.new {K3S}"))
         self.restart()
-        assert ok(ssh(self.lab, "server-1", "k3s --version")).out.startswith(f"k3s version {NEXT} ")
+        assert assert_ok(ssh(self.lab, "server-1", "k3s --version")).out.startswith(f"k3s version {NEW_RELEASE} ")
 
-    def put_back(self) -> None:
+    def downgrade(self) -> None:
         ssh(self.lab, "server-1", f"test ! -e {K3S}.old || mv {K3S}.old {K3S}")
         self.restart()
 
     def restart(self) -> None:
         """Restart the server's k3s, and wait until it answers."""
-        ok(ssh(self.lab, "server-1", "systemctl restart k3s"))
+        assert_ok(ssh(self.lab, "server-1", "systemctl restart k3s"))
         until(lambda: kubectl(self.lab, "get", "--raw", "/readyz").status == 0, 180, every=1)
 
-    def is_there(self) -> bool:
+    def has_coredns(self) -> bool:
         return kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system").status == 0
 
     def drill(self) -> tuple[int, dict[str, Any]]:
@@ -122,7 +123,7 @@ class Hardener:
         assert child.returncode == 0, stderr
 
 
-def ok(ran: Ran) -> Ran:
+def assert_ok(ran: CommandResult) -> CommandResult:
     assert ran.status == 0, ran.err
     return ran
 
@@ -140,37 +141,37 @@ def hardener(lab: Lab, lab_user: LabUser) -> Iterator[Hardener]:
         kubectl(lab, "delete", "addon", "drkit-coredns", "-n", "kube-system", "--ignore-not-found")
         # Server-side apply removes the fields that their manager omits. k3s then reapplies its own.
         args = ["apply", "--server-side", "--field-manager=drkit-patches", "-f", "-"]
-        ok(kubectl(lab, *args, stdin=BARE))
-        runner.put_back()
-        until(lambda: (runner.period(), runner.packaged_by()) == (PACKAGED, FIRST), 180, every=1)
-        ok(kubectl(lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s"))
+        assert_ok(kubectl(lab, *args, stdin=EMPTY_PATCH))
+        runner.downgrade()
+        until(lambda: (runner.period(), runner.packaged_by()) == (PACKAGED_PERIOD, OLD_RELEASE), 180, every=1)
+        assert_ok(kubectl(lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s"))
 
 
-def test_a_patch_that_an_upgrade_undid_comes_back(hardener: Hardener) -> None:
+def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Hardener) -> None:
     assert hardener.run()[0] == 0
-    assert hardener.period() == DECLARED
+    assert hardener.period() == DECLARED_PERIOD
     assert hardener.run("--plan")[0] == 0
     hardener.upgrade()
-    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED, NEXT), 180, every=1)
+    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED_PERIOD, NEW_RELEASE), 180, every=1)
     status, (planned,) = hardener.run("--plan")
     assert (status, planned["state"]) == (23, "drifted")
     assert [field["path"].rpartition(".")[2] for field in planned["change"]["fields"]] == ["periodSeconds"]
-    assert hardener.period() == PACKAGED
+    assert hardener.period() == PACKAGED_PERIOD
     status, (applied,) = hardener.run()
     assert (status, applied["state"]) == (0, "applied")
-    assert hardener.period() == DECLARED
+    assert hardener.period() == DECLARED_PERIOD
     assert hardener.run("--plan")[0] == 0
 
 
-def test_the_schedule_brings_back_what_an_upgrade_undid(hardener: Hardener) -> None:
+def test_scheduler_reapplies_a_patch_reverted_by_an_upgrade(hardener: Hardener) -> None:
     hardener.declare(f'{PATCH}schedule: {{harden: "* * * * *", prune: null, verify: null, verify_deep: null}}\n')
     hardener.upgrade()
-    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED, NEXT), 180, every=1)
+    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED_PERIOD, NEW_RELEASE), 180, every=1)
     with hardener.scheduler():
-        until(lambda: hardener.period() == DECLARED, 180, every=1)
+        until(lambda: hardener.period() == DECLARED_PERIOD, 180, every=1)
 
 
-def test_what_is_owned_outlives_an_upgrade(hardener: Hardener) -> None:
+def test_owned_addon_survives_an_upgrade(hardener: Hardener) -> None:
     """k3s ignores a packaged AddOn that has a ``.skip`` file on every server."""
     hardener.declare(f"{PATCH}  own: true\n")
     status, patches = hardener.run()
@@ -182,11 +183,11 @@ def test_what_is_owned_outlives_an_upgrade(hardener: Hardener) -> None:
     hardener.upgrade()
     # The newly packaged version is reported but not adopted. A deleted Deployment is recreated as declared.
     until(lambda: any("has changed: to adopt it" in patch["note"] for patch in hardener.run("--plan")[1]), 180, every=1)
-    ok(kubectl(hardener.lab, "delete", "deployment", "coredns", "-n", "kube-system"))
+    assert_ok(kubectl(hardener.lab, "delete", "deployment", "coredns", "-n", "kube-system"))
     hardener.restart()
-    until(hardener.is_there, 180, every=1)
+    until(hardener.has_coredns, 180, every=1)
     assert hardener.run("--plan")[0] == 0
-    assert (hardener.period(), hardener.packaged_by()) == (DECLARED, FIRST)
+    assert (hardener.period(), hardener.packaged_by()) == (DECLARED_PERIOD, OLD_RELEASE)
 
 
 @pytest.fixture
@@ -198,10 +199,12 @@ def patched_workload(workload: Lab, lab_user: LabUser) -> Iterator[None]:
 
 @pytest.mark.usefixtures("patched_workload")  # before `hardener`: without an ingress no target is healthy
 @pytest.mark.parametrize("own", [False, True])
-def test_a_drill_tells_whether_patches_survive_an_upgrade(hardener: Hardener, own: bool) -> None:
+def test_drill_reports_whether_patches_survive_an_upgrade(hardener: Hardener, own: bool) -> None:
     hardener.declare(f"{PATCH}  own: {str(own).lower()}\n")
     assert hardener.run()[0] == 0
-    ok(kubectl(hardener.lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s"))
+    assert_ok(
+        kubectl(hardener.lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s")
+    )
     status, verdict = hardener.drill()
     assert "confirmed" not in " ".join(verdict["reasons"])
     reasons = [reason for reason in verdict["reasons"] if "patches" in reason]
@@ -211,4 +214,4 @@ def test_a_drill_tells_whether_patches_survive_an_upgrade(hardener: Hardener, ow
     # A late prober on a busy machine makes the drill invalid, regardless of the patches.
     if status != INVALID:
         assert status == (0 if own else EXCEEDED), verdict["reasons"]
-    assert ok(ssh(hardener.lab, "server-1", "k3s --version")).out.startswith(f"k3s version {FIRST} ")
+    assert assert_ok(ssh(hardener.lab, "server-1", "k3s --version")).out.startswith(f"k3s version {OLD_RELEASE} ")

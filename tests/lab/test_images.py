@@ -18,9 +18,10 @@ from tests.lab import registries
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from drkit.cluster.kube import Object, Resource
+    from drkit.cluster.kube.api import Object, Resource
     from drkit.restore.images.resolve import Finding
     from tests.lab.registries import Registry
+
 
 # Building the registry needs what building the lab's Kubernetes needs.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING
 import pyrage
 import pytest
 
-from drkit.config.load import load
-from drkit.points.signing import existing_signer, verifier
+from drkit.common.config.loader import load_config
+from drkit.points.signing import existing_signer, load_verifier
 from tests.lab.processes import command_line, descendants, environment
-from tests.lab.rotations import killed_at
+from tests.lab.run_key_rotation import kill_rotation_at
 from tests.lab.site import BORG, DRKIT, PASSPHRASE, Site
 from tests.runbooks import pages
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.box import LabBox
     from drkit.lab.postgres import LabPostgres
+    from drkit.lab.storage_box_server import BorgServer
 
 
 @dataclass
@@ -51,10 +51,12 @@ class Owner:
 
     def check(self, bundle: Path, expect: int = 0) -> str:
         """Run ``drkit keys check`` and return its output."""
-        result = self.site.run("keys", "check", "--bundle", str(bundle), "--identity", str(self.identity), expect=expect)
+        result = self.site.run(
+            "keys", "check", "--bundle", str(bundle), "--identity", str(self.identity), expect=expect
+        )
         return result.out + result.err
 
-    def opened(self, bundle: Path) -> dict[str, bytes]:
+    def decrypt(self, bundle: Path) -> dict[str, bytes]:
         """Return the bundle's files, using only age and tar."""
         key = pyrage.x25519.Identity.from_str(self.identity.read_text().strip())
         with tarfile.open(fileobj=BytesIO(pyrage.decrypt(bundle.read_bytes(), [key]))) as archive:
@@ -71,7 +73,7 @@ def owner(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Owner:
     return Owner(site, identity, f'escrow: {{recipients: ["{key.to_public()}"]}}')
 
 
-def test_a_blank_machine_restores_from_bundle_identity_and_drkit_alone(
+def test_new_machine_restores_with_only_the_bundle_and_identity(
     owner: Owner,
     small: str,
     absent: Callable[..., str],
@@ -103,7 +105,7 @@ def test_a_blank_machine_restores_from_bundle_identity_and_drkit_alone(
     blank.run("keys", "open", *args, expect=14)
 
 
-def test_a_bundle_is_proven_by_its_own_keys(owner: Owner, small: str) -> None:
+def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
@@ -117,7 +119,7 @@ def test_a_bundle_is_proven_by_its_own_keys(owner: Owner, small: str) -> None:
     owner.site.run("keys", "check", "--bundle", str(bundle), "--identity", str(stranger), expect=12)
 
 
-def test_a_bundle_detects_a_vault_that_is_older(owner: Owner, small: str) -> None:
+def test_bundle_detects_a_rolled_back_vault(owner: Owner, small: str) -> None:
     site = owner.site
     site.write({"shop": small}, more=owner.recipients)
     site.run("backup")
@@ -130,7 +132,7 @@ def test_a_bundle_detects_a_vault_that_is_older(owner: Owner, small: str) -> Non
     assert newest in owner.check(bundle, expect=13)
 
 
-def test_a_bundle_that_is_older_than_the_passphrase_proves_nothing(owner: Owner, small: str) -> None:
+def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     old = owner.export().read_bytes()
@@ -141,7 +143,7 @@ def test_a_bundle_that_is_older_than_the_passphrase_proves_nothing(owner: Owner,
     assert "rejected the passphrase or key" in owner.check(bundle, expect=12)
 
 
-def test_a_box_is_reached_with_the_bundles_own_ssh_key(owner: Owner, small: str, box: LabBox) -> None:
+def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(owner: Owner, small: str, box: BorgServer) -> None:
     directory = owner.site.path
     shutil.copy(box.key, directory / "box.key")
     shutil.copy(box.known_hosts, directory / "hosts")
@@ -149,14 +151,14 @@ def test_a_box_is_reached_with_the_bundles_own_ssh_key(owner: Owner, small: str,
     owner.site.write({"shop": small}, url=box.url("drkit"), vault=keys, more=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
-    files = owner.opened(bundle)
+    files = owner.decrypt(bundle)
     assert files["keys/vaults.databases.ssh.key"] == (directory / "box.key").read_bytes()
     (directory / "box.key").unlink()
     (directory / "hosts").unlink()
     assert "descriptor is intact and signed" in owner.check(bundle)
 
 
-def test_a_keyfile_goes_along(owner: Owner, small: str) -> None:
+def test_bundle_includes_the_borg_key_file(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, vault=", key_file: borg.key", more=owner.recipients)
     env = {**owner.site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_KEY_FILE": str(owner.site.path / "borg.key")}
     init = [BORG, "init", "--encryption", "keyfile-blake2", str(owner.site.vault)]
@@ -169,7 +171,7 @@ def test_a_keyfile_goes_along(owner: Owner, small: str) -> None:
     assert owner.site.run("points", "--json", "--config", "escrow/drkit.yaml").json()["points"]
 
 
-def test_a_private_key_of_ssh_is_an_identity(owner: Owner, small: str) -> None:
+def test_ssh_private_key_works_as_an_identity(owner: Owner, small: str) -> None:
     key = owner.identity.with_name("drawer")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)], check=True)
     public = key.with_name("drawer.pub").read_text().strip()
@@ -179,7 +181,7 @@ def test_a_private_key_of_ssh_is_an_identity(owner: Owner, small: str) -> None:
     owner.check(owner.export())
 
 
-def test_check_warns_without_an_escrow_and_with_an_old_one(owner: Owner, small: str) -> None:
+def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small: str) -> None:
 
     def escrow() -> tuple[bool, str]:
         checks = owner.site.run("check", "--json").json()["checks"]
@@ -211,22 +213,22 @@ def test_check_warns_without_an_escrow_and_with_an_old_one(owner: Owner, small: 
     assert "vaults.databases.borg-key has changed since" in output
 
 
-def test_what_is_missing_is_named(owner: Owner, small: str) -> None:
+def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, small: str) -> None:
     target = "clusters: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
     owner.site.write({"shop": small}, more=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
     assert "NOT INCLUDED: clusters.spare.token" in result.out
-    manifest = json.loads(owner.opened(owner.site.path / "b.age")["manifest.json"])
+    manifest = json.loads(owner.decrypt(owner.site.path / "b.age")["manifest.json"])
     assert [entry["name"] for entry in manifest["missing"]] == ["clusters.spare.token"]
     owner.site.environment["NO_SUCH_VARIABLE"] = "a token of Hetzner"
     bundle = owner.export()
-    files = owner.opened(bundle)
+    files = owner.decrypt(bundle)
     assert files["keys/clusters.spare.token"] == b"a token of Hetzner\n"
     assert b"token: {file: keys/clusters.spare.token}" in files["drkit.yaml"]
 
 
-def test_without_recipients_nothing_is_written(owner: Owner, small: str) -> None:
+def test_export_without_valid_recipients_writes_nothing(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small})
     result = owner.site.run("keys", "export", "--to", "b.age", expect=4)
     assert "escrow.recipients" in result.err
@@ -235,7 +237,7 @@ def test_without_recipients_nothing_is_written(owner: Owner, small: str) -> None
     assert "escrow.recipients.0" in owner.site.run("keys", "export", expect=4).err
 
 
-def test_no_secret_is_on_disk_or_in_a_process_list(owner: Owner, small: str) -> None:
+def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     before = {path for path in owner.site.path.rglob("*") if path.is_file()}
@@ -266,7 +268,7 @@ def test_no_secret_is_on_disk_or_in_a_process_list(owner: Owner, small: str) -> 
     assert new != PASSPHRASE
 
 
-def test_a_page_can_be_read_again(owner: Owner, small: str) -> None:
+def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     owner.site.run("keys", "export", "--printable", "page.html")
@@ -287,7 +289,7 @@ def test_a_page_can_be_read_again(owner: Owner, small: str) -> None:
     assert f"missing or misread lines (of {len(lines)}): 5, 10\n" in output
 
 
-def test_the_runbook_of_a_lost_machine(
+def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
     owner: Owner, small: str, tmp_path_factory: pytest.TempPathFactory, postgres: LabPostgres
 ) -> None:
     owner.site.write({"shop": small}, url=str(owner.site.vault), more=owner.recipients)
@@ -313,7 +315,7 @@ def test_the_runbook_of_a_lost_machine(
     assert point in output[-1]
 
 
-def _opens(site: Site) -> list[str]:
+def _working_passphrases(site: Site) -> list[str]:
     """Return the passphrase files that open the vault, waiting for the lock of a killed Borg."""
     names = []
     for file in (site.path / "passphrase", site.path / "passphrase.next"):
@@ -328,7 +330,7 @@ def _opens(site: Site) -> list[str]:
     return names
 
 
-def test_a_rotated_passphrase_opens_the_vault_and_the_old_one_does_not(owner: Owner, small: str) -> None:
+def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     (owner.site.path / "passphrase").chmod(0o640)
@@ -342,18 +344,18 @@ def test_a_rotated_passphrase_opens_the_vault_and_the_old_one_does_not(owner: Ow
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_a_rotation_of_the_passphrase_that_was_killed_is_gone_on_with(owner: Owner, small: str, step: int) -> None:
+def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, small: str, step: int) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
-    killed_at(owner.site, "passphrase", step)
-    assert len(_opens(owner.site)) == 1
+    kill_rotation_at(owner.site, "passphrase", step)
+    assert len(_working_passphrases(owner.site)) == 1
     owner.site.run("keys", "rotate", "passphrase", "databases")
-    assert _opens(owner.site) == ["passphrase"]
+    assert _working_passphrases(owner.site) == ["passphrase"]
     assert not (owner.site.path / "passphrase.next").exists()
     owner.site.run("verify")
 
 
-def test_a_rotation_killed_at_any_moment_leaves_one_that_opens(owner: Owner, small: str) -> None:
+def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     for tenths in range(2, 30, 3):
@@ -363,12 +365,12 @@ def test_a_rotation_killed_at_any_moment_leaves_one_that_opens(owner: Owner, sma
         except subprocess.TimeoutExpired:
             child.kill()
         child.communicate()
-        assert len(_opens(owner.site)) == 1, tenths
+        assert len(_working_passphrases(owner.site)) == 1, tenths
     owner.site.run("keys", "rotate", "passphrase", "databases")
-    assert _opens(owner.site) == ["passphrase"]
+    assert _working_passphrases(owner.site) == ["passphrase"]
 
 
-def test_vaults_that_share_a_file_change_together(owner: Owner, small: str) -> None:
+def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     text = owner.site.config.read_text()
     second = "  cluster: {url: second, passphrase: {file: passphrase}}\n"
@@ -377,14 +379,14 @@ def test_vaults_that_share_a_file_change_together(owner: Owner, small: str) -> N
     env = {**owner.site.env(), "BORG_PASSPHRASE": PASSPHRASE}
     init = [BORG, "init", "--encryption", "repokey-blake2", str(owner.site.path / "second")]
     subprocess.run(init, env=env, check=True, capture_output=True)
-    killed_at(owner.site, "passphrase", 2)
+    kill_rotation_at(owner.site, "passphrase", 2)
     owner.site.run("keys", "rotate", "passphrase", "cluster")
     messages = {check["what"]: check["said"] for check in owner.site.run("check", "--json").json()["checks"]}
     assert all("opened with the passphrase" in messages[f"vault {name}"] for name in ("cluster", "databases"))
     assert (owner.site.path / "passphrase").read_text().strip() != PASSPHRASE
 
 
-def test_what_drkit_cannot_change_is_refused(owner: Owner, small: str) -> None:
+def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("keys", "rotate", "passphrase", "nonsense", expect=2)
     owner.site.environment["SECRET"] = PASSPHRASE
@@ -393,7 +395,7 @@ def test_what_drkit_cannot_change_is_refused(owner: Owner, small: str) -> None:
     owner.site.run("keys", "rotate", "signing-key", expect=12)
 
 
-def test_a_rotation_with_a_wrong_passphrase_leaves_nothing(owner: Owner, small: str) -> None:
+def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small: str) -> None:
     owner.site.write({"shop": small}, more=owner.recipients)
     owner.site.run("backup")
     (owner.site.path / "passphrase").write_text("wrong\n")
@@ -404,18 +406,20 @@ def test_a_rotation_with_a_wrong_passphrase_leaves_nothing(owner: Owner, small: 
 
 
 @pytest.mark.parametrize("step", [None, *range(4)])
-def test_a_rotated_signing_key_signs_and_old_points_stay_believed(owner: Owner, small: str, step: int | None) -> None:
+def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
+    owner: Owner, small: str, step: int | None
+) -> None:
     owner.site.write({"shop": small}, more=f"# who opens it\n{owner.recipients}  # the drawer's")
     owner.site.run("backup")
     before = owner.site.config.read_text()
-    old = verifier(load(owner.site.config)).keys
+    old = load_verifier(load_config(owner.site.config)).keys
     if step is not None:
-        killed_at(owner.site, "signing-key", step)
+        kill_rotation_at(owner.site, "signing-key", step)
         owner.site.run("verify")
         owner.site.run("backup")
         owner.site.run("verify")
     result = owner.site.run("keys", "rotate", "signing-key", "--json").json()
-    config = load(owner.site.config)
+    config = load_config(owner.site.config)
     assert {result["old"]} == old
     signer = existing_signer(config)
     assert signer is not None
@@ -424,7 +428,7 @@ def test_a_rotated_signing_key_signs_and_old_points_stay_believed(owner: Owner, 
     assert not (owner.site.path / "signing.key.next").exists()
     owner.site.run("backup")
     owner.site.run("verify")
-    assert verifier(config).keys == {*old, result["new"]}
+    assert load_verifier(config).keys == {*old, result["new"]}
     point_ids = [point["id"] for point in owner.site.points()]
     owner.site.config.write_text(before)
     assert [point["id"] for point in owner.site.points()] == point_ids[:1]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.lab.labs import COLD_SECONDS, kubectl
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
@@ -24,7 +25,7 @@ PORT = 8000
 HOST_PATHS = {"usr": "/usr", "lib": "/usr/lib", "lib64": "/usr/lib64"}
 """The node's own programs, so that a pod has Python without an image of its own."""
 
-ASK = f"""
+FETCH_SCRIPT = f"""
 import sys, urllib.request
 for name in sys.argv[1:]:
     page = urllib.request.urlopen(f"http://{{name}}.pods.{NAMESPACE}:{PORT}/etc/hostname", timeout=5)
@@ -82,14 +83,14 @@ def pods(lab: Lab) -> Iterator[list[str]]:
 def test_pods_reach_each_other_by_name_across_nodes(lab: Lab, pods: list[str]) -> None:
 
     def fetch_hostnames(name: str) -> list[str]:
-        result = kubectl(lab, "exec", "-n", NAMESPACE, name, "--", "/usr/bin/python3", "-c", ASK, *pods)
+        result = kubectl(lab, "exec", "-n", NAMESPACE, name, "--", "/usr/bin/python3", "-c", FETCH_SCRIPT, *pods)
         return result.out.split()
 
     # DNS learns of a pod only after it is ready, and negative answers are cached for 30 s.
     until(lambda: all(fetch_hostnames(name) == pods for name in pods), 90, 2)
 
 
-def test_pods_find_the_labs_members(lab: Lab, pods: list[str]) -> None:
+def test_pods_resolve_lab_hosts_outside_the_cluster(lab: Lab, pods: list[str]) -> None:
     box = f"box.{lab['dns']['zone']}"
     script = f"import socket; print(socket.gethostbyname({box!r}))"
     result = kubectl(lab, "exec", "-n", NAMESPACE, pods[0], "--", "/usr/bin/python3", "-c", script)
@@ -104,13 +105,13 @@ def test_the_kubeconfig_works_from_this_machine(lab: Lab) -> None:
     assert result.out == "ok", result.err
 
 
-def test_a_node_whose_power_was_cut_is_ready_again(lab: Lab, pods: list[str], docker_engine: DockerClient) -> None:
+def test_node_runs_its_pods_again_after_a_power_cut(lab: Lab, pods: list[str], docker_engine: DockerClient) -> None:
     container = docker_engine.containers.get(lab["nodes"][1]["container"])
     container.kill()
     container.start()
 
     def reaches_all_pods() -> bool:
-        result = kubectl(lab, "exec", "-n", NAMESPACE, pods[1], "--", "/usr/bin/python3", "-c", ASK, *pods)
+        result = kubectl(lab, "exec", "-n", NAMESPACE, pods[1], "--", "/usr/bin/python3", "-c", FETCH_SCRIPT, *pods)
         return result.out.split() == pods
 
     until(reaches_all_pods)

@@ -11,20 +11,31 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.workload import real
-from tests.lab.clusters import CLUSTERS, apply, ask, follows, get, is_healthy, items, psql, state
-from tests.lab.labs import COLD_SECONDS, kubectl
+from drkit.lab import releases
+from tests.lab.cluster_queries import (
+    CLUSTERS,
+    apply,
+    cluster_status,
+    get_object,
+    is_healthy,
+    is_replica_in_sync,
+    list_objects,
+    psql,
+    try_psql,
+)
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
 NAMESPACE = "test-cnpg"
-KEPT = "kept-password"
+APP_PASSWORD = "kept-password"
 SELECTOR = "cnpg.io/cluster=pair,cnpg.io/podRole=instance"
 
 
@@ -73,14 +84,14 @@ SECRET = {
     "kind": "Secret",
     "type": "kubernetes.io/basic-auth",
     "metadata": {"name": "pair-app", "namespace": NAMESPACE},
-    "stringData": {"username": "keeper", "password": KEPT},
+    "stringData": {"username": "keeper", "password": APP_PASSWORD},
 }
 
 
 @pytest.fixture(scope="module")
 def image(workload: Lab) -> str:
     """Return the PostgreSQL image that the lab's nodes have."""
-    main_db = get(workload, CLUSTERS, "main-db", "postgres")
+    main_db = get_object(workload, CLUSTERS, "main-db", "postgres")
     assert main_db is not None
     return str(main_db["spec"]["imageName"])
 
@@ -95,67 +106,69 @@ def pair(workload: Lab, image: str) -> Iterator[Lab]:
     kubectl(workload, "delete", "namespace", NAMESPACE, "--wait=true")
 
 
-def login(lab: Lab, host: str, statement: str, database: str = "shop", password: str = KEPT) -> str:
+def query_service(lab: Lab, host: str, statement: str, database: str = "shop", password: str = APP_PASSWORD) -> str:
     """Run a statement as the database owner through a service and return its output."""
     address = f"postgresql://keeper:{password}@{host}:5432/{database}?connect_timeout=5"
-    pod = items(lab, "pods", NAMESPACE, SELECTOR)[0]["metadata"]["name"]
+    pod = list_objects(lab, "pods", NAMESPACE, SELECTOR)[0]["metadata"]["name"]
     command = ["psql", "-XqtA", address, "-c", statement]
     return kubectl(lab, "exec", "-n", NAMESPACE, pod, "-c", "postgres", "--", *command).out.strip()
 
 
-def test_instances_are_named_and_labelled(pair: Lab) -> None:
-    pods = {pod["metadata"]["name"]: pod["metadata"]["labels"] for pod in items(pair, "pods", NAMESPACE, SELECTOR)}
+def test_instances_are_numbered_and_labeled_with_their_role(pair: Lab) -> None:
+    pods = {
+        pod["metadata"]["name"]: pod["metadata"]["labels"] for pod in list_objects(pair, "pods", NAMESPACE, SELECTOR)
+    }
     assert set(pods) == {"pair-1", "pair-2"}
     assert all(labels["cnpg.io/instanceName"] == name for name, labels in pods.items())
     assert sorted(labels["cnpg.io/instanceRole"] for labels in pods.values()) == ["primary", "replica"]
     assert all(labels["role"] == labels["cnpg.io/instanceRole"] for labels in pods.values())
-    claims = items(pair, "persistentvolumeclaims", NAMESPACE, "cnpg.io/cluster=pair")
+    claims = list_objects(pair, "persistentvolumeclaims", NAMESPACE, "cnpg.io/cluster=pair")
     assert {claim["metadata"]["name"] for claim in claims} == {"pair-1", "pair-2"}
 
 
-def test_the_status_says_who_is_primary(pair: Lab) -> None:
-    status = state(pair, "pair", NAMESPACE)
-    primaries = items(pair, "pods", NAMESPACE, "cnpg.io/cluster=pair,cnpg.io/instanceRole=primary")
+def test_status_names_the_pod_labeled_as_primary(pair: Lab) -> None:
+    status = cluster_status(pair, "pair", NAMESPACE)
+    primaries = list_objects(pair, "pods", NAMESPACE, "cnpg.io/cluster=pair,cnpg.io/instanceRole=primary")
     names = [pod["metadata"]["name"] for pod in primaries]
     assert names == [status["currentPrimary"]] == [status["targetPrimary"]]
     assert (status["instances"], status["readyInstances"]) == (2, 2)
 
 
-def test_a_dump_can_be_made_in_the_primarys_container(pair: Lab) -> None:
-    primary = state(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_pg_dump_works_over_the_socket_in_the_primary_container(pair: Lab) -> None:
+    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
     assert psql(pair, primary, NAMESPACE, "postgres", "select current_user, pg_is_in_recovery()") == "postgres|f"
     dump = ["pg_dump", "-h", "/controller/run", "-U", "postgres", "-d", "shop"]
     result = kubectl(pair, "exec", "-n", NAMESPACE, primary, "-c", "postgres", "--", *dump)
     assert "PostgreSQL database dump complete" in result.out, result.err
 
 
-def test_initdb_makes_database_owner_and_more(pair: Lab) -> None:
-    primary = state(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_initdb_sets_the_owner_and_runs_post_init_sql(pair: Lab) -> None:
+    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
     owner = "select pg_get_userbyid(datdba) from pg_database where datname = 'shop'"
     assert psql(pair, primary, NAMESPACE, "postgres", owner) == "keeper"
     assert psql(pair, primary, NAMESPACE, "postgres", "select 1 from pg_roles where rolname = 'auditor'") == "1"
 
 
-def test_services_lead_to_the_right_instances(pair: Lab) -> None:
-    assert login(pair, "pair-rw", "select pg_is_in_recovery()") == "f"
-    assert login(pair, "pair-ro", "select pg_is_in_recovery()") == "t"
-    assert login(pair, "pair-r", "select current_user") == "keeper"
-    assert login(pair, "pair-rw", "select 1", password="wrong") == ""
+def test_services_route_to_the_right_instances(pair: Lab) -> None:
+    assert query_service(pair, "pair-rw", "select pg_is_in_recovery()") == "f"
+    assert query_service(pair, "pair-ro", "select pg_is_in_recovery()") == "t"
+    assert query_service(pair, "pair-r", "select current_user") == "keeper"
+    assert query_service(pair, "pair-rw", "select 1", password="wrong") == ""
 
 
-def test_the_pooler_lets_the_owner_in(pair: Lab) -> None:
-    until(lambda: login(pair, "pair-pooler", "select pg_is_in_recovery()") == "f", 60, 0.5)
+def test_owner_reaches_the_primary_through_the_pooler(pair: Lab) -> None:
+    until(lambda: query_service(pair, "pair-pooler", "select pg_is_in_recovery()") == "f", 60, 0.5)
 
 
 def test_replicas_and_poolers_log_in_with_client_certificates(pair: Lab) -> None:
-    until(lambda: follows(pair, "pair", NAMESPACE), 60, 0.5)
-    primary = state(pair, "pair", NAMESPACE)["currentPrimary"]
+    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
+    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
     clients = "select distinct client_dn from pg_stat_replication join pg_stat_ssl using (pid)"
     assert psql(pair, primary, NAMESPACE, "postgres", clients) == "/CN=streaming_replica"
     passwords = "select rolname from pg_authid where rolpassword is not null and not rolsuper"
     assert psql(pair, primary, NAMESPACE, "postgres", passwords) == "keeper"
     for name in ("pair-replication", "pair-pooler"):
-        secret = get(pair, "secret", name, NAMESPACE) or {}
+        secret = get_object(pair, "secret", name, NAMESPACE) or {}
         assert (secret["type"], set(secret["data"])) == ("kubernetes.io/tls", {"tls.crt", "tls.key"})
 
 
@@ -163,7 +176,7 @@ def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) 
     """A restore that drops the owner reference leaves PgBouncer without its login."""
 
     def integrated() -> bool:
-        status = state(pair, "pair", NAMESPACE).get("poolerIntegrations", {})
+        status = cluster_status(pair, "pair", NAMESPACE).get("poolerIntegrations", {})
         return bool(status.get("pgBouncerIntegration", {}).get("secrets"))
 
     def set_owners(references: list[Any]) -> None:
@@ -173,7 +186,7 @@ def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) 
         kubectl(pair, "annotate", "pooler", "pair-pooler", "-n", NAMESPACE, "--overwrite", f"owners={len(references)}")
 
     until(integrated, 30, 0.5)
-    references = (get(pair, "secret", "pair-pooler", NAMESPACE) or {})["metadata"]["ownerReferences"]
+    references = (get_object(pair, "secret", "pair-pooler", NAMESPACE) or {})["metadata"]["ownerReferences"]
     try:
         set_owners([])
         until(lambda: not integrated(), 30, 0.5)
@@ -182,69 +195,72 @@ def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) 
     until(integrated, 30, 0.5)
 
 
-def test_a_secret_that_was_there_before_is_kept(pair: Lab) -> None:
-    existing = get(pair, "secret", "pair-app", NAMESPACE)
+def test_existing_app_secret_is_kept_and_superuser_secret_is_generated(pair: Lab) -> None:
+    existing = get_object(pair, "secret", "pair-app", NAMESPACE)
     assert existing is not None
     assert "ownerReferences" not in existing["metadata"]
-    assert base64.b64decode(existing["data"]["password"]).decode() == KEPT
-    generated = get(pair, "secret", "pair-superuser", NAMESPACE)
+    assert base64.b64decode(existing["data"]["password"]).decode() == APP_PASSWORD
+    generated = get_object(pair, "secret", "pair-superuser", NAMESPACE)
     assert generated is not None
     assert generated["metadata"]["ownerReferences"][0]["kind"] == "Cluster"
 
 
-def test_a_deleted_replica_comes_back_on_its_volume(pair: Lab) -> None:
-    primary = state(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_deleted_replica_is_recreated_on_its_volume(pair: Lab) -> None:
+    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
     replica = ({"pair-1", "pair-2"} - {primary}).pop()
-    claim, pod = get(pair, "pvc", replica, NAMESPACE), get(pair, "pod", replica, NAMESPACE)
+    claim, pod = get_object(pair, "pvc", replica, NAMESPACE), get_object(pair, "pod", replica, NAMESPACE)
     assert claim is not None
     assert pod is not None
     psql(pair, primary, NAMESPACE, "shop", "create table if not exists before_deletion ()")
     kubectl(pair, "delete", "pod", "-n", NAMESPACE, replica)
 
     def is_recreated() -> bool:
-        current = get(pair, "pod", replica, NAMESPACE)
+        current = get_object(pair, "pod", replica, NAMESPACE)
         return current is not None and current["metadata"]["uid"] != pod["metadata"]["uid"]
 
     until(is_recreated, 60, 0.5)
     until(lambda: is_healthy(pair, "pair", NAMESPACE), 90, 0.5)
-    claim_after = get(pair, "pvc", replica, NAMESPACE)
+    claim_after = get_object(pair, "pvc", replica, NAMESPACE)
     assert claim_after is not None
     assert claim_after["metadata"]["uid"] == claim["metadata"]["uid"]
     assert psql(pair, replica, NAMESPACE, "shop", "select to_regclass('before_deletion')") == "before_deletion"
 
 
-def test_a_deleted_primary_is_replaced_by_its_replica(pair: Lab) -> None:
-    until(lambda: follows(pair, "pair", NAMESPACE), 60, 0.5)
-    before = state(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_deleted_primary_fails_over_and_rejoins_as_a_replica(pair: Lab) -> None:
+    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
+    before = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
     kubectl(pair, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
-    until(lambda: state(pair, "pair", NAMESPACE).get("currentPrimary") not in {None, before}, 90, 0.5)
+    until(lambda: cluster_status(pair, "pair", NAMESPACE).get("currentPrimary") not in {None, before}, 90, 0.5)
     until(lambda: is_healthy(pair, "pair", NAMESPACE), 120, 0.5)
-    assert ask(pair, before, NAMESPACE, "postgres", "select pg_is_in_recovery()").out.strip() == "t"
-    until(lambda: login(pair, "pair-rw", "select pg_is_in_recovery()") == "f", 30, 0.5)
-    until(lambda: follows(pair, "pair", NAMESPACE), 60, 0.5)
+    assert try_psql(pair, before, NAMESPACE, "postgres", "select pg_is_in_recovery()").out.strip() == "t"
+    until(lambda: query_service(pair, "pair-rw", "select pg_is_in_recovery()") == "f", 30, 0.5)
+    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
 
 
-def test_a_cluster_goes_with_its_data_and_can_be_made_again(pair: Lab, image: str) -> None:
+def test_recreated_cluster_is_empty_and_keeps_the_app_password(pair: Lab, image: str) -> None:
     kubectl(pair, "delete", CLUSTERS, "-n", NAMESPACE, "pair")
-    until(lambda: not items(pair, "pods", NAMESPACE, SELECTOR), 120, 0.5)
-    until(lambda: not items(pair, "pvc", NAMESPACE, "cnpg.io/cluster=pair"), 60, 0.5)
-    assert get(pair, "secret", "pair-superuser", NAMESPACE) is None
+    until(lambda: not list_objects(pair, "pods", NAMESPACE, SELECTOR), 120, 0.5)
+    until(lambda: not list_objects(pair, "pvc", NAMESPACE, "cnpg.io/cluster=pair"), 60, 0.5)
+    assert get_object(pair, "secret", "pair-superuser", NAMESPACE) is None
     apply(pair, cluster(image))
     until(lambda: is_healthy(pair, "pair", NAMESPACE), 180, 0.5)
-    assert login(pair, "pair-rw", "select count(*) from pg_tables where schemaname = 'public'") == "0"
+    assert query_service(pair, "pair-rw", "select count(*) from pg_tables where schemaname = 'public'") == "0"
 
 
-def test_a_cluster_whose_volumes_are_gone_gets_no_empty_ones(pair: Lab, image: str) -> None:
+def test_cluster_with_lost_volumes_is_not_reinitialized(pair: Lab, image: str) -> None:
     """An empty cluster would look healthy."""
     lost, fresh = ({**cluster(image), "metadata": {"name": name, "namespace": NAMESPACE}} for name in ("lost", "fresh"))
     for obj in (lost, fresh):
         obj["spec"] = {**obj["spec"], "instances": 1, "bootstrap": {"initdb": {"database": "shop"}}}
     apply(pair, lost)
     until(lambda: is_healthy(pair, "lost", NAMESPACE, 1), 180, 0.5)
-    before = {deployment["metadata"]["name"]: deployment["spec"]["replicas"] for deployment in items(pair, "deployments", "cnpg-system")}
+    before = {
+        deployment["metadata"]["name"]: deployment["spec"]["replicas"]
+        for deployment in list_objects(pair, "deployments", "cnpg-system")
+    }
     kubectl(pair, "scale", "deployment", "-n", "cnpg-system", "--replicas=0", *before)
     try:
-        until(lambda: not items(pair, "pods", "cnpg-system"), 90, 0.5)
+        until(lambda: not list_objects(pair, "pods", "cnpg-system"), 90, 0.5)
         kubectl(pair, "delete", "pvc,pods", "-n", NAMESPACE, "-l", "cnpg.io/cluster=lost", "--wait=true")
     finally:
         for name, replicas in before.items():
@@ -252,15 +268,15 @@ def test_a_cluster_whose_volumes_are_gone_gets_no_empty_ones(pair: Lab, image: s
     object_list = json.dumps({"apiVersion": "v1", "kind": "List", "items": [fresh]})
     until(lambda: kubectl(pair, "apply", "--server-side", "-f", "-", stdin=object_list).status == 0, 90, 0.5)
     until(lambda: is_healthy(pair, "fresh", NAMESPACE, 1), 180, 0.5)
-    assert not items(pair, "pvc", NAMESPACE, "cnpg.io/cluster=lost")
-    assert not items(pair, "pods", NAMESPACE, "cnpg.io/cluster=lost")
+    assert not list_objects(pair, "pvc", NAMESPACE, "cnpg.io/cluster=lost")
+    assert not list_objects(pair, "pods", NAMESPACE, "cnpg.io/cluster=lost")
     kubectl(pair, "delete", CLUSTERS, "-n", NAMESPACE, "lost", "fresh")
 
 
-@pytest.mark.skipif(real.given() is not None, reason="the real operator is given")
-def test_the_stand_in_says_that_it_is_one(workload: Lab) -> None:
-    deployments = items(workload, "deployments", "cnpg-system")
+@pytest.mark.skipif(releases.operator_from_environment() is not None, reason="the real operator is given")
+def test_stand_in_identifies_itself_in_its_name_and_log(workload: Lab) -> None:
+    deployments = list_objects(workload, "deployments", "cnpg-system")
     assert [deployment["metadata"]["name"] for deployment in deployments] == ["cnpg-stand-in-controller-manager"]
-    pods = items(workload, "pods", "cnpg-system")
+    pods = list_objects(workload, "pods", "cnpg-system")
     log = kubectl(workload, "logs", "-n", "cnpg-system", pods[0]["metadata"]["name"]).out
     assert "drkit's stand-in for the CloudNativePG operator: not the real one" in log

@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
-from drkit.drill.faults import find, notes
-from drkit.drill.faults.means import Means
+from drkit.drill.faults import factory, watchdog
+from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
-from drkit.drill.values import Injection
-from drkit.lab import containers, machines, traffic
-from drkit.lab.join import RUNNING
-from drkit.lab.topology import Role
-from drkit.providers.lab_power import LabPower
-from drkit.providers.power import Recall
+from drkit.drill.resolved_scenario import Injection
+from drkit.lab import containers, extra_nodes, traffic_routing
+from drkit.lab.lab_provider import LabPower
+from drkit.lab.lifecycle import RUNNING
+from drkit.lab.topology import ContainerRole
+from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
-from tests.lab.machines import machine, shell
+from tests.lab.node_access import connect_node, shell
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -25,13 +25,14 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.topology import Topology
-    from tests.contract.fault_suite import Make, There
-    from tests.lab.labs import LabUser
+    from drkit.lab.topology import LabTopology
+    from tests.contract.fault_suite import EffectCheck, FaultFactory
+    from tests.lab.lab_commands import LabUser
+
 
 pytestmark = pytest.mark.lab
 
-HIT = "agent-1"
+TARGET_NODE = "agent-1"
 
 
 @pytest.fixture(autouse=True)
@@ -50,8 +51,8 @@ def small(lab_user: LabUser) -> Iterator[dict[str, Any]]:
 
 
 @pytest.fixture
-def topology(small: dict[str, Any], docker_engine: DockerClient) -> Topology:
-    return machines.lab_of(docker_engine, small["name"])
+def topology(small: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
+    return extra_nodes.require_lab(docker_engine, small["name"])
 
 
 @pytest.fixture
@@ -60,88 +61,92 @@ def power(small: dict[str, Any], docker_engine: DockerClient) -> LabPower:
 
 
 @pytest.fixture
-def means(small: dict[str, Any], power: LabPower) -> Iterator[Means]:
+def means(small: dict[str, Any], power: LabPower) -> Iterator[FaultContext]:
     """Yield a fault context with a local watchdog."""
-    with machine(small, HIT) as node:
-        yield Means("20261122T024500Z-lab", small["name"], {HIT: node}, power=power, watchdog=LocalWatchdog())
+    with connect_node(small, TARGET_NODE) as node:
+        yield FaultContext(
+            "20261122T024500Z-lab", small["name"], {TARGET_NODE: node}, power=power, watchdog=LocalWatchdog()
+        )
 
 
-class InLab(FaultSuite):
+class LabFaultSuite(FaultSuite):
     """The base class for lab faults. Subclasses set ``kind`` and ``provider_method``."""
 
     kind: ClassVar[str]
-    does: ClassVar[str]
+    provider_method: ClassVar[str]
 
     @pytest.fixture
-    def make(self, means: Means) -> Make:
-        return lambda: find.make(Injection(self.kind, HIT, 0.0, 1.0), means)
+    def make(self, means: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), means)
 
     @pytest.fixture
     def remains(self) -> Callable[[], str]:
         """Return a function that lists leftover revert notes."""
-        return lambda: " ".join(path.name for path in notes.path_of("").parent.glob("*"))
+        return lambda: " ".join(path.name for path in watchdog.note_path("").parent.glob("*"))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Make the provider accept the request and do nothing."""
-        monkeypatch.setattr(LabPower, self.does, lambda *_: None)
+        monkeypatch.setattr(LabPower, self.provider_method, lambda *_: None)
 
 
-class TestPowerOff(InLab):
+class TestPowerOff(LabFaultSuite):
     """``power-off``: the container is killed, and started again."""
 
     kind = "power-off"
-    does = "power_off"
+    provider_method = "power_off"
 
     @pytest.fixture
-    def there(self, docker_engine: DockerClient, topology: Topology) -> There:
+    def there(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault through the Docker engine."""
 
         def is_off() -> bool:
-            container = machines.find(docker_engine, topology, HIT)
+            container = extra_nodes.find_member(docker_engine, topology, TARGET_NODE)
             return container is not None and container.status != RUNNING
 
         return is_off
 
 
-class TestDetach(InLab):
+class TestDetach(LabFaultSuite):
     """``detach``: the node is removed from HAProxy."""
 
     kind = "detach"
-    does = "detach"
+    provider_method = "detach"
 
     @pytest.fixture
-    def there(self, docker_engine: DockerClient, topology: Topology) -> There:
+    def there(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault in HAProxy's configuration."""
-        balancer = docker_engine.containers.get(topology.the(Role.BALANCER).name)
-        return lambda: HIT not in traffic.setting(balancer).targets
+        balancer = docker_engine.containers.get(topology.first(ContainerRole.BALANCER).name)
+        return lambda: TARGET_NODE not in traffic_routing.read_balancer(balancer).targets
 
-    def test_it_is_checked_again(self, make: Make, power: LabPower) -> None:
+    def test_health_checks_resume_after_the_revert(self, make: FaultFactory, power: LabPower) -> None:
         fault = make()
         fault.arm(LONG)
         fault.inject()
-        assert power.health({HIT}) == ()
-        fault.undo()
-        until(lambda: {target.port for target in power.health({HIT})} == {80, 443})
+        assert power.target_health({TARGET_NODE}) == ()
+        fault.revert()
+        until(lambda: {target.port for target in power.target_health({TARGET_NODE})} == {80, 443})
 
 
-def test_a_reset_machine_has_started_anew(means: Means) -> None:
-    fault = find.make(Injection("reset", HIT, 0.0, 1.0), means)
-    assert fault.prepare().impossible == ""
+def test_reset_is_confirmed_only_after_a_reboot(means: FaultContext) -> None:
+    fault = factory.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), means)
+    assert fault.prepare().obstacle == ""
     fault.arm(LONG)
     assert fault.confirm() == ""
     fault.inject()
     until(fault.confirm, seconds=120, every=0.5)
-    fault.undo()
-    assert shell(means.nodes[HIT], "echo up") == "up\n"
+    fault.revert()
+    assert shell(means.nodes[TARGET_NODE], "echo up") == "up\n"
 
 
-def test_a_lab_is_watched_from_here(means: Means, power: LabPower) -> None:
+def test_lab_requires_a_local_watchdog(means: FaultContext, power: LabPower) -> None:
     """No other host can reach the local Docker engine."""
-    note = notes.Note("a-note", means.cluster, "power-off", Recall("server-1"), HIT)
-    assert "has to be local" in HostWatchdog(means.nodes[HIT]).lacks(note, power)
+    note = watchdog.RevertNote("a-note", means.cluster, "power-off", ProviderRevert("server-1"), TARGET_NODE)
+    assert "has to be local" in HostWatchdog(means.nodes[TARGET_NODE]).find_obstacle(note, power)
 
 
-def test_nothing_is_left_of_it(docker_engine: DockerClient, small: dict[str, Any], means: Means) -> None:
-    assert set(containers.states(docker_engine, small["name"]).values()) == {RUNNING}
-    assert means.nodes[HIT].run(["true"], deadline=30).status == 0
+def test_all_machines_run_after_the_fault_tests(
+    docker_engine: DockerClient, small: dict[str, Any], means: FaultContext
+) -> None:
+    assert set(containers.container_states(docker_engine, small["name"]).values()) == {RUNNING}
+    assert means.nodes[TARGET_NODE].run(["true"], deadline=30).status == 0

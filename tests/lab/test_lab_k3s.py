@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.engine import LABEL
-from drkit.lab.k3s import build, recipe
-from drkit.lab.recipes import BASE
-from tests.lab.labs import COLD_SECONDS, LabUser, kubectl, ssh
+from drkit.lab.docker_engine import LABEL
+from drkit.lab.image_recipes import BASE_IMAGE
+from drkit.lab.k3s import standin_build
+from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,12 +23,13 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS), pytest.mark.xdist_group("lab-k3s")]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS), pytest.mark.xdist_group("lab-k3s")]
 
 Lab = dict[str, Any]
 
 _LIBRARY = "/usr/local/lib/k3s-standin"
-_HEAD = f"""\
+_SELF_EXTRACTOR = f"""\
 #!/bin/sh
 # The stand-in for k3s in one file: it lays out what it needs the first time that it runs.
 exec 9<"$0"
@@ -49,13 +50,15 @@ exec {_LIBRARY}/k3s "$@"
 def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Pack the stand-in into one executable file."""
     directory = tmp_path_factory.mktemp("packed")
-    build.write_kubernetes(directory / "root")
-    build.write_addons(build.build(recipe.ADDONS_MODULE, print, lambda: BASE), directory / "root")
-    build.write_node_files(directory / "root")
+    standin_build.write_kubernetes(directory / "root")
+    standin_build.write_addons(
+        standin_build.compile_module(standin_build.ADDONS_MODULE, print, lambda: BASE_IMAGE), directory / "root"
+    )
+    standin_build.write_node_files(directory / "root")
     library = directory / "root" / _LIBRARY.lstrip("/")
     shutil.copy(directory / "root/usr/local/bin/k3s", library / "k3s")
     path = directory / "k3s"
-    path.write_text(_HEAD, encoding="utf-8")
+    path.write_text(_SELF_EXTRACTOR, encoding="utf-8")
     with path.open("ab") as file:
         subprocess.run(["tar", "--create", "--directory", str(library), "."], stdout=file, check=True)
     return path
@@ -66,17 +69,17 @@ def given(packed: Path, lab_user: LabUser, docker_engine: DockerClient) -> Itera
     """Start a one-node lab with the packed file, and remove the lab and its image afterwards."""
     name = f"{lab_user.prefix}-given"
     lab = lab_user.run("up", "--agents", "0", "--k3s", str(packed), "--json", name=name).json()
-    image = image_of(lab, docker_engine)
+    image = node_image(lab, docker_engine)
     yield lab
     lab_user.run("down", name=name)
     docker_engine.images.remove(image)
 
 
-def image_of(lab: Lab, docker_engine: DockerClient) -> str:
+def node_image(lab: Lab, docker_engine: DockerClient) -> str:
     return str(docker_engine.containers.get(lab["nodes"][0]["container"]).attrs["Config"]["Image"])
 
 
-def test_the_given_file_is_what_the_nodes_run(given: Lab, packed: Path) -> None:
+def test_nodes_run_the_given_binary(given: Lab, packed: Path) -> None:
     digest = hashlib.sha256(packed.read_bytes()).hexdigest()
     assert ssh(given, "server-1", "sha256sum /usr/local/bin/k3s").out.split()[0] == digest
     assert kubectl(given, "get", "nodes", "-o", "name").out.strip() == "node/server-1"
@@ -84,21 +87,23 @@ def test_the_given_file_is_what_the_nodes_run(given: Lab, packed: Path) -> None:
     assert given["k3s"]["version"] in ssh(given, "server-1", "k3s --version").out
 
 
-def test_nothing_of_the_stand_in_is_laid_in(given: Lab, docker_engine: DockerClient) -> None:
+def test_node_image_does_not_contain_the_stand_in(given: Lab, docker_engine: DockerClient) -> None:
     command = ["ls", "/usr/local/lib", "/usr/local/bin"]
-    image = image_of(given, docker_engine)
+    image = node_image(given, docker_engine)
     labels = {LABEL: given["name"]}
     listing = docker_engine.containers.run(image, command, network_mode="none", remove=True, labels=labels).decode()
     assert "k3s-standin" not in listing
     assert "k3s" in listing
 
 
-def test_a_lab_of_another_k3s_is_refused(given: Lab, lab_user: LabUser) -> None:
+def test_existing_lab_with_another_k3s_is_refused(given: Lab, lab_user: LabUser) -> None:
     result = lab_user.run("up", "--agents", "0", name=given["name"], expect=14)
     assert "the custom k3s" in result.err
 
 
-def test_what_is_no_k3s_is_refused(lab_user: LabUser, tmp_path: Path, docker_engine: DockerClient) -> None:
+def test_file_that_is_not_k3s_is_refused_before_the_lab_is_created(
+    lab_user: LabUser, tmp_path: Path, docker_engine: DockerClient
+) -> None:
     fake = tmp_path / "k3s"
     fake.write_text("#!/bin/sh\necho 'true (GNU coreutils) 9.7'\n", encoding="utf-8")
     name = f"{lab_user.prefix}-fake"

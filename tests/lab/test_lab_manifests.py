@@ -11,24 +11,24 @@ from uuid import uuid4
 
 import pytest
 
-from drkit.cluster.api import connect
-from drkit.cluster.kube import Resource
-from drkit.cluster.kubeconfig import Credentials
-from drkit.cluster.kubeconfig import read as read_kubeconfig
-from drkit.errors import KubeRefused
-from drkit.manifests import order, paths
-from drkit.manifests.rehearse import rehearse
-from drkit.manifests.skip import KINDS
+from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
+from drkit.cluster.manifests import apply_order, list_objects
+from drkit.cluster.manifests.dry_run import dry_run_objects
+from drkit.cluster.manifests.restorable import SKIPPED_KINDS
+from drkit.common.errors import KubeRefused
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.gather import gather
-from tests.exported import Exported, export
-from tests.lab import every_kind
-from tests.lab.labs import kubectl
+from drkit.restore.objects.object_selection import gather
+from tests.lab import sample_objects
+from tests.lab.lab_commands import kubectl
 from tests.lab.waiting import until
+from tests.manifest_export import Exported, export
 
 if TYPE_CHECKING:
-    from drkit.cluster.api import HttpApi
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.client import HttpApi
+
 
 pytestmark = pytest.mark.lab
 
@@ -42,10 +42,10 @@ _APPS = frozenset({"apps", "autoscaling", "batch", "policy"})
 @pytest.fixture(scope="module")
 def api(lab: dict[str, Any]) -> HttpApi:
     """Connect to the lab's API server as the administrator."""
-    return connect(read_kubeconfig(Path(str(lab["kubeconfig"]))))
+    return connect(load_kubeconfig(Path(str(lab["kubeconfig"]))))
 
 
-class Place:
+class Sandbox:
     """A namespace and a name prefix that are reserved for one test."""
 
     def __init__(self, lab: dict[str, Any]) -> None:
@@ -81,13 +81,13 @@ class Place:
 
 
 @pytest.fixture
-def place(lab: dict[str, Any]) -> Place:
-    return Place(lab)
+def place(lab: dict[str, Any]) -> Sandbox:
+    return Sandbox(lab)
 
 
-def test_what_was_exported_can_be_applied_and_is_the_same_again(api: HttpApi, place: Place) -> None:
-    definition = every_kind.definition(place.prefix)
-    objects = every_kind.objects(place.prefix, place.namespace)
+def test_every_built_in_kind_survives_export_delete_and_restore(api: HttpApi, place: Sandbox) -> None:
+    definition = sample_objects.definition(place.prefix)
+    objects = sample_objects.objects(place.prefix, place.namespace)
     everything = [definition, *objects]
     try:
         place.apply([definition])
@@ -95,17 +95,17 @@ def test_what_was_exported_can_be_applied_and_is_the_same_again(api: HttpApi, pl
         place.apply(objects)
         before = export(api)
         first = place.files(before)
-        assert _lacking_kinds(before, first) == []
+        assert _missing_kinds(before, first) == []
         place.clear(everything)
         assert place.files(export(api)) == {}
         _restore(api, before, first)
         second = place.files(export(api))
     finally:
         place.clear(everything)
-    _compare(first, second)
+    _assert_same_files(first, second)
 
 
-def _compare(first: dict[str, bytes], second: dict[str, bytes]) -> None:
+def _assert_same_files(first: dict[str, bytes], second: dict[str, bytes]) -> None:
     assert sorted(second) == sorted(first)
     different = [path for path, content in first.items() if second[path] != content]
     assert not different, "\n".join(f"{path}\n{first[path].decode()}\n{second[path].decode()}" for path in different)
@@ -115,14 +115,14 @@ def _restore(api: HttpApi, exported: Exported, files: dict[str, bytes]) -> None:
     """Apply the objects in ``files`` as a restore does."""
     selected = [
         (kind, obj)
-        for kind, obj in exported.wished
-        if paths.of_object(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
+        for kind, obj in exported.restorable
+        if list_objects.manifest_path(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
     ]
     with gather(selected) as objects:
         apply(api, objects)
 
 
-def _lacking_kinds(exported: Exported, files: dict[str, bytes]) -> list[str]:
+def _missing_kinds(exported: Exported, files: dict[str, bytes]) -> list[str]:
     """Return the exportable built-in kinds that ``files`` does not cover."""
     present = {"/".join(path.split("/")[-3:-1]) for path in files}
     return [
@@ -131,25 +131,25 @@ def _lacking_kinds(exported: Exported, files: dict[str, bytes]) -> list[str]:
         if path not in present
         and (kind["group"] in _APPS or kind["group"].endswith(_BUILT_IN[1]) or not kind["group"])
         and "create" in kind["verbs"]
-        and (kind["group"], kind["plural"]) not in KINDS
+        and (kind["group"], kind["plural"]) not in SKIPPED_KINDS
     ]
 
 
-def _rights() -> str:
+def _rbac_manifest() -> str:
     return (resources.files("drkit.cluster") / "rbac.yaml").read_text(encoding="utf-8")
 
 
-def _reader(lab: dict[str, Any], place: Place) -> HttpApi:
+def _connect_as_reader(lab: dict[str, Any], place: Sandbox) -> HttpApi:
     """Connect with only the permissions in drkit/cluster/rbac.yaml."""
-    place.kubectl("apply", "-f", "-", stdin=_rights())
+    place.kubectl("apply", "-f", "-", stdin=_rbac_manifest())
     token = place.kubectl("create", "token", "drkit-reader", "-n", "drkit").strip()
-    access = read_kubeconfig(Path(str(lab["kubeconfig"])))
-    return connect(replace(access, credentials=Credentials(token=token)))
+    access = load_kubeconfig(Path(str(lab["kubeconfig"])))
+    return connect(replace(access, credentials=KubeCredentials(token=token)))
 
 
-def test_reading_rights_are_enough(lab: dict[str, Any], place: Place, api: HttpApi) -> None:
+def test_read_only_permissions_are_enough_to_export(lab: dict[str, Any], place: Sandbox, api: HttpApi) -> None:
     try:
-        reader = _reader(lab, place)
+        reader = _connect_as_reader(lab, place)
         exported = export(reader)
         assert exported.details["lacking"] == {}
         assert exported.details["kinds"].keys() == export(api).details["kinds"].keys()
@@ -159,10 +159,10 @@ def test_reading_rights_are_enough(lab: dict[str, Any], place: Place, api: HttpA
             reader.apply("/api/v1/namespaces/default/configmaps/a", changed, dry_run=True)
         assert caught.value.status == 403
     finally:
-        place.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=_rights())
+        place.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=_rbac_manifest())
 
 
-def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
+def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: HttpApi, place: Sandbox) -> None:
     service: Object = {
         "apiVersion": "apiregistration.k8s.io/v1",
         "kind": "APIService",
@@ -176,7 +176,7 @@ def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
             "insecureSkipTLSVerify": True,
         },
     }
-    definition = every_kind.definition(f"{place.prefix}-none")
+    definition = sample_objects.definition(f"{place.prefix}-none")
     for version in definition["spec"]["versions"]:
         version["served"] = False
     try:
@@ -192,7 +192,7 @@ def test_what_cannot_be_read_is_named(api: HttpApi, place: Place) -> None:
     until(lambda: not api.discover().failed, every=0.5)
 
 
-def test_large_objects_and_odd_names_come_back(api: HttpApi, place: Place) -> None:
+def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpApi, place: Sandbox) -> None:
     role: Object = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "rules": []}
     names = [f"{place.prefix}:a:B", f"{place.prefix}:A:b", f"{place.prefix}-{'x' * 230}", f"{place.prefix} a\\,;=@~#ä"]
     namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}
@@ -210,35 +210,37 @@ def test_large_objects_and_odd_names_come_back(api: HttpApi, place: Place) -> No
         exported = export(api)
         assert exported.details["lacking"] == {}
         created = [
-            obj for kind, obj in exported.wished if _is_ours(place, obj) and kind.plural in {"clusterroles", "configmaps"}
+            obj
+            for kind, obj in exported.restorable
+            if _in_sandbox(place, obj) and kind.plural in {"clusterroles", "configmaps"}
         ]
         assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
         assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
-        dry_run = rehearse(api, [(kind, obj) for kind, obj in exported.wished if _is_ours(place, obj)])
-        assert (dry_run.refused, dry_run.untried) == ((), ())
+        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.restorable if _in_sandbox(place, obj)])
+        assert (dry_run.refused, dry_run.skipped) == ((), ())
     finally:
         place.clear([*odd, namespace])
 
 
-def _is_ours(place: Place, obj: Object) -> bool:
+def _in_sandbox(place: Sandbox, obj: Object) -> bool:
     metadata = obj["metadata"]
     return bool(metadata["name"].startswith(place.prefix) or metadata.get("namespace") == place.namespace)
 
 
-def test_a_cluster_would_take_back_its_own_objects(api: HttpApi) -> None:
-    dry_run = rehearse(api, export(api).wished)
+def test_cluster_accepts_its_own_export_in_a_dry_run(api: HttpApi) -> None:
+    dry_run = dry_run_objects(api, export(api).restorable)
     assert dry_run.refused == ()
-    assert dry_run.untried == ()
-    assert dry_run.taken > 100
+    assert dry_run.skipped == ()
+    assert dry_run.accepted > 100
 
 
 _SAMPLE = frozenset({"docfast", "postgres"})
 
 
-def _copies(exported: Exported, place: Place) -> list[tuple[Resource, Object]]:
+def _copy_workload(exported: Exported, place: Sandbox) -> list[tuple[Resource, Object]]:
     """Return scaled-down copies of the sample workload's objects in the test's namespace."""
     copies: list[tuple[Resource, Object]] = []
-    for kind, obj in exported.wished:
+    for kind, obj in exported.restorable:
         metadata = obj["metadata"]
         if metadata.get("namespace") not in _SAMPLE or metadata["name"] in {"default", "main-db-replication"}:
             continue
@@ -252,9 +254,11 @@ def _copies(exported: Exported, place: Place) -> list[tuple[Resource, Object]]:
     return copies
 
 
-def test_the_sample_workload_comes_back(workload: dict[str, object], api: HttpApi, place: Place) -> None:
+def test_sample_workload_survives_export_delete_and_restore(
+    workload: dict[str, object], api: HttpApi, place: Sandbox
+) -> None:
     everything: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}]
-    copies = _copies(export(api), place)
+    copies = _copy_workload(export(api), place)
     kinds = {kind.kind for kind, _ in copies}
     assert kinds >= {"Cluster", "Pooler", "Secret", "ConfigMap", "Deployment", "Service", "Ingress", "Template"}
 
@@ -264,7 +268,9 @@ def test_the_sample_workload_comes_back(workload: dict[str, object], api: HttpAp
 
     try:
         place.apply(everything)
-        for kind, obj in sorted(copies, key=lambda entry: order.phase(entry[0], entry[1], order.Operators())):
+        for kind, obj in sorted(
+            copies, key=lambda entry: apply_order.assign_phase(entry[0], entry[1], apply_order.OperatorMatcher())
+        ):
             api.apply(kind.object_path(place.namespace, obj["metadata"]["name"]), obj, dry_run=False)
         until(is_ready, seconds=200, every=1)
         before = export(api)
@@ -277,4 +283,4 @@ def test_the_sample_workload_comes_back(workload: dict[str, object], api: HttpAp
     finally:
         place.clear(everything)
     assert f"objects/namespaces/{place.namespace}/core/secrets/main-db-app.yaml" in first
-    _compare(first, second)
+    _assert_same_files(first, second)

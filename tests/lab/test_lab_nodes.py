@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import balancer, containers, inside
-from drkit.lab.placed import Placed
-from tests.lab.labs import COLD_SECONDS, LabUser, ssh
+from drkit.lab import containers, docker_engine, haproxy_config
+from drkit.lab.container_files import ContainerFile
+from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -19,26 +19,27 @@ if TYPE_CHECKING:
     from docker import DockerClient
     from docker.models.containers import Container
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 PORT = 18080
 
 
-def test_a_node_is_logged_in_to_as_root(lab: Lab) -> None:
+def test_lab_key_logs_in_to_every_node_as_root(lab: Lab) -> None:
     for node in lab["nodes"]:
         result = ssh(lab, node["name"], "hostname; id -u; systemctl is-active ssh")
         assert result.out.split() == [node["name"], "0", "active"]
 
 
-def test_members_are_found_by_name(lab: Lab) -> None:
+def test_lab_hosts_resolve_by_short_and_full_name(lab: Lab) -> None:
     for name in ("box", f"balancer.{lab['dns']['zone']}", f"agent-2.{lab['dns']['zone']}"):
         result = ssh(lab, "agent-1", "getent", "hosts", name)
         assert result.status == 0, name
     assert lab["load_balancer"]["address"] in ssh(lab, "agent-1", "getent hosts balancer").out
 
 
-def test_a_power_cut_is_survived(lab: Lab, docker_engine: DockerClient) -> None:
+def test_node_keeps_its_files_host_key_and_units_across_a_power_cut(lab: Lab, docker_engine: DockerClient) -> None:
     container = docker_engine.containers.get(f"drkit-lab-{lab['name']}-agent-2")
     assert ssh(lab, "agent-2", "echo kept >/var/lib/kept && sync").status == 0
     container.kill()
@@ -52,7 +53,7 @@ def test_a_power_cut_is_survived(lab: Lab, docker_engine: DockerClient) -> None:
     assert after.out.split() == ["kept", "active"]
 
 
-def test_a_node_cannot_change_its_host(lab: Lab) -> None:
+def test_node_cannot_change_the_kernel_settings_of_its_host(lab: Lab) -> None:
     panic = Path("/proc/sys/kernel/panic").read_text()
     ssh(lab, "agent-1", "sysctl -w kernel.panic=77")
     assert Path("/proc/sys/kernel/panic").read_text() == panic
@@ -65,32 +66,32 @@ def test_a_node_cannot_change_its_host(lab: Lab) -> None:
 def balancer_container(lab: Lab, docker_engine: DockerClient) -> Iterator[Container]:
     """Yield the load balancer, and restore its configuration afterwards."""
     container = docker_engine.containers.get(f"drkit-lab-{lab['name']}-balancer")
-    original = containers.fetch(container, "/etc/haproxy/haproxy.cfg")
+    original = containers.read_file(container, "/etc/haproxy/haproxy.cfg")
     yield container
     configure(container, original)
 
 
 def configure(container: Container, text: str) -> None:
     """Replace the load balancer's configuration and reload it."""
-    containers.place(container, [Placed("/etc/haproxy/haproxy.cfg", text)])
+    containers.write_files(container, [ContainerFile("/etc/haproxy/haproxy.cfg", text)])
     container.kill("SIGUSR2")
 
 
 def is_up(container: Container) -> bool:
     """Return whether the load balancer considers the test's target healthy."""
-    script = f"echo show stat | socat - {balancer.SOCKET} | grep ^port-{PORT},agent-1, | cut -d, -f18"
-    return inside.run_in(container, "sh", "-c", script)[1].strip() == "UP"
+    script = f"echo show stat | socat - {haproxy_config.ADMIN_SOCKET} | grep ^port-{PORT},agent-1, | cut -d, -f18"
+    return docker_engine.exec_in(container, "sh", "-c", script)[1].strip() == "UP"
 
 
-def test_a_target_goes_and_comes_back_as_hetzners_would(lab: Lab, balancer_container: Container) -> None:
+def test_health_checks_remove_and_restore_a_target_with_hetzner_timing(lab: Lab, balancer_container: Container) -> None:
     address = next(node["address"] for node in lab["nodes"] if node["name"] == "agent-1")
-    check = balancer.Check(interval=3, timeout=1, retries=2)
-    service = balancer.Service(PORT, PORT, check)
+    check = haproxy_config.HaproxyCheck(interval=3, timeout=1, retries=2)
+    service = haproxy_config.HaproxyService(PORT, PORT, check)
     ssh(lab, "agent-1", f"systemd-run --unit=lab-test python3 -m http.server {PORT}")
     try:
-        configure(balancer_container, balancer.configuration([service], {"agent-1": address}))
+        configure(balancer_container, haproxy_config.render_config([service], {"agent-1": address}))
         until(lambda: is_up(balancer_container))
-        until(lambda: containers.answers(lab["load_balancer"]["address"], PORT))
+        until(lambda: containers.is_listening(lab["load_balancer"]["address"], PORT))
         blocked_at = time.monotonic()
         ssh(lab, "agent-1", f"iptables -I INPUT -p tcp --dport {PORT} -j DROP")
         until(lambda: not is_up(balancer_container))
@@ -106,7 +107,7 @@ def test_a_target_goes_and_comes_back_as_hetzners_would(lab: Lab, balancer_conta
         ssh(lab, "agent-1", f"iptables -D INPUT -p tcp --dport {PORT} -j DROP; systemctl stop lab-test")
 
 
-def test_up_twice_changes_nothing(lab: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
+def test_second_up_is_quick_and_restarts_nothing(lab: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
     nodes = [docker_engine.containers.get(node["container"]) for node in lab["nodes"]]
     before = [(container.id, container.attrs["State"]["StartedAt"]) for container in nodes]
     started = time.monotonic()

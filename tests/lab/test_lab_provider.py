@@ -9,33 +9,34 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.ssh import SshNode
-from drkit.config.model import Ssh, Target
-from drkit.lab import containers, machines, traffic
-from drkit.lab.hcloud.seed import serving_lab
-from drkit.lab.topology import Role
-from drkit.providers import hostkeys, naming
-from drkit.providers.hetzner import HetznerProvider
-from drkit.providers.lab import LabProvider
-from drkit.providers.port import HEALTHY, Record
-from drkit.providers.wanted import wanted as wanted_of
-from drkit.topology import hetzner, select
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig, Target
+from drkit.lab import containers, extra_nodes, traffic_routing
+from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.lab_provider import LabProvider
+from drkit.lab.topology import ContainerRole
+from drkit.providers import first_boot, naming
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.provider import HEALTHY, DnsRecordSet
+from drkit.providers.resource_planner import plan_resources
 from tests.contract.provider_suite import ProviderSuite
-from tests.lab.machines import shell
-from tests.lab.traffic import everything, page, resolved
+from tests.lab.node_access import shell
+from tests.lab.traffic import fetch_page, lab_inventory, resolve_name
 from tests.lab.waiting import until
-from tests.old_cluster import RESTORE, Heard
+from tests.old_cluster import RESTORE, RecordingReporter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from docker import DockerClient
 
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.lab.topology import Topology
-    from drkit.providers.port import Provider, Server
-    from drkit.providers.values import Wanted
-    from tests.lab.labs import LabUser
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.lab.topology import LabTopology
+    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.provider import Provider, ProvisionedServer
+    from tests.lab.lab_commands import LabUser
+
 
 pytestmark = pytest.mark.lab
 
@@ -53,18 +54,18 @@ def small(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict[str, 
 
 
 @pytest.fixture
-def topology(small: dict[str, Any], docker_engine: DockerClient) -> Topology:
-    return machines.lab_of(docker_engine, small["name"])
+def topology(small: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
+    return extra_nodes.require_lab(docker_engine, small["name"])
 
 
 @pytest.fixture
-def site(small: dict[str, Any], topology: Topology, docker_engine: DockerClient) -> str:
+def site(small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient) -> str:
     """Add a DNS record as ``lab up --workload`` does, and return its name."""
     hostname = f"shop.{small['dns']['zone']}"
-    dns = docker_engine.containers.get(topology.the(Role.DNS).name)
-    now = traffic.answers(dns)
-    traffic.answer(dns, type(now)({**now.records, hostname: [small["load_balancer"]["address"]]}))
-    until(lambda: resolved(small, hostname) == small["load_balancer"]["address"])
+    dns = docker_engine.containers.get(topology.first(ContainerRole.DNS).name)
+    now = traffic_routing.read_dns(dns)
+    traffic_routing.update_dns(dns, type(now)({**now.records, hostname: [small["load_balancer"]["address"]]}))
+    until(lambda: resolve_name(small, hostname) == small["load_balancer"]["address"])
     return hostname
 
 
@@ -73,11 +74,11 @@ def public_key(small: dict[str, Any]) -> str:
 
 
 @contextmanager
-def way_to(small: dict[str, Any], server: Server, tmp_path: Path) -> Iterator[tuple[SshNode, Path]]:
+def connect_server(small: dict[str, Any], server: ProvisionedServer, tmp_path: Path) -> Iterator[tuple[SshNode, Path]]:
     """Connect to a server, trusting only the host key that the provider reports."""
     pins = tmp_path / f"known_hosts-{server.name}"
     pins.write_text(server.known_hosts())
-    node = SshNode(server.name, server.address, Ssh(user="root", key=Path(small["ssh"]["key"]), known_hosts=pins))
+    node = SshNode(server.name, server.address, SshConfig(user="root", key=Path(small["ssh"]["key"]), known_hosts=pins))
     try:
         yield node, pins
     finally:
@@ -100,141 +101,146 @@ def lab_target(**more: Any) -> Target:
     return Target.model_validate({"provider": "lab", "servers": ["server-1"], "agents": ["agent-1"], **more})
 
 
-def lab_wanted(small: dict[str, Any], target: Target, *, replace: bool = False) -> Wanted:
+def desired_resources(small: dict[str, Any], target: Target, *, replace: bool = False) -> DesiredResources:
     nodes = [{"name": node["name"], "labels": {}, "addresses": []} for node in small["nodes"]]
     keys = [public_key(small)]
-    return wanted_of({"nodes": nodes}, target, RESTORE, keys, section="clusters.lab", replace=replace)
+    return plan_resources({"nodes": nodes}, target, RESTORE, keys, section="clusters.lab", replace=replace)
 
 
 class TestLab(ProviderSuite):
     """The provider contract, run with additional containers in the lab."""
 
     @pytest.fixture
-    def provider(self, small: dict[str, Any], docker_engine: DockerClient, topology: Topology) -> Iterator[LabProvider]:
+    def provider(
+        self, small: dict[str, Any], docker_engine: DockerClient, topology: LabTopology
+    ) -> Iterator[LabProvider]:
         """Yield the provider. Afterwards destroy its resources and power the original nodes on again."""
-        lab_provider = LabProvider(docker_engine, small["name"], Heard())
+        lab_provider = LabProvider(docker_engine, small["name"], RecordingReporter())
         yield lab_provider
         lab_provider.destroy(RESTORE)
         for node in topology.nodes:
             container = docker_engine.containers.get(node.name)
-            machines.power_on(container)
-            machines.booted(container, machines.address_of(container, topology))
+            extra_nodes.power_on(container)
+            extra_nodes.wait_for_ssh(container, extra_nodes.container_address(container, topology))
 
     @pytest.fixture
-    def wanted(self, small: dict[str, Any]) -> Wanted:
+    def wanted(self, small: dict[str, Any]) -> DesiredResources:
         """Request only one machine, because each takes seconds to boot."""
-        return lab_wanted(small, lab_target(servers=[], agents=["agent-1"]))
+        return desired_resources(small, lab_target(servers=[], agents=["agent-1"]))
 
     @pytest.fixture
     def name(self, site: str) -> str:
         return site
 
 
-def test_a_labs_machine_is_fresh_and_serves(
-    small: dict[str, Any], topology: Topology, docker_engine: DockerClient, tmp_path: Path, site: str
+def test_new_lab_machine_gets_traffic_and_destroy_leaves_no_trace(
+    small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient, tmp_path: Path, site: str
 ) -> None:
-    provider = LabProvider(docker_engine, small["name"], Heard())
-    before = everything(docker_engine, topology)
-    desired = lab_wanted(small, lab_target(servers=[], agents=["agent-1"]))
+    provider = LabProvider(docker_engine, small["name"], RecordingReporter())
+    before = lab_inventory(docker_engine, topology)
+    desired = desired_resources(small, lab_target(servers=[], agents=["agent-1"]))
     try:
-        see_that_it_serves(provider, desired, small, tmp_path, site)
+        provision_and_check(provider, desired, small, tmp_path, site)
     finally:
         provider.destroy(RESTORE)
-    assert everything(docker_engine, topology) == before
-    until(lambda: resolved(small, site) == small["load_balancer"]["address"])
+    assert lab_inventory(docker_engine, topology) == before
+    until(lambda: resolve_name(small, site) == small["load_balancer"]["address"])
 
 
-def test_a_labs_node_that_is_replaced_comes_back(
-    small: dict[str, Any], topology: Topology, docker_engine: DockerClient
+def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
+    small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient
 ) -> None:
-    provider = LabProvider(docker_engine, small["name"], Heard())
-    desired = lab_wanted(small, lab_target(servers=[], agents=["agent-1"]), replace=True)
-    before = everything(docker_engine, topology)
-    old = machines.find(docker_engine, topology, "agent-1")
+    provider = LabProvider(docker_engine, small["name"], RecordingReporter())
+    desired = desired_resources(small, lab_target(servers=[], agents=["agent-1"]), replace=True)
+    before = lab_inventory(docker_engine, topology)
+    old = extra_nodes.find_member(docker_engine, topology, "agent-1")
     assert old is not None
     try:
-        server = provider.server(desired, "agent-1")
-        assert server == provider.server(desired, "agent-1")
-        assert server.address != machines.address_of(old, topology)
+        server = provider.ensure_server(desired, "agent-1")
+        assert server == provider.ensure_server(desired, "agent-1")
+        assert server.address != extra_nodes.container_address(old, topology)
         old.reload()
         assert old.status == "exited"
-        assert str(old.name).endswith(naming.put_aside("agent-1", RESTORE))
+        assert str(old.name).endswith(naming.retired_name("agent-1", RESTORE))
     finally:
         provider.destroy(RESTORE)
     old.reload()
-    machines.power_on(old)
-    assert everything(docker_engine, topology) == before
+    extra_nodes.power_on(old)
+    assert lab_inventory(docker_engine, topology) == before
 
 
-def see_that_it_serves(
-    provider: Provider, wanted: Wanted, small: dict[str, Any], tmp_path: Path, name: str
-) -> dict[str, Server]:
+def provision_and_check(
+    provider: Provider, desired: DesiredResources, small: dict[str, Any], tmp_path: Path, name: str
+) -> dict[str, ProvisionedServer]:
     """Provision servers, and assert that SSH, the load balancer and DNS all reach them."""
-    provider.check(wanted)
-    provider.foundation(wanted)
-    servers = {server.was: provider.server(wanted, server.name) for server in wanted.servers}
+    provider.check(desired)
+    provider.ensure_shared_resources(desired)
+    servers = {server.node_name: provider.ensure_server(desired, server.name) for server in desired.servers}
     for old_name, server in list(servers.items()):
-        until(partial(containers.answers, server.address, 22, b"SSH-"))
-        with way_to(small, server, tmp_path) as (node, pins):
+        until(partial(containers.is_listening, server.address, 22, b"SSH-"))
+        with connect_server(small, server, tmp_path) as (node, pins):
             assert is_fresh(node)
 
-            def trust(server: Server, node: SshNode = node, pins: Path = pins) -> None:
+            def trust(server: ProvisionedServer, node: SshNode = node, pins: Path = pins) -> None:
                 pins.write_text(server.known_hosts())
                 node.close()  # forces a new connection, which checks the new host key
 
-            servers[old_name] = hostkeys.settle(provider, server, node, trust)
-            assert servers[old_name] == provider.server(wanted, server.name)
+            servers[old_name] = first_boot.replace_bootstrap_key(provider, server, node, trust)
+            assert servers[old_name] == provider.ensure_server(desired, server.name)
             assert shell(node, "cat /etc/hostname").strip() == server.name
             serve_page(node)
-    assert provider.balancer(wanted) is not None
-    until(lambda: {target.status for target in provider.health(wanted) if target.port == 80} == {HEALTHY}, every=0.3)
-    until(lambda: page(small).strip() == PAGE, every=0.1)
+    assert provider.ensure_load_balancer(desired) is not None
+    until(
+        lambda: {target.status for target in provider.target_health(desired) if target.port == 80} == {HEALTHY},
+        every=0.3,
+    )
+    until(lambda: fetch_page(small).strip() == PAGE, every=0.1)
     address = next(iter(servers.values())).address
-    before = provider.record(name, "A")
+    before = provider.get_dns_record(name, "A")
     assert before is not None
-    assert provider.point(wanted.restore_id, Record(name, "A", (address,))).before == before
-    until(lambda: resolved(small, name) == address)
+    assert provider.set_dns_record(desired.restore_id, DnsRecordSet(name, "A", (address,))).before == before
+    until(lambda: resolve_name(small, name) == address)
     return servers
 
 
 @pytest.fixture
-def cloud(small: dict[str, Any], docker_engine: DockerClient, site: str) -> Iterator[StandIn]:
+def cloud(small: dict[str, Any], docker_engine: DockerClient, site: str) -> Iterator[HetznerStandIn]:
     """Serve the lab through the Hetzner API stand-in."""
-    with serving_lab(docker_engine, small["name"], TOKEN, Heard()) as api:
+    with serve_lab_api(docker_engine, small["name"], TOKEN, RecordingReporter()) as api:
         yield api
 
 
-def test_the_hetzner_provider_makes_containers(
+def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
     small: dict[str, Any],
-    topology: Topology,
+    topology: LabTopology,
     docker_engine: DockerClient,
-    cloud: StandIn,
+    cloud: HetznerStandIn,
     tmp_path: Path,
     site: str,
 ) -> None:
     """Destroy then reverts the load balancer, the DNS record and all containers."""
-    before = everything(docker_engine, topology)
-    project = hetzner.read(TOKEN, cloud.endpoint)
-    backed_up = select.belonging(project, [node["name"] for node in small["nodes"]], ())
+    before = lab_inventory(docker_engine, topology)
+    project = read_project(TOKEN, cloud.endpoint)
+    backed_up = select_cluster_resources(project, [node["name"] for node in small["nodes"]], ())
     assert {server["name"] for server in backed_up["servers"]} == {"server-1", "agent-1"}
     settings = {"provider": "hetzner", "servers": ["server-1"], "agents": ["agent-1"], "load_balancer": "balancer"}
     target = Target.model_validate(settings)
-    desired = wanted_of({"hetzner": backed_up}, target, RESTORE, [public_key(small)], section="clusters.new")
-    provider = HetznerProvider(TOKEN, cloud.endpoint, Heard(), patience=120, pause=0.2)
+    desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(small)], section="clusters.new")
+    provider = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), timeout=120, pause=0.2)
     try:
-        servers = see_that_it_serves(provider, desired, small, tmp_path, site)
-        assert not any(server.first_key for server in servers.values())
+        servers = provision_and_check(provider, desired, small, tmp_path, site)
+        assert not any(server.has_bootstrap_key for server in servers.values())
         assert len({server.host_keys for server in servers.values()}) == 2
-        assert cloud.project.problems == []
+        assert cloud.project.sync_errors == []
     finally:
         provider.destroy(RESTORE)
     cloud.project.close()
-    assert everything(docker_engine, topology) == before
-    until(lambda: resolved(small, site) == small["load_balancer"]["address"])
+    assert lab_inventory(docker_engine, topology) == before
+    until(lambda: resolve_name(small, site) == small["load_balancer"]["address"])
 
 
-def test_a_load_balancer_that_is_gone_is_made_beside_the_labs(
-    small: dict[str, Any], docker_engine: DockerClient, cloud: StandIn
+def test_additional_load_balancer_gets_its_own_container_and_address(
+    small: dict[str, Any], docker_engine: DockerClient, cloud: HetznerStandIn
 ) -> None:
     body = {
         "name": "second",
@@ -249,11 +255,11 @@ def test_a_load_balancer_that_is_gone_is_made_beside_the_labs(
             }
         ],
     }
-    client = HetznerProvider(TOKEN, cloud.endpoint, Heard(), pause=0.1)._api
-    balancer, actions = client.make("load_balancers", "load_balancer", {**body, "labels": {}})
-    client.finish(actions)
+    client = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), pause=0.1)._api
+    balancer, actions = client.create("load_balancers", "load_balancer", {**body, "labels": {}})
+    client.wait_for_actions(actions)
     address = balancer["public_net"]["ipv4"]["ip"]
     assert address != small["load_balancer"]["address"]
-    until(lambda: containers.answers(address, 80))
+    until(lambda: containers.is_listening(address, 80))
     client.delete(f"/load_balancers/{balancer['id']}")
-    until(lambda: not containers.answers(address, 80))
+    until(lambda: not containers.is_listening(address, 80))

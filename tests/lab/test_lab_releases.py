@@ -12,19 +12,18 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.errors import DrkitError, UsageError
-from drkit.lab import join, machines, packages, releases, up
-from drkit.lab.build import ensure, ensure_base, ensure_layer
-from drkit.lab.files import files_of
-from drkit.lab.k3s import build, recipe
-from drkit.lab.k3s import images as archives
-from drkit.lab.recipes import File, Layer, Recipe
-from drkit.lab.spec import LabSpec
-from drkit.lab.status import status
-from drkit.lab.workload import components, images, manifests, real
-from drkit.observe.progress import PlainReporter
+from drkit.common.errors import DrkitError, UsageError
+from drkit.common.progress import PlainReporter
+from drkit.lab import extra_nodes, image_recipes, lifecycle, packages, releases
+from drkit.lab.image_build import ensure_base, ensure_image, ensure_layer
+from drkit.lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
+from drkit.lab.k3s import standin_build
+from drkit.lab.lab_status import collect_status
+from drkit.lab.local_files import locate_lab_files
+from drkit.lab.topology import LabSpec
+from drkit.lab.workload import pod_images, templates
 from tests.lab.image_mirror import Mirror, serving
-from tests.lab.labs import COLD_SECONDS, LabUser, kubectl, ssh
+from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +31,8 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REPORTER = PlainReporter()
 _MULTICALL = """\
@@ -50,8 +50,8 @@ def mirror(docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.Monk
     with serving(docker_engine, tmp_path / "mirror") as running:
         monkeypatch.setenv(releases.REGISTRY_VARIABLE, running.address)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-        monkeypatch.setattr(components, "MANIFEST_URL", f"http://{running.address}/cnpg.yaml")
-        for variable in (real.MANIFEST_VARIABLE, real.IMAGE_VARIABLE):
+        monkeypatch.setattr(releases, "MANIFEST_URL", f"http://{running.address}/cnpg.yaml")
+        for variable in (releases.MANIFEST_VARIABLE, releases.IMAGE_VARIABLE):
             monkeypatch.delenv(variable, raising=False)
         yield running
 
@@ -63,17 +63,17 @@ def spec(mirror: Mirror, lab_user: LabUser, docker_engine: DockerClient) -> Iter
     before = set(docker_engine.images.list(repository))
     lab_spec = LabSpec(f"{lab_user.prefix}-releases", agents=0)
     yield lab_spec
-    up.down(docker_engine, lab_spec.name, REPORTER)
+    lifecycle.down(docker_engine, lab_spec.name, REPORTER)
     for image in set(docker_engine.images.list(repository)) - before:
         image.remove(force=True)
 
 
-def serve_failing_program(mirror: Mirror, release: releases.Release, directory: Path) -> None:
+def serve_failing_program(mirror: Mirror, release: releases.PublishedImage, directory: Path) -> None:
     """Serve an image whose /bin/k3s exits at once."""
     program = directory / "k3s"
     program.write_text(f"#!/bin/sh\n# {directory}\necho 'failed to find memory cgroup' >&2\nexit 1\n", encoding="utf-8")
-    image = archives.Image("unused", (("/bin/k3s", program),), ("/bin/k3s",))
-    archives.write(image, directory / "image.tar", platform.machine())
+    image = image_recipes.StaticImage("unused", (("/bin/k3s", program),), ("/bin/k3s",))
+    image_recipes.write_image_archive(image, directory / "image.tar", platform.machine())
     mirror.add_archive(release, directory / "image.tar")
 
 
@@ -81,25 +81,27 @@ def serve_k3s(mirror: Mirror, engine: DockerClient) -> None:
     """Serve the stand-in with the layout of rancher/k3s: everything is in /bin."""
 
     def write(root: Path) -> None:
-        build.write_kubernetes(root / "bin/root")
-        addons = build.build(recipe.ADDONS_MODULE, print, lambda: ensure_base(engine, REPORTER))
-        build.write_addons(addons, root / "bin/root")
-        build.write_node_files(root / "bin/root")
+        standin_build.write_kubernetes(root / "bin/root")
+        addons = standin_build.compile_module(standin_build.ADDONS_MODULE, print, lambda: ensure_base(engine, REPORTER))
+        standin_build.write_addons(addons, root / "bin/root")
+        standin_build.write_node_files(root / "bin/root")
         (root / "bin/k3s").write_text(_MULTICALL, encoding="utf-8")
         (root / "bin/k3s").chmod(0o755)
         for name in ("kubectl", "ctr"):
             (root / "bin" / name).symlink_to("k3s")
 
-    image = ensure_layer(engine, Layer("test-k3s", "scratch", mirror.address, write), REPORTER)
+    image = ensure_layer(engine, ImageLayer("test-k3s", "scratch", mirror.address, write), REPORTER)
     mirror.references.append(image)
     mirror.add_image(releases.K3S, image)
 
 
 def serve_operator(mirror: Mirror, engine: DockerClient) -> None:
     """Serve the operator's stand-in and its manifest under the release's names."""
-    mirror.add_image(releases.CNPG, images.ensure_all(engine, REPORTER)[images.CNPG])
-    operator = manifests.operator({images.CNPG: releases.CNPG.reference()})
-    manifest = f"{manifests.definitions()}\n---\n{operator.replace(real.STAND_IN, 'cnpg-controller-manager')}"
+    mirror.add_image(releases.CNPG, pod_images.ensure_all(engine, REPORTER)[pod_images.CNPG])
+    operator = templates.render_operator({pod_images.CNPG: releases.CNPG.reference()})
+    manifest = (
+        f"{templates.read_crds()}\n---\n{operator.replace(releases.STAND_IN_DEPLOYMENT, 'cnpg-controller-manager')}"
+    )
     mirror.add_file("/cnpg.yaml", manifest.encode())
 
 
@@ -111,9 +113,9 @@ def serve_traefik(mirror: Mirror, engine: DockerClient) -> None:
         programs = packages.from_conda_forge(f"traefik-{version}", [f"traefik =={version}"], ["traefik"])
         shutil.copy(programs["traefik"], root)
 
-    base = ensure_layer(engine, Layer("test-traefik", ensure_base(engine, REPORTER), version, write), REPORTER)
-    dockerfile = File("Dockerfile", b'ARG BASE\nFROM ${BASE}\nENTRYPOINT ["/traefik"]\n')
-    mirror.add_image(releases.TRAEFIK, ensure(engine, Recipe("test-traefik", base, (dockerfile,)), REPORTER))
+    base = ensure_layer(engine, ImageLayer("test-traefik", ensure_base(engine, REPORTER), version, write), REPORTER)
+    dockerfile = ContextFile("Dockerfile", b'ARG BASE\nFROM ${BASE}\nENTRYPOINT ["/traefik"]\n')
+    mirror.add_image(releases.TRAEFIK, ensure_image(engine, ImageRecipe("test-traefik", base, (dockerfile,)), REPORTER))
 
 
 def test_pull_is_skipped_when_switched_off(
@@ -148,8 +150,8 @@ def test_pull_of_the_operator_needs_its_manifest(
         serve_failing_program(mirror, release, tmp_path)
     if manifest:
         mirror.add_file("/cnpg.yaml", manifest)
-    chosen = components.choose(docker_engine, files_of("lab"), REPORTER)
-    assert chosen == components.Components(operator=None, traefik=releases.TRAEFIK.reference(mirror.address))
+    chosen = releases.choose_components(docker_engine, locate_lab_files("lab"), REPORTER)
+    assert chosen == releases.WorkloadComponents(operator=None, traefik=releases.TRAEFIK.reference(mirror.address))
     assert "/cnpg.yaml" in mirror.requests
 
 
@@ -174,11 +176,11 @@ def test_lab_runs_and_keeps_the_releases(
     for serve in (serve_k3s, serve_operator, serve_traefik):
         serve(mirror, docker_engine)
     spec = replace(spec, agents=1)
-    up.up(docker_engine, spec, REPORTER, workload=True)
+    lifecycle.up(docker_engine, spec, REPORTER, workload=True)
     mirror.files.clear()
-    lab = up.up(docker_engine, spec, REPORTER, workload=True)
+    lab = lifecycle.up(docker_engine, spec, REPORTER, workload=True)
 
-    lab_status = status(docker_engine, spec.name)
+    lab_status = collect_status(docker_engine, spec.name)
     assert lab_status["workload"]["problems"] == []
     assert lab.spec.k3s_image == releases.K3S.reference(mirror.address)
     assert ssh(lab_status, "agent-1", "pgrep -f '/opt/k3s/bin/.*k3s [a]gent'").status == 0
@@ -189,12 +191,15 @@ def test_lab_runs_and_keeps_the_releases(
 
     # A lab that has been ready holds data: it is not replaced when k3s fails later.
     ssh(lab_status, "agent-1", "chmod -x /usr/local/bin/k3s && systemctl stop k3s-agent")
-    monkeypatch.setattr(join, "_READY_SECONDS", 0.0)
+    monkeypatch.setattr(lifecycle, "_READY_SECONDS", 0.0)
     with pytest.raises(DrkitError, match="agent-1 did not become Ready"):
-        up.up(docker_engine, spec, REPORTER)
+        lifecycle.up(docker_engine, spec, REPORTER)
     assert kubectl(lab_status, "get", "namespace", "docfast").status == 0
 
     node_image = docker_engine.containers.get(lab.nodes[0].name).image
     for node in lab.nodes:
         docker_engine.containers.get(node.name).remove(force=True)
-    assert machines.make(docker_engine, lab, machines.Fresh("new", "new", ()), REPORTER).image == node_image
+    assert (
+        extra_nodes.create_node(docker_engine, lab, extra_nodes.ExtraNode("new", "new", ()), REPORTER).image
+        == node_image
+    )

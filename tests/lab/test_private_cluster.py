@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster import tunnel
-from drkit.cluster.ssh import SshNode
-from drkit.config.model import Ssh
-from drkit.errors import KubeUnreachable
+from drkit.cluster.kube import connect
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig
+from drkit.common.errors import KubeUnreachable
 from tests.lab.site import PASSPHRASE
 
 if TYPE_CHECKING:
@@ -18,46 +18,47 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 pytestmark = pytest.mark.lab
 
 NAMESPACE = "/api/v1/namespaces/kube-system"
 
 
-def server(lab: dict[str, Any]) -> str:
+def server_address(lab: dict[str, Any]) -> str:
     return str(next(node["address"] for node in lab["nodes"] if node["name"] == "server-1"))
 
 
-def login(lab: dict[str, Any], port: int = 22) -> Ssh:
-    return Ssh(user="root", key=Path(lab["ssh"]["key"]), known_hosts=Path(lab["ssh"]["known_hosts"]), port=port)
+def ssh_config(lab: dict[str, Any], port: int = 22) -> SshConfig:
+    return SshConfig(user="root", key=Path(lab["ssh"]["key"]), known_hosts=Path(lab["ssh"]["known_hosts"]), port=port)
 
 
 @pytest.fixture
 def node(lab: dict[str, Any]) -> Iterator[SshNode]:
-    connection = SshNode("server-1", server(lab), login(lab))
+    connection = SshNode("server-1", server_address(lab), ssh_config(lab))
     yield connection
     connection.close()
 
 
-def test_a_way_that_was_cut_is_made_again(node: SshNode) -> None:
-    api = tunnel.connect([node])
+def test_broken_tunnel_is_reopened(node: SshNode) -> None:
+    api = connect.connect_over_ssh([node])
     first = api.get(NAMESPACE)["metadata"]["uid"]
     node.close()
     assert api.get(NAMESPACE)["metadata"]["uid"] == first
 
 
-def test_another_server_leads_there_too(lab: dict[str, Any], node: SshNode) -> None:
-    unreachable = SshNode("server-9", server(lab), login(lab, port=1))
-    assert tunnel.connect([unreachable, node]).get(NAMESPACE)["metadata"]["name"] == "kube-system"
+def test_unreachable_server_is_skipped_or_named_if_none_is_left(lab: dict[str, Any], node: SshNode) -> None:
+    unreachable = SshNode("server-9", server_address(lab), ssh_config(lab, port=1))
+    assert connect.connect_over_ssh([unreachable, node]).get(NAMESPACE)["metadata"]["name"] == "kube-system"
     with pytest.raises(KubeUnreachable, match="server-9"):
-        tunnel.connect([unreachable]).get(NAMESPACE)
+        connect.connect_over_ssh([unreachable]).get(NAMESPACE)
 
 
-def test_a_backup_through_ssh_has_all_objects(lab: dict[str, Any], site: Site) -> None:
+def test_backup_over_ssh_is_complete_and_writes_no_kubeconfig_to_disk(lab: dict[str, Any], site: Site) -> None:
     ssh = f"user: root, key: {lab['ssh']['key']}, known_hosts: {lab['ssh']['known_hosts']}"
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(
         f"cluster:\n  name: lab\n  kubeconfig: ssh\n  ssh: {{{ssh}}}\n"
-        f"  servers: [{{name: server-1, address: {server(lab)}}}]\n"
+        f"  servers: [{{name: server-1, address: {server_address(lab)}}}]\n"
         "vaults:\n  databases: {url: vault, passphrase: {file: passphrase}}\n"
         "  cluster: {url: other, passphrase: {file: passphrase}}\n"
     )

@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.lab import containers
-from tests.lab.labs import COLD_SECONDS
+from tests.lab.lab_commands import COLD_START_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from docker import DockerClient
 
-    from tests.lab.labs import LabUser
+    from tests.lab.lab_commands import LabUser
 
     Record = Callable[[str, object], None]
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 @pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_a_lost_cluster_comes_back(
+def test_rehearsal_restores_the_application_and_reports_every_step(
     lab_user: LabUser, docker_engine: DockerClient, mode: str, record_testsuite_property: Record
 ) -> None:
     name = f"{lab_user.prefix}-{mode}"
@@ -39,5 +39,5 @@ def test_a_lost_cluster_comes_back(
     assert {"network", "server server-1", "balancer", "health", "dns"} <= {step["id"] for step in report["steps"]}
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert "<html" in Path(report["report"]).read_text()[:500]
-    assert containers.states(docker_engine, name) == {}
+    assert containers.container_states(docker_engine, name) == {}
     record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])

@@ -13,25 +13,24 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.recipes import POSTGRES
-from drkit.lab.spec import LabSpec
-from drkit.lab.topology import topology
-from drkit.lab.workload import images as workload_images
-from drkit.lab.workload import manifests
-from drkit.restore.objects import parts, rename
+from drkit.lab.image_recipes import POSTGRES
+from drkit.lab.topology import LabSpec, plan_topology
+from drkit.lab.workload import pod_images, templates
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.gather import gather
-from drkit.restore.objects.prove import prove
-from tests.lab import every_kind
+from drkit.restore.objects.object_selection import gather, parse_selector, select_objects
+from drkit.restore.objects.object_verification import verify_objects
+from drkit.restore.objects.rename_namespace import rename_in_objects
+from tests.lab import sample_objects
 from tests.lab.planes import Plane, plane
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.cluster.kube import Object
-    from drkit.restore.objects.gather import Gathered
-    from tests.exported import Exported
+    from drkit.cluster.kube.api import Object
+    from drkit.restore.objects.object_selection import SpooledObjects
+    from tests.manifest_export import Exported
+
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
@@ -43,10 +42,10 @@ PREFIX = "old"
 def sealed() -> Iterator[Exported]:
     """Export a cluster that has an object of every built-in kind."""
     with plane() as old:
-        definition = every_kind.definition(PREFIX)
+        definition = sample_objects.definition(PREFIX)
         old.make([definition])
         old.kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
-        old.make(every_kind.objects(PREFIX, f"{PREFIX}-in"))
+        old.make(sample_objects.objects(PREFIX, f"{PREFIX}-in"))
         yield old.export()
 
 
@@ -57,40 +56,40 @@ def new() -> Iterator[Plane]:
 
 
 @contextmanager
-def gathered(exported: Exported) -> Iterator[Gathered]:
-    with gather(exported.wished) as objects:
+def load_objects(exported: Exported) -> Iterator[SpooledObjects]:
+    with gather(exported.restorable) as objects:
         yield objects
 
 
-def files(exported: Exported) -> dict[str, bytes]:
+def object_files(exported: Exported) -> dict[str, bytes]:
     return {path: content for path, content in exported.files.items() if path.startswith("objects/")}
 
 
-def test_a_fresh_cluster_becomes_the_old_one(sealed: Exported, new: Plane) -> None:
-    with gathered(sealed) as objects:
+def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(sealed: Exported, new: Plane) -> None:
+    with load_objects(sealed) as objects:
         first = apply(new.api, objects)
         assert first.applied > 50
         assert first.replaced == ()
         reexported = new.export()
-        assert sorted(files(reexported)) == sorted(files(sealed))
-        different = [path for path, content in files(sealed).items() if files(reexported)[path] != content]
+        assert sorted(object_files(reexported)) == sorted(object_files(sealed))
+        different = [
+            path for path, content in object_files(sealed).items() if object_files(reexported)[path] != content
+        ]
         assert different == []
         second = apply(new.api, objects)
-        comparison = prove(new.api, objects, sealed.details)
+        comparison = verify_objects(new.api, objects, sealed.details)
     assert comparison.equal
     assert [kind for kind in comparison.kinds if kind.extra or kind.kept or kind.found != kind.sealed] == []
-    assert sum(kind.sealed for kind in comparison.kinds) == len(files(sealed))
+    assert sum(kind.sealed for kind in comparison.kinds) == len(object_files(sealed))
     assert second.applied == 0
-    assert second.equal == len(files(sealed))
+    assert second.equal == len(object_files(sealed))
 
 
 @pytest.mark.parametrize("after", [3, 60, 150])
-def test_a_run_that_was_killed_is_finished_by_the_next(
-    sealed: Exported, new: Plane, tmp_path: Path, after: int
-) -> None:
+def test_killed_run_is_completed_by_the_next(sealed: Exported, new: Plane, tmp_path: Path, after: int) -> None:
     (tmp_path / "archive").write_bytes(sealed.archive)
     (tmp_path / "details.json").write_text(json.dumps(sealed.details))
-    argv = [sys.executable, "-m", "tests.lab.apply_once", str(new.running.kubeconfig), str(tmp_path)]
+    argv = [sys.executable, "-m", "tests.lab.run_apply_objects", str(new.running.kubeconfig), str(tmp_path)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         for line in child.stdout:
@@ -98,12 +97,12 @@ def test_a_run_that_was_killed_is_finished_by_the_next(
                 child.send_signal(signal.SIGKILL)
                 break
     assert child.returncode == -signal.SIGKILL
-    with gathered(sealed) as objects:
+    with load_objects(sealed) as objects:
         apply(new.api, objects)
-    assert files(new.export()) == files(sealed)
+    assert object_files(new.export()) == object_files(sealed)
 
 
-def test_an_api_server_that_crashes_is_waited_for(sealed: Exported, new: Plane) -> None:
+def test_apply_continues_after_an_api_server_crash(sealed: Exported, new: Plane) -> None:
     died = threading.Event()
 
     def crash(done: int, _: int) -> None:
@@ -115,7 +114,7 @@ def test_an_api_server_that_crashes_is_waited_for(sealed: Exported, new: Plane) 
         died.wait()
         new.running.start_api()
 
-    with gathered(sealed) as objects:
+    with load_objects(sealed) as objects:
         thread = threading.Thread(target=restart)
         thread.start()
         try:
@@ -123,18 +122,22 @@ def test_an_api_server_that_crashes_is_waited_for(sealed: Exported, new: Plane) 
         finally:
             died.set()
             thread.join()
-    assert files(new.export()) == files(sealed)
+    assert object_files(new.export()) == object_files(sealed)
 
 
-def test_the_sample_workload_comes_back(new: Plane) -> None:
-    images = dict.fromkeys((POSTGRES, workload_images.CNPG, workload_images.INGRESS, workload_images.APP), "lab/a:17")
-    lab = topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
+def test_sample_workload_is_restored_identically(new: Plane) -> None:
+    images = dict.fromkeys((POSTGRES, pod_images.CNPG, pod_images.INGRESS, pod_images.APP), "lab/a:17")
+    lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
     with plane() as old:
-        for text in (manifests.definitions(), manifests.objects(lab, images, "token"), manifests.operator(images)):
+        for text in (
+            templates.read_crds(),
+            templates.render_objects(lab, images, "token"),
+            templates.render_operator(images),
+        ):
             old.kubectl("apply", "--server-side", "-f", "-", stdin=text)
             old.kubectl("wait", "--for=condition=Established", "crd", "--all")
         sample = old.export()
-    assert {obj["kind"] for _, obj in sample.wished} >= {
+    assert {obj["kind"] for _, obj in sample.restorable} >= {
         "Cluster",
         "Pooler",
         "Secret",
@@ -142,33 +145,35 @@ def test_the_sample_workload_comes_back(new: Plane) -> None:
         "Ingress",
         "Template",
     }
-    with gathered(sample) as objects:
+    with load_objects(sample) as objects:
         apply(new.api, objects)
-        assert prove(new.api, objects, sample.details).equal
-    assert files(new.export()) == files(sample)
+        assert verify_objects(new.api, objects, sample.details).equal
+    assert object_files(new.export()) == object_files(sample)
 
 
-def test_what_is_not_as_it_was_sealed_is_named(sealed: Exported, new: Plane) -> None:
-    with gathered(sealed) as objects:
+def test_verification_names_missing_changed_managed_and_extra_objects(sealed: Exported, new: Plane) -> None:
+    with load_objects(sealed) as objects:
         apply(new.api, objects)
         namespace = f"{PREFIX}-in"
         new.kubectl("delete", "-n", namespace, "configmap/configmap", "ingress/ingress")
         new.kubectl("patch", "-n", namespace, "secret/secret", "-p", '{"data": {"password": "b3RoZXI="}}')
         new.kubectl("create", "configmap", "-n", namespace, "more")
         new.kubectl("label", "clusterrole", "view", "more=yes")
-        comparison = prove(new.api, objects, sealed.details)
+        comparison = verify_objects(new.api, objects, sealed.details)
         by_kind = {kind.kind: kind for kind in comparison.kinds}
 
         def omit_changed_kinds(obj: Object) -> Object | None:
             return None if obj["kind"] in {"ConfigMap", "Ingress", "Secret"} else obj
 
-        filtered = prove(new.api, objects, sealed.details, omit_changed_kinds)
+        filtered = verify_objects(new.api, objects, sealed.details, omit_changed_kinds)
     assert not comparison.complete
     assert by_kind["core/configmaps"].missing == (f"{namespace}/configmap",)
     assert by_kind["core/configmaps"].extra == (f"{namespace}/more",)
     assert by_kind["networking.k8s.io/ingresses"].missing == (f"{namespace}/ingress",)
     changes = [
-        (change.name, field.path, field.after) for change in by_kind["core/secrets"].different for field in change.fields
+        (change.name, field.path, field.after)
+        for change in by_kind["core/secrets"].different
+        for field in change.fields
     ]
     assert changes == [("secret", "data.password", "(secret)")]
     assert by_kind["rbac.authorization.k8s.io/clusterroles"].kept == ("view",)
@@ -177,16 +182,19 @@ def test_what_is_not_as_it_was_sealed_is_named(sealed: Exported, new: Plane) -> 
     assert {kind.kind: kind.left_out for kind in filtered.kinds}["networking.k8s.io/ingresses"] == 1
 
 
-def test_a_namespace_comes_back_under_another_name(sealed: Exported, new: Plane) -> None:
-    definition = every_kind.definition(PREFIX)["metadata"]["name"]
-    only = [parts.parse(f"manifests/{PREFIX}-in"), parts.parse(f"manifests/-/CustomResourceDefinition/{definition}")]
-    chosen = rename.renamed(parts.select(sealed.wished, only), {f"{PREFIX}-in": "copy"})
+def test_namespace_is_restored_under_another_name(sealed: Exported, new: Plane) -> None:
+    definition = sample_objects.definition(PREFIX)["metadata"]["name"]
+    only = [
+        parse_selector(f"manifests/{PREFIX}-in"),
+        parse_selector(f"manifests/-/CustomResourceDefinition/{definition}"),
+    ]
+    chosen = rename_in_objects(select_objects(sealed.restorable, only), {f"{PREFIX}-in": "copy"})
     with gather(chosen) as objects:
         result = apply(new.api, objects)
-        assert prove(new.api, objects).equal
+        assert verify_objects(new.api, objects).equal
     reexported = new.export()
-    copied = [path for path in files(reexported) if "/namespaces/copy/" in path]
-    assert len(copied) == len([path for path in files(sealed) if f"/namespaces/{PREFIX}-in/" in path])
-    assert not [path for path in files(reexported) if f"/namespaces/{PREFIX}-in/" in path]
+    copied = [path for path in object_files(reexported) if "/namespaces/copy/" in path]
+    assert len(copied) == len([path for path in object_files(sealed) if f"/namespaces/{PREFIX}-in/" in path])
+    assert not [path for path in object_files(reexported) if f"/namespaces/{PREFIX}-in/" in path]
     # The Namespace and the CustomResourceDefinition are the only cluster-scoped objects.
     assert result.applied + result.equal == len(copied) + 2

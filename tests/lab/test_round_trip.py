@@ -12,11 +12,13 @@ from drkit.postgres.connection import libpq_environment
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.box import LabBox
+    from drkit.lab.storage_box_server import BorgServer
     from tests.lab.site import Site
 
 
-def test_backup_restores_into_a_database_that_is_not_there(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_restore_creates_a_missing_database_with_rows_views_and_sequences(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     backup = site.run("backup", "--json").json()
@@ -32,7 +34,7 @@ def test_backup_restores_into_a_database_that_is_not_there(site: Site, small: st
         assert connection.execute("select count(*) from pg_stats where schemaname = 'public'").fetchone() != (0,)
 
 
-def test_points_lists_what_was_sealed(site: Site, small: str) -> None:
+def test_points_lists_one_entry_per_backup_newest_first(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
     site.run("backup")
@@ -46,7 +48,7 @@ def test_points_lists_what_was_sealed(site: Site, small: str) -> None:
         assert all(len(source["archive_id"]) == 64 for source in point["sources"])
 
 
-def test_diff_shows_tables_rows_and_versions(site: Site, small: str) -> None:
+def test_diff_shows_added_tables_and_changed_row_counts(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
     with site.connect(small) as connection:
@@ -59,7 +61,7 @@ def test_diff_shows_tables_rows_and_versions(site: Site, small: str) -> None:
     assert "table public.purchase" not in changes
 
 
-def test_deep_verification_is_noted_in_the_vault(site: Site, small: str) -> None:
+def test_deep_verification_is_recorded_in_the_vault(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
     assert site.run("verify", "--deep", "--json").json()["verified"] is True
@@ -68,7 +70,7 @@ def test_deep_verification_is_noted_in_the_vault(site: Site, small: str) -> None
     assert site.run("status", "--json").json()["sources"][0]["proven"] is not None
 
 
-def test_content_proofs_notice_a_changed_value(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_content_fingerprints_match_after_a_restore(site: Site, small: str, absent: Callable[..., str]) -> None:
     site.write({"shop": small}, targets={"shop": absent()}, more="proofs: content")
     site.run("backup")
     tables = site.run("points", "show", "--json").json()["sources"][0]["details"]["proof"]["tables"]
@@ -77,7 +79,9 @@ def test_content_proofs_notice_a_changed_value(site: Site, small: str, absent: C
     site.run("verify", "--deep")
 
 
-def test_staging_dumps_in_parallel_and_leaves_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_staged_dump_restores_and_leaves_the_staging_directory_empty(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target}, more="staging: staged")
     site.run("backup")
@@ -86,7 +90,7 @@ def test_staging_dumps_in_parallel_and_leaves_nothing(site: Site, small: str, ab
     assert list((site.path / "staged").iterdir()) == []
 
 
-def test_restore_into_a_directory(site: Site, small: str) -> None:
+def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
     site.run("restore", "--into", "out", "--only", "databases")
@@ -111,7 +115,7 @@ def test_restore_at_a_time_takes_the_newest_at_or_before_it(site: Site, small: s
     site.run("restore", "--to", "spare", "--at", "2001-01-01", "--plan", expect=15)
 
 
-def test_plan_changes_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_plan_lists_the_steps_and_changes_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
@@ -123,7 +127,9 @@ def test_plan_changes_nothing(site: Site, small: str, absent: Callable[..., str]
         assert server.execute("select from pg_database where datname = %s", [target]).fetchone() is None
 
 
-def test_a_restore_leaves_its_report(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_restore_writes_private_reports_and_gives_the_next_plan_estimates(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
@@ -141,7 +147,7 @@ def test_a_restore_leaves_its_report(site: Site, small: str, absent: Callable[..
     assert plan["estimate"]["seconds"] > 0
 
 
-def test_missing_roles_are_made_and_existing_ones_left_alone(
+def test_missing_roles_are_created_and_existing_roles_are_unchanged(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
     script = """
@@ -169,7 +175,7 @@ def test_missing_roles_are_made_and_existing_ones_left_alone(
             server.execute("drop role if exists clerk; drop role if exists staff; drop role if exists keeper")
 
 
-def test_over_ssh(site: Site, small: str, absent: Callable[..., str], box: LabBox) -> None:
+def test_round_trip_works_over_ssh(site: Site, small: str, absent: Callable[..., str], box: BorgServer) -> None:
     target = absent()
     ssh = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
     site.write({"shop": small}, targets={"shop": target}, url=box.url("db"), vault=ssh)
@@ -179,7 +185,7 @@ def test_over_ssh(site: Site, small: str, absent: Callable[..., str], box: LabBo
     assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"] is True
 
 
-def test_prune_keeps_what_the_rules_say(site: Site, small: str) -> None:
+def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small: str) -> None:
     site.write({"shop": small}, vault=", keep: {daily: 1, weekly: 0}")
     site.run("backup")
     site.run("verify", "latest")
@@ -194,7 +200,7 @@ def test_prune_keeps_what_the_rules_say(site: Site, small: str) -> None:
     site.run("verify")
 
 
-def test_what_belongs_to_the_database_itself_comes_back(
+def test_database_owner_privileges_settings_and_comment_are_restored(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
     source, target = database("create role lodger login; create table t (id int)"), absent()
@@ -215,7 +221,9 @@ def test_what_belongs_to_the_database_itself_comes_back(
         assert site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["warnings"] == []
         with site.connect(target) as connection:
             connection.execute("reset all")
-            settings = connection.execute("select current_setting('search_path'), current_setting('timezone')").fetchone()
+            settings = connection.execute(
+                "select current_setting('search_path'), current_setting('timezone')"
+            ).fetchone()
             assert settings == ('"$user", public, "odd, name"', "Europe/Vienna")
             row = connection.execute(
                 """select pg_get_userbyid(datdba), datconnlimit, shobj_description(oid, 'pg_database'),
@@ -233,7 +241,7 @@ def test_what_belongs_to_the_database_itself_comes_back(
             server.execute("drop role if exists lodger")
 
 
-RICH = """
+COMPLEX_SCHEMA = """
 create table parent (id int primary key, n text);
 insert into parent select g, repeat(md5(g::text), 3) from generate_series(1, 60000) g;
 create table child (id int generated always as identity primary key, parent int not null references parent,
@@ -262,10 +270,10 @@ alter default privileges grant select on tables to public;
 """
 
 
-def test_everything_that_a_database_has_comes_back(
+def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
     site: Site, database: Callable[..., str], absent: Callable[..., str]
 ) -> None:
-    rich, missing, existing = database(RICH), absent(), database()
+    rich, missing, existing = database(COMPLEX_SCHEMA), absent(), database()
     for target in (missing, existing):
         site.write({"rich": rich}, targets={"rich": target})
         site.run("backup")

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 import pyrage
 import pytest
 
-from drkit.lab import inside, machines
-from drkit.lab.files import HCLOUD_TOKEN, TARGET, files_of
-from drkit.lab.hcloud.seed import serving_lab
-from drkit.lab.workload import images
-from drkit.observe.progress import PlainReporter
-from tests.lab.labs import COLD_SECONDS
-from tests.lab.rebuilds import SPARES
-from tests.lab.scene import Scene, finish
+from drkit.common.progress import PlainReporter
+from drkit.lab import docker_engine, extra_nodes
+from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.local_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit.lab.workload import pod_images
+from tests.lab.lab_commands import COLD_START_SECONDS
+from tests.lab.lost_cluster import SPARES
+from tests.lab.runbook_environment import RunbookLab, finish
 from tests.lab.waiting import until
 from tests.old_cluster import power_off
 
@@ -31,48 +31,49 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from tests.lab.labs import LabUser
+    from tests.lab.lab_commands import LabUser
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 DATABASE = "postgres/main-db"
 
 
 @pytest.fixture(scope="module")
-def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Scene]:
+def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start a two-node lab with the workload, serve it as a Hetzner project, and back it up twice."""
     name = f"{lab_user.prefix}-runbooks"
     options = ("--servers", "1", "--agents", "1", "--workload", "--json")
     lab = lab_user.run("up", *options, name=name).json()
     files = lab_user.home / "state/drkit/labs" / name
-    archive = images.archive(sorted(images.ensure_all(docker_engine, PlainReporter()).values()))
+    archive = pod_images.save_archive(sorted(pod_images.ensure_all(docker_engine, PlainReporter()).values()))
     token = (files / HCLOUD_TOKEN).read_text().strip()
     with (
         pytest.MonkeyPatch.context() as patch,
-        serving_lab(docker_engine, name, token, PlainReporter(), images=archive) as api,
+        serve_lab_api(docker_engine, name, token, PlainReporter(), images=archive) as api,
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
-        assert files_of(name).directory == files
-        runbook_lab = Scene(lab_user, lab, machines.lab_of(docker_engine, name), docker_engine, api, files)
-        runbook_lab.equip()
-        runbook_lab.write(10)
+        assert locate_lab_files(name).directory == files
+        runbook_lab = RunbookLab(lab_user, lab, extra_nodes.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab.prepare()
+        runbook_lab.write_documents(10)
         runbook_lab.backup()
-        runbook_lab.well = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        runbook_lab.last_good_time = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
         runbook_lab.backup()
         yield runbook_lab
     lab_user.run("down", name=name)
 
 
-def follow(scene: Scene, page: str) -> list[str]:
+def run_runbook(scene: RunbookLab, page: str) -> list[str]:
     """Run all commands of a runbook and return the output of each block."""
-    return [done.out for done in scene.follow(page)]
+    return [done.out for done in scene.run_runbook(page)]
 
 
-def test_an_object_is_gone(scene: Scene) -> None:
+def test_deleted_object_is_restored(scene: RunbookLab) -> None:
     before = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     scene.kubectl("-n", "docfast", "delete", "configmap", "settings")
-    differences, written, _, manifest = follow(scene, "deleted-object")
+    differences, written, _, manifest = run_runbook(scene, "deleted-object")
     assert "later" in differences
     assert "recovered" in written
     assert "name: settings" in manifest
@@ -80,54 +81,54 @@ def test_an_object_is_gone(scene: Scene) -> None:
     assert after["data"] == before["data"]
 
 
-def test_something_is_wanted_beside_what_lives(scene: Scene) -> None:
+def test_restore_into_another_namespace_leaves_live_objects_unchanged(scene: RunbookLab) -> None:
     before = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
-    _, listing, _ = follow(scene, "restore-to-namespace")
+    _, listing, _ = run_runbook(scene, "restore-to-namespace")
     assert "configmap/settings" in listing
     after = json.loads(scene.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
 
 
-def test_a_restore_is_tried_while_all_is_well(scene: Scene) -> None:
-    _, listing, _ = follow(scene, "rehearse")
+def test_rehearsal_does_not_disturb_the_live_application(scene: RunbookLab) -> None:
+    _, listing, _ = run_runbook(scene, "rehearse")
     assert "deployment.apps/docfast" in listing
-    assert scene.serves()
+    assert scene.serves_all_documents()
 
 
-def test_all_is_there_and_nothing_answers(scene: Scene) -> None:
-    pods, routes = follow(scene, "sites-down-after-restore")
+def test_unresponsive_application_runbook_shows_pods_and_ingress(scene: RunbookLab) -> None:
+    pods, routes = run_runbook(scene, "sites-down-after-restore")
     assert "docfast" in pods
     assert scene.host in routes
 
 
-def test_a_database_is_damaged(scene: Scene) -> None:
+def test_damaged_database_is_restored_and_the_damaged_copy_is_kept(scene: RunbookLab) -> None:
     primary = json.loads(scene.kubectl("-n", "postgres", "get", "clusters.postgresql.cnpg.io", "main-db", "-o", "json"))
     pod = primary["status"]["currentPrimary"]
     in_pod = ("-n", "postgres", "exec", pod, "-c", "postgres", "--", "psql", "-XqtA", "-d")
     scene.kubectl(*in_pod, "docfast", "-c", "delete from web_document")
-    assert not scene.serves()
-    follow(scene, "damaged-database")
-    until(scene.serves, 60, 0.5)
+    assert not scene.serves_all_documents()
+    run_runbook(scene, "damaged-database")
+    until(scene.serves_all_documents, 60, 0.5)
     listing = scene.kubectl(*in_pod, "postgres", "-c", "select datname from pg_database").split()
     assert {"docfast", "docfast_damaged"} <= set(listing)
 
 
-def test_the_target_is_not_empty(scene: Scene) -> None:
-    follow(scene, "target-not-empty")
-    assert scene.serves()
+def test_restore_onto_the_live_cluster_is_refused(scene: RunbookLab) -> None:
+    run_runbook(scene, "target-not-empty")
+    assert scene.serves_all_documents()
 
 
-def test_the_old_cluster_is_alive(scene: Scene) -> None:
-    with scene.spare():
-        follow(scene, "old-cluster-alive")
-    assert scene.serves()
+def test_restore_elsewhere_needs_confirmation_while_the_old_cluster_is_alive(scene: RunbookLab) -> None:
+    with scene.spare_target():
+        run_runbook(scene, "old-cluster-alive")
+    assert scene.serves_all_documents()
 
 
-def test_the_vault_does_not_open(scene: Scene) -> None:
-    follow(scene, "vault-does-not-open")
+def test_vault_diagnostics_succeed_on_a_healthy_vault(scene: RunbookLab) -> None:
+    run_runbook(scene, "vault-does-not-open")
 
 
-def test_the_machine_that_drkit_ran_on_is_gone(scene: Scene) -> None:
+def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(scene: RunbookLab) -> None:
     original = scene.config.read_text()
     key = pyrage.x25519.Identity.generate()
     (scene.directory / "identity").write_text(f"{key}\n")
@@ -137,7 +138,7 @@ def test_the_machine_that_drkit_ran_on_is_gone(scene: Scene) -> None:
     assert "NOT INCLUDED: k3s-token" not in exported.out
     scene.config.unlink()
     try:
-        checked, _, points = follow(scene, "drkit-machine-lost")
+        checked, _, points = run_runbook(scene, "drkit-machine-lost")
         assert "descriptor is intact and signed" in checked
         assert scene.point in points
         assert Path("/dev/shm/escrow/keys/k3s-token").read_text().strip()
@@ -146,7 +147,7 @@ def test_the_machine_that_drkit_ran_on_is_gone(scene: Scene) -> None:
         shutil.rmtree("/dev/shm/escrow", ignore_errors=True)
 
 
-def test_the_point_is_incomplete(scene: Scene) -> None:
+def test_incomplete_point_is_used_only_when_accepted(scene: RunbookLab) -> None:
     original = scene.config.read_text()
     (scene.directory / "nowhere").write_text("postgresql://nobody@127.0.0.1:1/nothing\n")
     scene.config.write_text(f"{original}\ndatabases: [{{name: nothing, dsn: {{file: nowhere}}}}]\n")
@@ -154,10 +155,10 @@ def test_the_point_is_incomplete(scene: Scene) -> None:
     scene.config.write_text(original)
     refused = finish(scene.shell(f"drkit restore --to {TARGET} --point {scene.point} --plan"))
     assert refused.status == 16, refused
-    follow(scene, "incomplete-point")
+    run_runbook(scene, "incomplete-point")
 
 
-def test_volumes_that_no_source_has(scene: Scene) -> None:
+def test_backup_succeeds_with_a_volume_that_no_source_covers(scene: RunbookLab) -> None:
     """The last test in this file restores this backup."""
     original = scene.config.read_text()
     claim = {
@@ -203,72 +204,72 @@ def test_volumes_that_no_source_has(scene: Scene) -> None:
         scene.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
 
 
-def test_every_server_is_lost(scene: Scene) -> None:
-    scene.lose()
-    before = scene.names()
-    status, plan, done = follow(scene, "every-server-lost")
+def test_lost_cluster_is_restored_and_dns_can_be_reverted(scene: RunbookLab) -> None:
+    scene.destroy_nodes()
+    before = scene.dns_records()
+    status, plan, done = run_runbook(scene, "every-server-lost")
     assert "datastore" in status
     assert "server-1" in plan
     assert "all fingerprints match" in done
-    until(scene.serves, 120, 1)
+    until(scene.serves_all_documents, 120, 1)
     refused = finish(scene.shell(scene.blocks("revert-cutover")[0].text))
     assert refused.status == 14, refused
     power_off(scene.api)
-    assert follow(scene, "revert-cutover")
-    assert scene.names() == before
+    assert run_runbook(scene, "revert-cutover")
+    assert scene.dns_records() == before
 
 
-def test_a_server_is_not_to_be_had_and_the_restore_is_cut_short(scene: Scene) -> None:
-    scene.api.project.trouble.limits = {"servers": 1}
+def test_restore_resumes_after_a_server_limit_and_a_kill(scene: RunbookLab) -> None:
+    scene.api.project.injected.limits = {"servers": 1}
     plan_block, restore_block = scene.blocks("earlier-time")[1:]
-    points = scene.give(scene.blocks("earlier-time")[0]).out
+    points = scene.run_block(scene.blocks("earlier-time")[0]).out
     assert scene.point in points
-    scene.give(plan_block)
+    scene.run_block(plan_block)
     stopped = finish(scene.shell(restore_block.text))
     assert (stopped.status, "server limit exceeded" in stopped.err) == (1, True), stopped
-    scene.api.project.trouble.limits = {}
-    scene.kill_in(scene.blocks("server-unavailable")[0], f"postgres {DATABASE}")
-    follow(scene, "restore-interrupted")
-    until(scene.serves, 120, 1)
+    scene.api.project.injected.limits = {}
+    scene.kill_during_step(scene.blocks("server-unavailable")[0], f"postgres {DATABASE}")
+    run_runbook(scene, "restore-interrupted")
+    until(scene.serves_all_documents, 120, 1)
 
 
-def test_start_again(scene: Scene) -> None:
+def test_starting_again_removes_what_the_restore_created(scene: RunbookLab) -> None:
     power_off(scene.api)
-    removed, _ = follow(scene, "start-again")
+    removed, _ = run_runbook(scene, "start-again")
     assert "server-1" in removed
-    assert not scene.serves()
+    assert not scene.serves_all_documents()
 
 
-def test_a_fresh_identity(scene: Scene) -> None:
-    follow(scene, "fresh-identity")
-    until(scene.serves, 120, 1)
+def test_cluster_is_restored_with_a_fresh_identity(scene: RunbookLab) -> None:
+    run_runbook(scene, "fresh-identity")
+    until(scene.serves_all_documents, 120, 1)
     power_off(scene.api)
-    scene.give(scene.blocks("start-again")[0])
+    scene.run_block(scene.blocks("start-again")[0])
 
 
-def test_hosts_of_your_own(scene: Scene) -> None:
-    with scene.spare() as addresses:
-        follow(scene, "existing-servers")
-        until(lambda: scene.serves(addresses[SPARES[1]]), 120, 1)
+def test_cluster_is_restored_on_existing_hosts(scene: RunbookLab) -> None:
+    with scene.spare_target() as addresses:
+        run_runbook(scene, "existing-servers")
+        until(lambda: scene.serves_all_documents(addresses[SPARES[1]]), 120, 1)
 
 
-def test_a_private_cluster(scene: Scene) -> None:
-    with scene.spare(through="bastion") as addresses:
-        follow(scene, "private-cluster")
-        until(lambda: scene.serves(addresses[SPARES[1]]), 120, 1)
-        bastion = machines.find(scene.engine, scene.topology, "bastion")
+def test_cluster_is_restored_through_a_jump_host(scene: RunbookLab) -> None:
+    with scene.spare_target(jump_host="bastion") as addresses:
+        run_runbook(scene, "private-cluster")
+        until(lambda: scene.serves_all_documents(addresses[SPARES[1]]), 120, 1)
+        bastion = extra_nodes.find_member(scene.engine, scene.topology, "bastion")
         assert bastion is not None
-        _, ssh_log = inside.run_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
+        _, ssh_log = docker_engine.exec_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
         assert "Accepted publickey for root" in ssh_log
 
 
-def test_what_uses_an_empty_volume_starts_where_that_is_accepted(scene: Scene) -> None:
+def test_workload_starts_with_an_empty_volume_only_when_accepted(scene: RunbookLab) -> None:
     original = scene.config.read_text()
     shutil.copy(scene.directory / "with-volume.yaml", scene.config)
     refused = finish(scene.shell(f"drkit restore --to {TARGET}"))
     assert refused.status == 16, refused
     assert "docfast/cache" in refused.err
-    output, _ = follow(scene, "volumes-without-backup")
+    output, _ = run_runbook(scene, "volumes-without-backup")
     assert "docfast/cache" in output
-    until(scene.serves, 120, 1)
+    until(scene.serves_all_documents, 120, 1)
     scene.config.write_text(original)

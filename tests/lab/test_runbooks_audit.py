@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cli.audit import FINDINGS
-from drkit.lab import machines
-from drkit.lab.files import HCLOUD_TOKEN, files_of
-from drkit.lab.hcloud.seed import serving_lab
-from drkit.observe.progress import PlainReporter
-from tests.lab.labs import COLD_SECONDS, ssh
-from tests.lab.scene import Scene, finish
+from drkit.cli.audit import FINDINGS_EXIT_CODE
+from drkit.common.progress import PlainReporter
+from drkit.lab import extra_nodes
+from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.local_files import HCLOUD_TOKEN, locate_lab_files
+from tests.lab.lab_commands import COLD_START_SECONDS, ssh
+from tests.lab.runbook_environment import RunbookLab, finish
 from tests.lab.waiting import until
 from tests.runbooks import ALERTS, AUDIT, pages
 
@@ -29,19 +29,20 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from tests.lab.labs import LabUser
+    from tests.lab.lab_commands import LabUser
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 PAGES = pages(AUDIT) | pages(ALERTS)
-NAMES = {
+LAB_NAMES = {
     "k3s-mgr": "server-1",
     "<lost-node>": "agent-2",
     "k3s-w1": "agent-1",
     "cnpg-controller-manager": "cnpg-stand-in-controller-manager",
 }
 """Runbook names mapped to lab names. The lost node is an agent, so that it can rejoin."""
-PATCHED = """
+PATCHES = """
 patches:
 - apiVersion: apps/v1
   kind: Deployment
@@ -75,7 +76,7 @@ spec:
 
 
 @pytest.fixture(scope="module")
-def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Scene]:
+def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start one server and two agents with the sample workload, and back them up once."""
     name = f"{lab_user.prefix}-audit"
     lab = lab_user.run("up", "--workload", "--json", name=name).json()
@@ -83,41 +84,43 @@ def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Scene]:
     token = (files / HCLOUD_TOKEN).read_text().strip()
     with (
         pytest.MonkeyPatch.context() as patch,
-        serving_lab(docker_engine, name, token, PlainReporter()) as api,
+        serve_lab_api(docker_engine, name, token, PlainReporter()) as api,
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
-        assert files_of(name).directory == files
-        runbook_lab = Scene(lab_user, lab, machines.lab_of(docker_engine, name), docker_engine, api, files)
-        runbook_lab.equip()
+        assert locate_lab_files(name).directory == files
+        runbook_lab = RunbookLab(lab_user, lab, extra_nodes.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab.prepare()
         runbook_lab.backup()
         yield runbook_lab
     lab_user.run("down", name=name)
 
 
-def follow(scene: Scene, page: str) -> list[str]:
+def run_runbook(scene: RunbookLab, page: str) -> list[str]:
     """Run all commands of a runbook and return the output of each block."""
     outputs = []
     for block in PAGES[page].blocks:
-        text = re.sub("|".join(NAMES), lambda match: NAMES[match[0]], block.text)
+        text = re.sub("|".join(LAB_NAMES), lambda match: LAB_NAMES[match[0]], block.text)
         result = finish(scene.shell(text))
         ends_with_audit = text.splitlines()[-1].startswith("drkit audit")
-        assert result.status in ({0, FINDINGS} if ends_with_audit else {block.status}), f"{text}{result.status}\n{result.out}{result.err}"
+        assert result.status in ({0, FINDINGS_EXIT_CODE} if ends_with_audit else {block.status}), (
+            f"{text}{result.status}\n{result.out}{result.err}"
+        )
         outputs.append(result.out)
     return outputs
 
 
-def test_backups_are_made_and_read_back(scene: Scene) -> None:
-    *_, checked = follow(scene, "backups")
+def test_backups_runbook_resolves_the_verification_findings(scene: RunbookLab) -> None:
+    *_, checked = run_runbook(scene, "backups")
     assert "backup-unverified" not in checked
     assert "backup-unproven" not in checked
 
 
-def test_a_budget_is_made_and_taken_away(scene: Scene) -> None:
-    follow(scene, "budgets")
+def test_budgets_runbook_creates_and_removes_a_disruption_budget(scene: RunbookLab) -> None:
+    run_runbook(scene, "budgets")
     assert "docfast" not in scene.kubectl("get", "poddisruptionbudgets", "--namespace", "docfast", "--output", "name")
 
 
-def test_a_certificate_is_asked_for(scene: Scene) -> None:
+def test_certificates_runbook_finds_cert_manager_objects(scene: RunbookLab) -> None:
     for kind, plural, group in (
         ("Certificate", "certificates", "cert-manager.io"),
         ("Challenge", "challenges", "acme.cert-manager.io"),
@@ -128,67 +131,67 @@ def test_a_certificate_is_asked_for(scene: Scene) -> None:
     metadata = {"name": "certificate", "namespace": "docfast"}
     certificate = {"apiVersion": "cert-manager.io/v1", "kind": "Certificate", "metadata": metadata}
     scene.kubectl("apply", "-f", "-", stdin=json.dumps(certificate))
-    _, output, _ = follow(scene, "certificates")
+    _, output, _ = run_runbook(scene, "certificates")
     assert "certificate" in output
 
 
 @pytest.mark.parametrize("page", ["etcd", "load-balancer", "network", "timing"])
-def test_what_is_asked_and_tuned(scene: Scene, page: str) -> None:
-    output = follow(scene, page)
+def test_tuning_runbooks_print_output_and_compare_windows(scene: RunbookLab, page: str) -> None:
+    output = run_runbook(scene, page)
     assert all(output)
     if page in {"load-balancer", "timing"}:
         assert "BEFORE" in output[0]
 
 
-def test_a_lost_patch_is_applied_and_taken_back(scene: Scene) -> None:
+def test_patches_runbook_applies_and_reverts_a_patch(scene: RunbookLab) -> None:
     before = scene.config.read_text()
-    scene.config.write_text(before + PATCHED)
+    scene.config.write_text(before + PATCHES)
     path = ["get", "deployment", "docfast", "--namespace", "docfast", "--output"]
     path += ["jsonpath={.spec.template.spec.terminationGracePeriodSeconds}"]
     try:
-        plan, _, _, _ = follow(scene, "patches")
+        plan, _, _, _ = run_runbook(scene, "patches")
     finally:
         scene.config.write_text(before)
     assert "terminationGracePeriodSeconds: 5 -> 6" in plan
     assert scene.kubectl(*path) == "5"
 
 
-def test_pods_are_placed_anew(scene: Scene) -> None:
+def test_placement_runbook_gets_patches_from_the_audit(scene: RunbookLab) -> None:
     # Remove the taint that the runbook sets. A temporary one keeps pods off the server, which has no images for them.
     scene.kubectl("taint", "node", "server-1", "empty:NoSchedule", "node-role.kubernetes.io/control-plane:NoSchedule-")
-    follow(scene, "placement")
+    run_runbook(scene, "placement")
     scene.kubectl("taint", "node", "server-1", "empty:NoSchedule-")
     audit = json.loads((scene.directory / "audit.json").read_text())
     assert any(finding["fix"]["patch"] for finding in audit["findings"])
 
 
-def test_a_database_gets_another_instance(scene: Scene) -> None:
-    follow(scene, "postgres")
+def test_postgres_runbook_adds_an_instance(scene: RunbookLab) -> None:
+    run_runbook(scene, "postgres")
     name = ["cluster.postgresql.cnpg.io", "main-db", "--namespace", "postgres"]
     assert scene.kubectl("get", *name, "--output", "jsonpath={.spec.instances}") == "3"
     # A third instance does not fit on two agents.
     scene.kubectl("patch", *name, "--type", "merge", "--patch", '{"spec":{"instances":2}}')
 
 
-def test_there_are_two_of_everything(scene: Scene) -> None:
-    follow(scene, "replicas")
+def test_replicas_runbook_scales_up_coredns(scene: RunbookLab) -> None:
+    run_runbook(scene, "replicas")
     jsonpath = "jsonpath={.spec.replicas}"
     assert scene.kubectl("get", "deployment", "coredns", "--namespace", "kube-system", "--output", jsonpath) == "3"
 
 
-def test_a_key_becomes_a_secret(scene: Scene) -> None:
+def test_secrets_runbook_creates_a_secret_from_a_file(scene: RunbookLab) -> None:
     # kubectl runs on the server, with / as its working directory.
     assert ssh(scene.lab, "server-1", "echo of the test >/key").status == 0
-    follow(scene, "secrets")
+    run_runbook(scene, "secrets")
     assert scene.kubectl("get", "secret", "docfast-api", "--namespace", "docfast", "--output", "jsonpath={.data.key}")
 
 
-def test_what_was_not_checked_is_told(scene: Scene) -> None:
-    live, _ = scene.follow("audit-incomplete")
+def test_audit_reports_the_rules_it_could_not_check(scene: RunbookLab) -> None:
+    live, _ = scene.run_runbook("audit-incomplete")
     assert "NOT CHECKED" in live.out
 
 
-def test_a_volume_is_looked_at(scene: Scene) -> None:
+def test_volumes_runbook_shows_the_storage_class(scene: RunbookLab) -> None:
     claim = {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -196,11 +199,11 @@ def test_a_volume_is_looked_at(scene: Scene) -> None:
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}},
     }
     scene.kubectl("apply", "-f", "-", stdin=json.dumps(claim))
-    output, *_ = follow(scene, "volumes")
+    output, *_ = run_runbook(scene, "volumes")
     assert "StorageClass" in output
 
 
-def test_a_point_tells_of_the_certificates_that_it_would_bring_back(scene: Scene) -> None:
+def test_audit_of_a_point_checks_the_backed_up_certificates(scene: RunbookLab) -> None:
     result = finish(scene.shell("drkit audit --point latest --json --fail-on never"))
     assert result.status == 0, result.err
     audit = result.json()
@@ -211,7 +214,7 @@ def test_a_point_tells_of_the_certificates_that_it_would_bring_back(scene: Scene
     assert [note.split(" are ")[0] for note in audit["untold"]] == ["certificates of kubelets and kube-proxies"]
 
 
-def test_a_drill_that_was_killed_is_undone(scene: Scene) -> None:
+def test_runbook_reverts_the_fault_of_a_killed_drill(scene: RunbookLab) -> None:
     undo, check = scene.blocks("drill-interrupted")
 
     def is_healthy() -> bool:
@@ -236,15 +239,15 @@ def test_a_drill_that_was_killed_is_undone(scene: Scene) -> None:
     until(lambda: finish(scene.shell(undo.text)).status == undo.status, 120, every=5)
 
     until(is_healthy, 300, every=5)
-    scene.follow("drill-refused-or-invalid")
+    scene.run_runbook("drill-refused-or-invalid")
 
 
 @pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "no-second-copy", "not-verified", "vault-down"])
-def test_an_alert_is_answered(scene: Scene, page: str) -> None:
-    assert "main-db" in follow(scene, page)[-1]
+def test_alert_runbook_ends_with_the_cluster_status(scene: RunbookLab, page: str) -> None:
+    assert "main-db" in run_runbook(scene, page)[-1]
 
 
-def test_a_drill_was_not_kept(scene: Scene) -> None:
+def test_failed_drill_runbook_reports_and_repeats_the_drill(scene: RunbookLab) -> None:
     (scene.directory / "chaos").mkdir(exist_ok=True)
     (scene.directory / "chaos/unbearable.yaml").write_text(SCENARIO, encoding="utf-8")
     exceeded, _, repeat, undo = PAGES["drill-failed"].blocks
@@ -255,13 +258,13 @@ def test_a_drill_was_not_kept(scene: Scene) -> None:
     assert finish(scene.shell(undo.text)).status == undo.status
 
 
-def test_a_node_is_given_up_and_joins_again(scene: Scene) -> None:
-    follow(scene, "control-plane")
+def test_deleted_node_rejoins_after_a_k3s_restart(scene: RunbookLab) -> None:
+    run_runbook(scene, "control-plane")
     assert ssh(scene.lab, "agent-2", "systemctl restart k3s-agent").status == 0
     until(lambda: "agent-2" in scene.kubectl("get", "nodes", "--output", "name"), 180, every=1)
 
 
-def test_every_page_is_followed() -> None:
+def test_every_audit_and_alert_runbook_has_a_test() -> None:
     files = (Path(__file__), Path(__file__).parents[1] / "security/test_shrinkage.py")
     source = "".join(file.read_text(encoding="utf-8") for file in files)
     assert {page for page in PAGES if f'"{page}"' not in source} == set()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.lab.site import Site
 
 
-def test_the_newest_point_stands_on_the_page(site: Site, small: str) -> None:
+def test_runbook_shows_the_newest_point_or_says_that_it_is_unknown(site: Site, small: str) -> None:
     site.write({"shop": small})
     site.run("backup")
     site.run("backup")
@@ -29,7 +29,9 @@ def test_the_newest_point_stands_on_the_page(site: Site, small: str) -> None:
     assert '--point "$POINT" --accept-incomplete' in page
 
 
-def test_an_archive_is_not_what_was_sealed(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
@@ -40,7 +42,7 @@ def test_an_archive_is_not_what_was_sealed(site: Site, small: str, absent: Calla
     site.borg("delete", f"::{victim}")
     site.borg("create", f"::{victim}", "database.dump")
     site.environment["VERIFIED_POINT"] = older["id"]
-    verified, listing, restored = site.follow(pages()["verification-failed"])
+    verified, listing, restored = site.run_runbook(pages()["verification-failed"])
     assert f"FAIL  point {newest['id']}" in verified.out
     assert older["id"] in listing.out
     assert "all fingerprints match" in restored.out
@@ -48,7 +50,9 @@ def test_an_archive_is_not_what_was_sealed(site: Site, small: str, absent: Calla
         assert connection.execute("select count(*) > 0 from customer").fetchone() == (True,)
 
 
-def test_the_target_lacks_a_right(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
+    site: Site, small: str, absent: Callable[..., str]
+) -> None:
     target = absent()
     site.write({"shop": small}, targets={"shop": target})
     site.run("backup")
@@ -57,10 +61,10 @@ def test_the_target_lacks_a_right(site: Site, small: str, absent: Callable[..., 
     try:
         (site.path / "to-0.dsn").write_text(site.postgres.address(target, user="bare", password="plain-secret"))
         refused, again = pages()["missing-prerequisite"].blocks
-        assert "may not create it" in site.give(refused).err
+        assert "may not create it" in site.run_block(refused).err
         with site.connect("postgres") as server:
             server.execute("alter role bare superuser")
-        assert "all fingerprints match" in site.give(again).out
+        assert "all fingerprints match" in site.run_block(again).out
     finally:
         with site.connect("postgres") as server:
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))

@@ -9,16 +9,17 @@ import json
 from typing import TYPE_CHECKING
 
 from drkit.drill.verdict import INVALID, KEPT
-from drkit.restore.etcd.scrub import NODES, PODS
+from drkit.restore.nodes.stale_objects import NODES, PODS
 from tests.contract.api_server import NAMESPACES, memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig
 from tests.http_sink import sink
-from tests.lab.schedulers import ended, off_for_days, record, scheduler, standing
+from tests.lab.schedulers import job_record_path, job_status, running_scheduler, simulate_downtime, stop_scheduler
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
     from tests.lab.site import Site
+
 
 DRILLS, REHEARSAL = "drills", "rehearsal"
 JOBS = """
@@ -41,7 +42,7 @@ def pod(uid: str) -> Object:
     return {"metadata": metadata, "spec": {}, "status": status}
 
 
-def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) -> None:
+def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site: Site, small: str) -> None:
     site.environment["DOCKER_HOST"] = "unix:///nowhere/docker.sock"
     with memory_api() as api, sink() as page:
         leases = resource("leases", "Lease", "coordination.k8s.io")
@@ -52,19 +53,22 @@ def test_drills_and_rehearsals_are_run_at_their_times(site: Site, small: str) ->
         cluster_config = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
         site.config.write_text(site.config.read_text().replace("{name: shop}", cluster_config, 1))
         (site.path / "chaos").mkdir()
-        (site.path / "chaos/shop-pod-deleted.yaml").write_text(SCENARIO % page.place)
+        (site.path / "chaos/shop-pod-deleted.yaml").write_text(SCENARIO % page.address)
         site.run("backup", "databases")
         site.run("verify", "latest")
-        off_for_days(site, DRILLS, REHEARSAL)
-        with scheduler(site) as child:
+        simulate_downtime(site, DRILLS, REHEARSAL)
+        with running_scheduler(site) as child:
             until(lambda: not api.objects[PODS.path], seconds=120)
             page.status, request_count = 503, len(page.sent)
             until(lambda: len(page.sent) > request_count + 3)
             api.put(PODS, pod("second"))
             page.status = 200
-            until(lambda: all(json.loads(record(site, job).read_text())["last"] for job in (DRILLS, REHEARSAL)), 120)
-            logs = ended(child)
-    drill, rehearsal = (standing(site, job)["last"] for job in (DRILLS, REHEARSAL))
+            until(
+                lambda: all(json.loads(job_record_path(site, job).read_text())["last"] for job in (DRILLS, REHEARSAL)),
+                120,
+            )
+            logs = stop_scheduler(child)
+    drill, rehearsal = (job_status(site, job)["last"] for job in (DRILLS, REHEARSAL))
     [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
     verdict = json.loads(file.read_text())
     assert verdict["outcome"] in {KEPT, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"

@@ -9,17 +9,20 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.http_sink import Sink, sink
-from tests.lab.processes import alive, descendants, named
+from tests.lab.processes import descendants, find_descendant, is_alive
 from tests.lab.site import PASSPHRASE, Site, finish
-from tests.lab.test_vault_trouble import BULKY
+from tests.lab.test_vault_failures import BULKY
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+
 NIGHTLY = ', schedule: "0 3 * * *"'
 BACKUP = "backup/databases"
-TOLD = "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {time_zone: Europe/Berlin}"
+NOTIFY_CONFIG = (
+    "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {time_zone: Europe/Berlin}"
+)
 
 
 @pytest.fixture
@@ -29,57 +32,57 @@ def people() -> Iterator[Sink]:
         yield server
 
 
-def _told(people: Sink) -> list[str]:
+def _drain(receiver: Sink) -> list[str]:
     """Return and clear the ping paths and notification types received so far."""
-    received = [json.loads(request.body)["type"] if request.path == "/" else request.path for request in people.sent]
-    people.sent.clear()
+    received = [json.loads(request.body)["type"] if request.path == "/" else request.path for request in receiver.sent]
+    receiver.sent.clear()
     return received
 
 
-def test_a_job_of_a_pod_is_told_of_like_a_scheduler_s(site: Site, small: str, people: Sink) -> None:
-    site.environment |= {"NOTIFY_URL": f"json://{people.place}/", "PING_URL": f"http://{people.place}/switch"}
-    site.write({"a": small}, vault=NIGHTLY, more=TOLD)
+def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(site: Site, small: str, people: Sink) -> None:
+    site.environment |= {"NOTIFY_URL": f"json://{people.address}/", "PING_URL": f"http://{people.address}/switch"}
+    site.write({"a": small}, vault=NIGHTLY, more=NOTIFY_CONFIG)
     result = site.run("schedule", "once", BACKUP)
     (point,) = site.points()
     logs = [json.loads(line) for line in result.err.splitlines()]
     assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
     assert point["id"] in logs[-1]["message"]
-    assert _told(people) == ["/switch/start", "/switch"]
+    assert _drain(people) == ["/switch/start", "/switch"]
 
     site.vault.rename(site.path / "elsewhere")
     site.run("schedule", "once", BACKUP, expect=10)
-    assert _told(people) == ["/switch/start", "/switch/fail", "failure"]
+    assert _drain(people) == ["/switch/start", "/switch/fail", "failure"]
     site.run("schedule", "once", BACKUP, expect=10)
-    assert _told(people) == ["/switch/start", "/switch/fail"]
+    assert _drain(people) == ["/switch/start", "/switch/fail"]
     (site.path / "elsewhere").rename(site.vault)
     result = site.run("schedule", "once", BACKUP)
-    assert _told(people) == ["/switch/start", "/switch", "success"]
+    assert _drain(people) == ["/switch/start", "/switch", "success"]
     assert PASSPHRASE not in result.out + result.err
     assert "no job drills is scheduled" in site.run("schedule", "once", "drills", expect=2).err
 
 
-def test_a_pod_that_is_evicted_undoes_its_backup(
+def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
     site: Site, database: Callable[..., str], small: str, people: Sink
 ) -> None:
-    site.environment |= {"NOTIFY_URL": f"json://{people.place}/", "PING_URL": f"http://{people.place}/switch"}
-    site.write({"first": small, "bulky": database(BULKY)}, vault=NIGHTLY, more=TOLD)
+    site.environment |= {"NOTIFY_URL": f"json://{people.address}/", "PING_URL": f"http://{people.address}/switch"}
+    site.write({"first": small, "bulky": database(BULKY)}, vault=NIGHTLY, more=NOTIFY_CONFIG)
     site.run("schedule", "once", BACKUP)
     before = site.archives()
     child = site.start("schedule", "once", BACKUP)
-    until(lambda: named(child.pid, "pg_dump") is not None)
+    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
     started = descendants(child.pid)
     child.send_signal(signal.SIGTERM)
     assert finish(child).status == 130
-    assert not any(alive(pid) for pid in started)
+    assert not any(is_alive(pid) for pid in started)
     assert site.archives() == before
-    _told(people)
+    _drain(people)
 
     child = site.start("schedule", "once", BACKUP)
-    until(lambda: named(child.pid, "pg_dump") is not None)
+    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
     child.kill()
     child.communicate()
-    _told(people)
+    _drain(people)
     result = site.run("schedule", "once", BACKUP)
     logs = [json.loads(line) for line in result.err.splitlines()]
     assert [line["event"]["outcome"] for line in logs if "event" in line] == ["cut-short", "done"]
-    assert _told(people) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]
+    assert _drain(people) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]

@@ -11,29 +11,30 @@ import pytest
 
 from drkit.postgres.scratch import container
 from tests.lab.site import Site, finish
-from tests.lab.test_crashes import _so_far
-from tests.lab.test_vault_trouble import BULKY
+from tests.lab.test_crashes import _stderr_so_far
+from tests.lab.test_vault_failures import BULKY
 from tests.lab.waiting import until
-from tests.stand_in_image import docker, need_engine
+from tests.stand_in_image import docker, require_docker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
 
 pytestmark = pytest.mark.lab
 
 
 # These run in a private mount namespace, so other processes still see the programs.
-_HIDING = {
+_HIDE_SCRIPTS = {
     "server programs": "for program in /usr/lib/postgresql/*/bin/initdb; do mount --bind /dev/null $program; done",
     "all programs": "mount -t tmpfs none /usr/lib/postgresql",
 }
 
 
-def _hide(site: Site, what: str, more: str = "") -> None:
+def _hide(site: Site, programs: str, extra_script: str = "") -> None:
     """Hide PostgreSQL's programs from the site's subsequent commands."""
     if os.geteuid() != 0 or not Path("/usr/lib/postgresql").is_dir():
         pytest.skip("hiding this machine's PostgreSQL needs root, and Debian's directories")
-    site.wrapper = ("unshare", "--mount", "sh", "-ec", f'{_HIDING[what]}{more}; exec "$@"', "sh")
+    site.wrapper = ("unshare", "--mount", "sh", "-ec", f'{_HIDE_SCRIPTS[programs]}{extra_script}; exec "$@"', "sh")
 
 
 @pytest.fixture
@@ -51,13 +52,15 @@ def _containers(pid: int) -> str:
     return docker("ps", "--all", "--quiet", "--filter", f"label={container.LABEL}={owner}").stdout
 
 
-def _left(site: Site) -> list[str]:
+def _leftover_files(site: Site) -> list[str]:
     return [path.name for path in Path(site.environment["TMPDIR"]).glob("drkit-*")]
 
 
 @pytest.mark.parametrize("staged", [False, True], ids=["custom format", "directory format"])
-@pytest.mark.parametrize("hidden", _HIDING)
-def test_passes_in_a_container(bare: Site, small: str, scratch_image: str, hidden: str, staged: bool) -> None:
+@pytest.mark.parametrize("hidden", _HIDE_SCRIPTS)
+def test_deep_verification_falls_back_to_a_container(
+    bare: Site, small: str, scratch_image: str, hidden: str, staged: bool
+) -> None:
     staging = f"staging: {bare.environment['TMPDIR']}\n" if staged else ""
     bare.write({"shop": small}, more=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
@@ -69,41 +72,43 @@ def test_passes_in_a_container(bare: Site, small: str, scratch_image: str, hidde
     assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in result.err
     assert bare.points()[0]["verified"]["level"] == "restored"
     assert _containers(child.pid) == ""
-    assert _left(bare) == []
+    assert _leftover_files(bare) == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("moment", ["made", "in use"])
-def test_interrupted(
+def test_interrupt_removes_the_container_and_exits_130(
     bare: Site, database: Callable[..., str], scratch_image: str, number: signal.Signals, moment: str
 ) -> None:
     bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
     _hide(bare, "server programs")
     child = bare.start("verify", "--deep")
-    until(lambda: _reached(child.pid, moment, _so_far(child)) or child.poll() is not None)
+    until(lambda: _has_reached(child.pid, moment, _stderr_so_far(child)) or child.poll() is not None)
     child.send_signal(number)
     result = finish(child)
     assert result.status == 130, result
     assert _containers(child.pid) == ""
-    assert _left(bare) == []
+    assert _leftover_files(bare) == []
 
 
-def _reached(pid: int, moment: str, said: str) -> bool:
-    return "in a container" in said if moment == "in use" else _containers(pid) != ""
+def _has_reached(pid: int, moment: str, stderr: str) -> bool:
+    return "in a container" in stderr if moment == "in use" else _containers(pid) != ""
 
 
-def test_killed(bare: Site, database: Callable[..., str], scratch_image: str) -> None:
+def test_container_removes_itself_after_sigkill_and_the_next_run_cleans_up(
+    bare: Site, database: Callable[..., str], scratch_image: str
+) -> None:
     bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
     bare.run("backup")
     _hide(bare, "server programs")
     child = bare.start("verify", "--deep")
-    until(lambda: "in a container" in _so_far(child) or child.poll() is not None)
+    until(lambda: "in a container" in _stderr_so_far(child) or child.poll() is not None)
     child.kill()
     child.wait()
     until(lambda: _containers(child.pid) == "")
     bare.run("verify", "--deep")
-    assert _left(bare) == []
+    assert _leftover_files(bare) == []
 
 
 _NO_DOCKER = '; for program in $(which -a docker); do mount --bind /dev/null "$program"; done'
@@ -115,10 +120,10 @@ _MISSING = {
 
 
 @pytest.mark.parametrize("missing", _MISSING)
-def test_what_is_missing_is_named(bare: Site, small: str, missing: str) -> None:
+def test_missing_docker_command_engine_or_image_is_named(bare: Site, small: str, missing: str) -> None:
     script, environment, reason = _MISSING[missing]
     if missing == "image":
-        need_engine()
+        require_docker()
     bare.write({"shop": small}, more="postgresql:\n  scratch_image: 127.0.0.1:1/absent:{major}")
     bare.run("backup")
     _hide(bare, "all programs", script)

@@ -8,20 +8,21 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster import files
-from drkit.errors import SourceFailed
-from drkit.restore.unpack import unpack
-from drkit.sources.server_files import ServerFilesSource
-from tests.lab.labs import COLD_SECONDS
-from tests.lab.machines import copied, machine, shell
+from drkit.backup.sources.server_files import ServerFilesSource
+from drkit.cluster.nodes import file_archive
+from drkit.common.errors import SourceFailed
+from drkit.restore.extract_files import unpack_node_files
+from tests.lab.lab_commands import COLD_START_SECONDS
+from tests.lab.node_access import connect_node, read_source, shell
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.cluster.ssh import SshNode
+    from drkit.cluster.nodes.ssh import SshNode
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
@@ -30,21 +31,21 @@ SERVER = "var/lib/rancher/k3s/server"
 
 @pytest.fixture
 def server(lab: Lab) -> Iterator[SshNode]:
-    with machine(lab, "server-1") as node:
+    with connect_node(lab, "server-1") as node:
         yield node
 
 
-def test_a_server_can_be_rebuilt_from_its_files(server: SshNode, tmp_path: Path) -> None:
-    content, details = copied(ServerFilesSource(server))
+def test_backup_has_the_files_to_rebuild_a_server_but_not_its_datastore(server: SshNode, tmp_path: Path) -> None:
+    content, details = read_source(ServerFilesSource(server))
     assert details["node"] == "server-1"
     names = set(details["files"])
     for name in ("token", "cred/passwd", "tls/server-ca.key", "tls/etcd/peer-ca.key", "manifests/coredns.yaml"):
         assert f"{SERVER}/{name}" in names
     assert {"etc/rancher/k3s/config.yaml", "etc/systemd/system/k3s.service", "etc/rancher/node/password"} <= names
     assert not any("/db/" in name for name in names)
-    assert files.listing(io.BytesIO(content)) == details["files"]
+    assert file_archive.list_archive(io.BytesIO(content)) == details["files"]
 
-    unpack(io.BytesIO(content), tmp_path / "out")
+    unpack_node_files(io.BytesIO(content), tmp_path / "out")
     checksums = shell(server, f"cd / && find {SERVER}/tls {SERVER}/token -type f -exec sha256sum {{}} +")
     for line in checksums.splitlines():
         digest, name = line.split()
@@ -52,32 +53,32 @@ def test_a_server_can_be_rebuilt_from_its_files(server: SshNode, tmp_path: Path)
     assert (tmp_path / "out" / SERVER / "node-token").read_text() == shell(server, f"cat /{SERVER}/token")
 
 
-def test_equal_files_give_equal_bytes(server: SshNode) -> None:
-    before, first = copied(ServerFilesSource(server))
+def test_archive_ignores_timestamps_and_diff_names_only_changed_files(server: SshNode) -> None:
+    before, first = read_source(ServerFilesSource(server))
     path = f"/{SERVER}/manifests/drkit-test.yaml"
     shell(server, f"touch /{SERVER}/tls/server-ca.crt")
-    assert copied(ServerFilesSource(server))[0] == before
+    assert read_source(ServerFilesSource(server))[0] == before
     try:
         server.write(path, b"# nothing\n", mode=0o600)
         shell(server, f"chmod 640 /{SERVER}/manifests/coredns.yaml")
-        _, second = copied(ServerFilesSource(server))
+        _, second = read_source(ServerFilesSource(server))
     finally:
         shell(server, f"rm -f {path}; chmod 600 /{SERVER}/manifests/coredns.yaml")
-    assert files.differences(first["files"], second["files"]) == [
+    assert file_archive.diff_listings(first["files"], second["files"]) == [
         f"{SERVER}/manifests/coredns.yaml has changed (mode)",
         f"{SERVER}/manifests/drkit-test.yaml is new",
     ]
 
 
-def test_an_agents_settings_are_kept(lab: Lab) -> None:
-    with machine(lab, "agent-1") as agent:
-        _, details = copied(ServerFilesSource(agent))
+def test_agent_backup_has_its_settings_but_no_container_data(lab: Lab) -> None:
+    with connect_node(lab, "agent-1") as agent:
+        _, details = read_source(ServerFilesSource(agent))
     names = set(details["files"])
     assert {"etc/rancher/k3s/config.yaml", "etc/systemd/system/k3s-agent.service", "etc/rancher/node/password"} <= names
     assert not any(name.startswith((SERVER, "var/lib/rancher/k3s/agent/containerd")) for name in names)
 
 
-def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
+def test_extra_paths_include_unusual_names_and_links_but_not_sockets(server: SshNode) -> None:
     script = r"""
     mkdir -p "$1/deep/empty" "$1/real"
     printf one >"$1/deep/ odd ' name *"
@@ -90,7 +91,7 @@ def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
     extra = shell(server, "mktemp -d /srv/extra.XXXXXX").strip()
     try:
         shell(server, script, extra)
-        _, details = copied(ServerFilesSource(server, (f"{extra}/deep", f"{extra}/link")))
+        _, details = read_source(ServerFilesSource(server, (f"{extra}/deep", f"{extra}/link")))
     finally:
         shell(server, 'rm -r "$1"', extra)
     prefix = extra.lstrip("/")
@@ -110,12 +111,12 @@ def test_extra_paths_come_with_all_that_they_hold(server: SshNode) -> None:
     json.dumps(details)
 
 
-def test_an_extra_path_that_is_not_there_is_a_failure(server: SshNode) -> None:
+def test_missing_extra_path_fails_the_source(server: SshNode) -> None:
     with pytest.raises(SourceFailed, match=r"server-1.*\n.*extra: /srv/no such is not there"):
-        copied(ServerFilesSource(server, ("/etc/hostname", "/srv/no such")))
+        read_source(ServerFilesSource(server, ("/etc/hostname", "/srv/no such")))
 
 
-def test_files_that_come_and_go_do_not_fail_it(server: SshNode) -> None:
+def test_files_that_change_during_the_backup_do_not_fail_it(server: SshNode) -> None:
     extra = shell(server, "mktemp -d /srv/busy.XXXXXX").strip()
     busy = (
         'echo on; while :; do for i in 1 2 3 4 5; do echo "$i" >"$1/$i"; echo more >>"$1/log"; rm "$1/$i"; done; done'
@@ -123,7 +124,7 @@ def test_files_that_come_and_go_do_not_fail_it(server: SshNode) -> None:
     try:
         with server.open(["sh", "-c", busy, "sh", extra]):
             for _ in range(5):
-                _, details = copied(ServerFilesSource(server, (extra,)))
+                _, details = read_source(ServerFilesSource(server, (extra,)))
                 assert f"{SERVER}/token" in details["files"]
     finally:
         shell(server, 'rm -r "$1"', extra)

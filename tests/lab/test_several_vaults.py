@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests import segments
-from tests.lab.test_vault_trouble import BULKY
+from tests import borg_segments
+from tests.lab.test_vault_failures import BULKY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ def two(site: Site, small: str, absent: Callable[..., str]) -> tuple[Site, str]:
 
 
 @pytest.mark.parametrize("lost", ["vault", "offsite"])
-def test_a_vault_that_is_lost_whole_costs_nothing(two: tuple[Site, str], lost: str) -> None:
+def test_restore_uses_the_other_vault_when_one_is_deleted(two: tuple[Site, str], lost: str) -> None:
     site, target = two
     backup = site.run("backup", "--json").json()
     assert (backup["complete"], backup["incomplete_in"]) == (True, [])
@@ -50,7 +50,7 @@ def test_a_vault_that_is_lost_whole_costs_nothing(two: tuple[Site, str], lost: s
         assert connection.execute("select count(*), sum(amount) from purchase").fetchone() == (2000, 2001000)
 
 
-def test_a_backup_with_a_vault_lost_is_sealed_in_the_other(two: tuple[Site, str]) -> None:
+def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(two: tuple[Site, str]) -> None:
     site, _ = two
     site.run("backup")
     shutil.rmtree(site.path / "offsite")
@@ -68,7 +68,7 @@ def test_a_backup_with_a_vault_lost_is_sealed_in_the_other(two: tuple[Site, str]
     assert any(f"{newest['id']} is incomplete in vault offsite" in finding["text"] for finding in status["findings"])
 
 
-def test_an_archive_that_is_gone_in_one_vault_is_read_from_the_other(two: tuple[Site, str]) -> None:
+def test_archive_missing_from_one_vault_is_read_from_the_other(two: tuple[Site, str]) -> None:
     site, _ = two
     site.run("backup")
     (archive,) = (archive for archive in site.archives() if "database-shop" in archive)
@@ -79,7 +79,7 @@ def test_an_archive_that_is_gone_in_one_vault_is_read_from_the_other(two: tuple[
     assert "incomplete in vault databases: database/shop from vault offsite" in result.out + result.err
 
 
-def test_each_vault_is_thinned_out_by_itself(two: tuple[Site, str], small: str) -> None:
+def test_each_vault_is_pruned_independently(two: tuple[Site, str], small: str) -> None:
     site, _ = two
     site.run("backup")
     shutil.move(site.path / "offsite", site.path / "away")
@@ -100,7 +100,7 @@ def test_damage_late_in_a_dump_falls_back(
     sources, more = {"shop": database(BULKY)}, "staging: staging" if directory_format else ""
     site.write(sources, copies={"offsite": "offsite"}, more=more)
     site.run("backup")
-    large = [chunk for chunk in segments.chunks(site.vault) if len(chunk.entry) > 100_000]
+    large = [chunk for chunk in borg_segments.chunks(site.vault) if len(chunk.entry) > 100_000]
     assert len(large) > 1
     large[-1].flip_bit()
     for target in (absent(), database()):

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers, machines
+from drkit.lab import containers, extra_nodes
 from drkit.lab.k3s.standin.agent import PAUSE_IMAGE
-from tests.lab.labs import COLD_SECONDS, kubectl
-from tests.lab.rebuilds import SPARES, Lost, configuration, ended, spares
+from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.lab.lost_cluster import SPARES, LostCluster, render_config, spare_machines, wait_for_command
 from tests.lab.site import PASSPHRASE, Site
 from tests.lab.waiting import until
 
@@ -22,9 +22,10 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
     from drkit.lab.postgres import LabPostgres
-    from tests.lab.labs import LabUser
+    from tests.lab.lab_commands import LabUser
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_SECONDS)]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 NAMESPACE, NAME = "files", "uploads"
 _WRITE = r"""
@@ -36,13 +37,13 @@ cd "$1" && cat two* && stat -c ' %u:%g %a %h' 'hard link' && stat -c '%s' holes 
 """
 
 
-def on(container: str, script: str, *arguments: str) -> str:
+def run_script(container: str, script: str, *arguments: str) -> str:
     """Run a shell script in a container and return its output."""
     argv = ["docker", "exec", container, "sh", "-c", script, "sh", *arguments]
     return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def path_of(volume: dict[str, Any]) -> str:
+def volume_path(volume: dict[str, Any]) -> str:
     """Return the volume's directory. local-path creates both ``local`` and ``hostPath`` volumes."""
     spec = volume["spec"]
     path: str = (spec.get("local") or spec["hostPath"])["path"]
@@ -89,7 +90,7 @@ def workload() -> list[dict[str, Any]]:
     ]
 
 
-def two_vaults(text: str) -> str:
+def with_second_vault(text: str) -> str:
     """Add a second vault and the volume source to a configuration."""
     vault = "{url: offsite, passphrase: {file: passphrase}, lock_wait: 2}"
     text = text.replace("  name: lab\n", "  name: lab\n  vaults: [cluster, offsite]\n")
@@ -101,32 +102,32 @@ def two_vaults(text: str) -> str:
 @pytest.fixture(scope="module")
 def lost(
     lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Lost]:
+) -> Iterator[LostCluster]:
     """Back up a cluster with a volume to two vaults, then destroy its nodes and the first vault."""
     name = f"{lab_user.prefix}-volumes"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
     site = Site(tmp_path_factory.mktemp("volumes"), postgres)
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
-    site.config.write_text(two_vaults(configuration(lab, [])))
-    fill(lab)
-    backup = ended(site.start("backup", "--json"))
+    site.config.write_text(with_second_vault(render_config(lab, [])))
+    populate_volume(lab)
+    backup = wait_for_command(site.start("backup", "--json"))
     assert backup.status == 0, f"{backup.out}\n{backup.err}"
     sealed = backup.json()["point"]
     assert sealed["volumes"] == []
     copies = [source for source in sealed["sources"] if source["kind"] == "volumes"]
     assert [copy["vault"] for copy in copies] == ["cluster", "offsite"]
     assert len({copy["details"]["digest"] for copy in copies}) == 1
-    topology = machines.lab_of(docker_engine, lab["name"])
+    topology = extra_nodes.require_lab(docker_engine, lab["name"])
     for node in topology.nodes:
         container = containers.get(docker_engine, node.name)
         assert container is not None
         container.remove(force=True, v=True)
     shutil.rmtree(site.path / "other")
-    yield Lost(lab, site, docker_engine, topology, {})
+    yield LostCluster(lab, site, docker_engine, topology, {})
     lab_user.run("down", name=name)
 
 
-def fill(lab: dict[str, Any]) -> None:
+def populate_volume(lab: dict[str, Any]) -> None:
     for obj in workload():
         result = kubectl(lab, "apply", "-f", "-", stdin=json.dumps(obj))
         assert result.status == 0, result.err
@@ -135,15 +136,15 @@ def fill(lab: dict[str, Any]) -> None:
     (volume,) = kubectl(lab, "get", "pv", "-o", "json").json()["items"]
     (pod,) = kubectl(lab, "get", "pods", "-n", NAMESPACE, "-o", "json").json()["items"]
     container = next(node["container"] for node in lab["nodes"] if node["name"] == pod["spec"]["nodeName"])
-    on(container, _WRITE, path_of(volume))
+    run_script(container, _WRITE, volume_path(volume))
 
 
 @pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_the_files_come_back_before_who_mounts_them_wakes(lost: Lost, mode: str) -> None:
+def test_volume_is_restored_and_verified_before_its_workload_resumes(lost: LostCluster, mode: str) -> None:
     known_hosts = lost.site.path / "spare_hosts"
-    with spares(lost.engine, lost.topology, lost.lab, known_hosts, workload=False) as addresses:
-        lost.site.config.write_text(two_vaults(configuration(lost.lab, addresses)))
-        report = lost.restored("--mode", mode, "--old-is-dead")
+    with spare_machines(lost.engine, lost.topology, lost.lab, known_hosts, workload=False) as addresses:
+        lost.site.config.write_text(with_second_vault(render_config(lost.lab, addresses)))
+        report = lost.restore("--mode", mode, "--old-is-dead")
         assert {step["status"] for step in report["steps"]} == {"done"}
         order = [step["id"] for step in report["steps"]]
         assert order.index(f"load-volume {NAMESPACE}/{NAME}") < order.index(f"verify-volume {NAMESPACE}/{NAME}")
@@ -152,9 +153,9 @@ def test_the_files_come_back_before_who_mounts_them_wakes(lost: Lost, mode: str)
         (volume,) = lost.items("persistentvolumes")
         (host,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"]
         assert host in SPARES
-        container = machines.find(lost.engine, lost.topology, host)
+        container = extra_nodes.find_member(lost.engine, lost.topology, host)
         assert container is not None
-        output = on(str(container.name), _READ, path_of(volume)).split()
+        output = run_script(str(container.name), _READ, volume_path(volume)).split()
         assert output[:7] == ["of", "a", "user", "1234:5678", "640", "2", str((1 << 30) + 3)]
         assert output[7] == "/nowhere"
         assert int(output[8]) < 1000

@@ -5,23 +5,23 @@ from __future__ import annotations
 import http.client
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, resolve, traffic
-from drkit.lab.topology import Role
+from drkit.lab import containers, dnsmasq, traffic_routing
+from drkit.lab.topology import ContainerRole
 
 if TYPE_CHECKING:
     from docker import DockerClient
 
-    from drkit.lab.topology import Topology
+    from drkit.lab.topology import LabTopology
 
 
-def resolved(small: dict[str, Any], name: str) -> str:
+def resolve_name(lab: dict[str, Any], name: str) -> str:
     """Query the lab's DNS server over the network."""
-    return resolve.address_of(name, small["dns"]["address"])
+    return dnsmasq.resolve_ipv4(name, lab["dns"]["address"])
 
 
-def page(small: dict[str, Any], path: str = "/") -> str:
+def fetch_page(lab: dict[str, Any], path: str = "/") -> str:
     """Return the response from port 80 of the load balancer, or the error text."""
-    connection = http.client.HTTPConnection(small["load_balancer"]["address"], 80, timeout=5)
+    connection = http.client.HTTPConnection(lab["load_balancer"]["address"], 80, timeout=5)
     try:
         connection.request("GET", path)
         return connection.getresponse().read().decode()
@@ -31,14 +31,14 @@ def page(small: dict[str, Any], path: str = "/") -> str:
         connection.close()
 
 
-def everything(engine: DockerClient, topology: Topology) -> dict[str, Any]:
+def lab_inventory(engine: DockerClient, topology: LabTopology) -> dict[str, Any]:
     """Return the lab's containers, volumes, load balancer targets and DNS records."""
-    haproxy = engine.containers.get(topology.the(Role.BALANCER).name)
-    dns = engine.containers.get(topology.the(Role.DNS).name)
+    haproxy = engine.containers.get(topology.first(ContainerRole.BALANCER).name)
+    dns = engine.containers.get(topology.first(ContainerRole.DNS).name)
     volumes = engine.volumes.list(filters={"label": f"dev.drkit.lab={topology.spec.name}"})
     return {
-        "containers": containers.states(engine, topology.spec.name),
+        "containers": containers.container_states(engine, topology.spec.name),
         "volumes": sorted(volume.name for volume in volumes),
-        "targets": sorted(traffic.setting(haproxy).targets.values()),
-        "records": dict(traffic.answers(dns).records),
+        "targets": sorted(traffic_routing.read_balancer(haproxy).targets.values()),
+        "records": dict(traffic_routing.read_dns(dns).records),
     }

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 def run_check(directory: Path, *, expect: int = 0) -> dict[str, dict[str, Any]]:
     """Check the ``drkit.yaml`` in ``directory`` and return the results by name."""
     environment = {"XDG_STATE_HOME": str(directory / "state"), "XDG_CACHE_HOME": str(directory / "cache")}
-    invocation = CliRunner().invoke(app, ["check", "--config", str(directory / "drkit.yaml"), "--json"], env=environment)
+    invocation = CliRunner().invoke(
+        app, ["check", "--config", str(directory / "drkit.yaml"), "--json"], env=environment
+    )
     assert invocation.exit_code == expect, invocation.output
     return {result["name"]: result for result in json.loads(invocation.stdout)["checks"]}

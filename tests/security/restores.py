@@ -11,30 +11,29 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.hcloud.machines import Addresses
-from drkit.lab.hcloud.memory import MemoryMachines
-from drkit.lab.hcloud.serve import serving
-from tests.contract.test_leading import TOKEN
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend, ReservedAddresses
+from drkit.lab.hetzner_api.http_server import serve_api
+from tests.contract.restore.test_traffic_cutover import TOKEN
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.restore.ground import Ground
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.restore.servers.infrastructure import Infrastructure
 
 
-class LoopbackMachines(MemoryMachines):
+class LoopbackMachines(MemoryBackend):
     """Machines whose public addresses are on loopback, so that a test can listen on them."""
 
-    def reserve(self, name: str) -> Addresses:  # noqa: ARG002 - addresses are assigned in order
+    def reserve(self, name: str) -> ReservedAddresses:  # noqa: ARG002 - addresses are assigned in order
         """Return the next free addresses."""
         number = next(self._numbers)
-        return Addresses(f"127.0.9.{number}", f"10.0.0.{number + 1}", f"2001:db8:0:{number:x}::/64")
+        return ReservedAddresses(f"127.0.9.{number}", f"10.0.0.{number + 1}", f"2001:db8:0:{number:x}::/64")
 
 
 @contextmanager
-def project(directory: Path) -> Iterator[StandIn]:
+def project(directory: Path) -> Iterator[HetznerStandIn]:
     """Serve an empty Hetzner project. Connections to anything but loopback time out without sending a packet."""
     connect = socket.create_connection
 
@@ -43,7 +42,7 @@ def project(directory: Path) -> Iterator[StandIn]:
             raise TimeoutError
         return connect(address, *args, **kwargs)
 
-    with pytest.MonkeyPatch.context() as patch, serving(LoopbackMachines(), TOKEN) as api:
+    with pytest.MonkeyPatch.context() as patch, serve_api(LoopbackMachines(), TOKEN) as api:
         patch.setattr(socket, "create_connection", loopback_only)
         patch.chdir(directory)
         patch.setenv("XDG_STATE_HOME", str(directory / "state"))
@@ -70,6 +69,6 @@ def website(status: int = 200, address: str = "127.0.0.1") -> Iterator[str]:
             server.shutdown()
 
 
-def reconfigured(ground: Ground, **keys: Any) -> Ground:
+def reconfigured(ground: Infrastructure, **keys: Any) -> Infrastructure:
     """Return the restore's state with top-level configuration keys replaced."""
-    return replace(ground, means=replace(ground.means, config=ground.means.config.model_copy(update=keys)))
+    return replace(ground, context=replace(ground.context, config=ground.context.config.model_copy(update=keys)))

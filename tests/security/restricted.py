@@ -9,28 +9,30 @@ import subprocess
 import sys
 from pathlib import Path
 
-from drkit.sandbox.seccomp import Filter
-from drkit.schedule import unit
+from drkit.postgres.sandbox.restrictions import SeccompFilter
+from drkit.schedule import systemd_unit
 
 ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM
 CLONE_NEWUSER = 0x10000000
 
 
-def _unit_filter() -> Filter:
+def _unit_filter() -> SeccompFilter:
     """Return the ``SystemCallFilter`` of drkit's unit, with groups as this machine's systemd defines them."""
-    text = unit.text("shop", unit.Place("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False)
+    text = systemd_unit.render_unit(
+        "shop", systemd_unit.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
+    )
     names = set(" ".join(re.findall(r"^SystemCallFilter=(.*)", text, re.MULTILINE)).split())
     while groups := {name for name in names if name.startswith("@")}:
         listing = subprocess.check_output(["systemd-analyze", "syscall-filter", *groups], text=True)
         names = (names - groups) | set(re.findall(r"^ +([@\w-]+)$", listing, re.MULTILINE))
-    rules = Filter(DENY)
+    rules = SeccompFilter(DENY)
     for name in names:
         rules.add(ALLOW, name)
     return rules
 
 
 def _restrict(restrictions: list[str]) -> None:
-    rules = Filter(ALLOW)
+    rules = SeccompFilter(ALLOW)
     if "no-namespaces" in restrictions:  # as RuntimeDefault and RestrictNamespaces= do it
         for call in ("clone", "unshare"):
             rules.add(DENY, call, (0, CLONE_NEWUSER, CLONE_NEWUSER))

@@ -6,17 +6,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.run import Outcome, Run
-from drkit.config.model import Config
-from drkit.errors import SourceFailed
-from drkit.observe.progress import PlainReporter
-from drkit.points import catalogue
-from drkit.points.prune import Prune
-from drkit.points.signing import verifier
-from drkit.sources.port import MemoryStream
+from drkit.backup.backup_run import BackupOutcome, BackupRun
+from drkit.backup.prune import PruneRun
+from drkit.common.config.model import Config
+from drkit.common.errors import SourceFailed
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import MemoryStream
+from drkit.points import catalog
+from drkit.points.signing import load_verifier
 from tests.contract.memory_vault import MemoryVault
 from tests.unit.builders import NOON
-from tests.unit.clocks import SetClock
+from tests.unit.clocks import ManualClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -52,7 +52,7 @@ class Simulation:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._directory, self._monkeypatch = directory, monkeypatch
-        self.clock = SetClock(NOON)
+        self.clock = ManualClock(NOON)
         self.vaults = {"databases": MemoryVault()}
         self.config = Config.model_validate(
             {
@@ -68,17 +68,17 @@ class Simulation:
         self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / name / "state"))
         self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / name / "cache"))
 
-    def backup(self, content: Mapping[str, Any], *, machine: str = "backup") -> Outcome:
+    def backup(self, content: Mapping[str, Any], *, machine: str = "backup") -> BackupOutcome:
         """Back up sources, given as descriptor details by source name. A source with None fails."""
         self.use_machine(machine)
-        self.clock.passes(minutes=1)
+        self.clock.advance(minutes=1)
         sources = [_Source(name, name.partition("/")[0], details) for name, details in content.items()]
-        return Run(self.config, self.vaults, self.clock, PlainReporter()).execute(sources)
+        return BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(sources)
 
-    def pruner(self) -> Prune:
+    def pruner(self) -> PruneRun:
         """Switch to the machine that prunes."""
         self.use_machine("prune")
-        return Prune(self.config, self.vaults, verifier(self.config), self.clock, PlainReporter())
+        return PruneRun(self.config, self.vaults, load_verifier(self.config), self.clock, PlainReporter())
 
     def prune(self) -> None:
         """Apply retention."""
@@ -90,12 +90,12 @@ class Simulation:
         for _ in range(count):
             ids.append(self.backup(content).descriptor.id)
             self.prune()
-            self.clock.passes(days=1)
+            self.clock.advance(days=1)
         return ids
 
-    def catalogue(self) -> catalogue.Catalogue:
+    def catalogue(self) -> catalog.Catalog:
         """Read the vault."""
-        return catalogue.read("shop", self.vaults, verifier(self.config))
+        return catalog.read_catalog("shop", self.vaults, load_verifier(self.config))
 
     def ids(self) -> list[str]:
         """Return the ids of the points in the vault, newest first."""

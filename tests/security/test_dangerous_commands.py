@@ -9,24 +9,25 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.run import Run
+from drkit.backup.backup_run import BackupRun
 from drkit.cli.main import app
-from drkit.clock import SystemClock
-from drkit.config.load import load
-from drkit.providers.wanted import rehearsed
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config
+from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.engine import journal
-from drkit.vault.configured import vaults
+from drkit.vault.configured import open_vaults
 from tests import old_cluster
-from tests.contract.test_leading import quick
-from tests.contract.test_restore_plan import SOURCES, MadeUp
+from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
+from tests.contract.restore.test_traffic_cutover import fast_provider
 from tests.security.restores import project, website
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.providers.port import Server
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.provider import ProvisionedServer
+
 
 RESTORE = "20250301t040000z-abc123"
 EXPIRED = "2025-03-02T04:00:00Z"
@@ -37,7 +38,7 @@ DESTROY = ("--destroy", "--confirm", "docfast")
 class User:
     """The owner of cluster ``docfast``, with the Hetzner target ``new``."""
 
-    api: StandIn
+    api: HetznerStandIn
     file: Path
     topology: dict[str, Any]
 
@@ -52,23 +53,23 @@ class User:
         }
         self.file.write_text(json.dumps(config))
 
-    def back_up(self, *sources: MadeUp) -> None:
+    def back_up(self, *sources: FakeSource) -> None:
         """Seal a recovery point in a real vault."""
-        config = load(self.file)
-        Run(config, vaults(config), SystemClock(), old_cluster.Heard()).execute(sources)
+        config = load_config(self.file)
+        BackupRun(config, open_vaults(config), SystemClock(), old_cluster.RecordingReporter()).execute(sources)
 
-    def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> Server:
+    def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
         """Create the server of a restore, and a journal with these records."""
-        desired = old_cluster.asked(self.topology, restore_id=restore, agents=[])
+        desired = old_cluster.requested_resources(self.topology, restore_id=restore, agents=[])
         if expires:
-            desired = rehearsed(desired, expires)
+            desired = for_rehearsal(desired, expires)
         step = {"action": "server", "details": {"expires": expires} if expires else {}}
-        restore_journal = journal.begin("new", restore, {"steps": [step]})
+        restore_journal = journal.create_journal("new", restore, {"steps": [step]})
         for record in records:
             restore_journal.write(**record)
-        provider = quick(self.api)
-        provider.foundation(desired)
-        return provider.server(desired, desired.servers[0].name)
+        provider = fast_provider(self.api)
+        provider.ensure_shared_resources(desired)
+        return provider.ensure_server(desired, desired.servers[0].name)
 
     def run(self, *options: str, expect: int = 0) -> str:
         """Run ``drkit restore --to new``, and return its stderr."""
@@ -83,19 +84,19 @@ class User:
         assert self._state() == before
         return message
 
-    def has(self, server: Server) -> bool:
+    def has(self, server: ProvisionedServer) -> bool:
         """Return whether the server exists."""
-        return server.name in old_cluster.state(self.api)["servers"]
+        return server.name in old_cluster.project_state(self.api)["servers"]
 
     def _state(self) -> object:
-        return old_cluster.state(self.api), [entry.path.read_text() for entry in journal.every("new")]
+        return old_cluster.project_state(self.api), [entry.path.read_text() for entry in journal.list_journals("new")]
 
 
 @pytest.fixture
 def user(tmp_path: Path) -> Iterator[User]:
     """Set up the old cluster and the configuration."""
     with project(tmp_path) as api:
-        owner = User(api, tmp_path / "drkit.yaml", old_cluster.build(api))
+        owner = User(api, tmp_path / "drkit.yaml", old_cluster.create_old_cluster(api))
         owner.configure()
         yield owner
 
@@ -136,7 +137,7 @@ def test_an_unfinished_restore_that_serves_users_is_not_destroyed(user: User, *,
 def test_a_restore_that_has_been_backed_up_is_not_destroyed(user: User) -> None:
     """A newer recovery point of its servers shows that the cluster is in use."""
     server = user.restored()
-    user.back_up(MadeUp(f"server-files/{server.name}"))
+    user.back_up(FakeSource(f"server-files/{server.name}"))
     assert "recovery point" in user.refused("--destroy", expect=14)
 
 

@@ -9,28 +9,27 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.server import InPod
-from drkit.datastore import postgresql as datastore
-from drkit.errors import SourceFailed
-from drkit.postgres import catalog, dump, proof
-from drkit.postgres.access import ByDsn
-from drkit.postgres.connection import parse
-from drkit.postgres.quoting import identifier
-from drkit.postgres.session import StatementFailed
-from drkit.sources.globals import GlobalsSource
+from drkit.backup.datastore.external_datastores import _query_kine
+from drkit.backup.sources.dsn_databases import GlobalsSource
+from drkit.common.errors import SourceFailed
+from drkit.postgres import dump, fingerprints, system_catalog
+from drkit.postgres.connection import parse_dsn
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.sql_session import StatementFailed, quote_identifier
 from tests.contract.pooler import pooler
-from tests.lab.pod_here import PodHere
+from tests.lab.fake_pod import LocalPod
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from drkit.lab.postgres import LabPostgres
-    from drkit.postgres.access import Access
     from drkit.postgres.connection import Dsn
+    from drkit.postgres.database_access import DumpSource
     from tests.lab.site import Site
 
-    Reach = Callable[[str], Access]
+    Reach = Callable[[str], DumpSource]
 
 # The trap writes to the server's log, which works in read-only transactions and survives a rollback.
 TRAP = """
@@ -90,14 +89,14 @@ class Attacker:
         """Create a database with the trap, and run a script in it as its owner."""
         name = self.create_database(name=name)
         with self.postgres.dsn("postgres").connect() as server:
-            server.execute(f"alter database {identifier(name)} owner to mallory")
+            server.execute(f"alter database {quote_identifier(name)} owner to mallory")
         self.run(name, TRAP + script)
         return name
 
     def run(self, database: str, script: str) -> None:
         """Run a script as the attacker."""
         with self.postgres.dsn(database, user="mallory", password="mallory").connect() as connection:
-            connection.execute(script.replace("{database}", identifier(database)))
+            connection.execute(script.replace("{database}", quote_identifier(database)))
 
     def sprung(self) -> list[str]:
         """Return a line for each time that the trap ran in another user's session."""
@@ -126,19 +125,19 @@ def attacker(roles: None, postgres: LabPostgres, database: Callable[..., str], l
 def reach(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path) -> Reach:
     """Return each of the routes by which drkit reaches a database."""
     if request.param == "pod":
-        pod: Any = PodHere(postgres, lab_directory / "postgres")
-        return lambda name: InPod(pod, "postgres", "main-db-1", name)
+        pod: Any = LocalPod(postgres, lab_directory / "postgres")
+        return lambda name: PodDatabase(pod, "postgres", "main-db-1", name)
     login = {"user": "archivist", "password": "archivist"} if request.param == "backup user" else {}
-    return lambda name: ByDsn(_configured(postgres, name, **login), None, ())
+    return lambda name: NetworkDatabase(_configured(postgres, name, **login), None, ())
 
 
 def _configured(postgres: LabPostgres, database: str, **login: str) -> Dsn:
-    return parse(postgres.address(database, **login), "dsn")
+    return parse_dsn(postgres.address(database, **login), "dsn")
 
 
-def _back_up(access: Access, *, content: bool) -> dict[str, Any]:
+def _back_up(access: DumpSource, *, content: bool) -> dict[str, Any]:
     """Dump a database and return the fingerprints of its tables."""
-    with closing(dump.start(access, content=content)) as running:
+    with closing(dump.start_dump(access, content=content)) as running:
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
@@ -164,7 +163,7 @@ def test_backup_runs_no_code_of_the_owner(attacker: Attacker, reach: Reach, atta
 def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> None:
     """A pooler passes no start-up options on, and the session is protected all the same."""
     with pooler(postgres.dsn(attacker.own(SHADOWED_BUILTINS)), by_transaction=False) as dsn, dsn.connect() as session:
-        catalog.session(session)
+        system_catalog.read_output_settings(session)
     assert attacker.sprung() == []
 
 
@@ -180,22 +179,22 @@ def test_relation_replaced_by_a_view_after_the_snapshot(attacker: Attacker, reac
     """Names come from the snapshot but resolve to the newest object; a view in that place is refused."""
     name = attacker.own(TABLES)
     with closing(reach(name).connect()) as session:
-        proof.settle(session)
+        fingerprints.prepare_session(session)
         session.execute("begin isolation level repeatable read, read only")
         session.execute("select 1")
         attacker.run(name, swap)
         with pytest.raises(StatementFailed, match="view"):
-            _ = proof.take(session, content=False), proof.take_sequences(session)
+            _ = fingerprints.take_fingerprint(session, content=False), fingerprints.read_sequences(session)
     assert attacker.sprung() == []
 
 
 def test_names_and_rows_are_only_data(attacker: Attacker, reach: Reach, postgres: LabPostgres, tmp_path: Path) -> None:
     """Names are neither connection strings nor psql commands, and every route gives the same fingerprint."""
-    table = identifier("x\"; :ERROR %s '\n\\q\n")
+    table = quote_identifier("x\"; :ERROR %s '\n\\q\n")
     script = f"""create table {table} ({table} text); create table bare (); insert into bare default values;
         insert into {table} values ('\\.'), (E'\\n\\\\! touch {tmp_path}/ran\\r'), (null), (repeat('x', 200000))"""
     name = attacker.own(script, name="host=/none dbname='postgres' \\")
-    as_owner = ByDsn(_configured(postgres, name, user="mallory", password="mallory"), None, ())
+    as_owner = NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ())
     for content in (False, True):
         tables = _back_up(reach(name), content=content)
         assert {key: value["rows"] for key, value in tables.items()} == {f"public.{table}": 4, "public.bare": 1}
@@ -207,7 +206,9 @@ def test_row_security_cannot_hide_rows(attacker: Attacker, postgres: LabPostgres
     """If a policy applies to the backup's user, the backup fails instead of storing a subset."""
     name = attacker.own(TABLES + ATTACKS["row security"])
     with pytest.raises(SourceFailed, match="row-level security"):
-        _back_up(ByDsn(_configured(postgres, name, user="mallory", password="mallory"), None, ()), content=False)
+        _back_up(
+            NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ()), content=False
+        )
 
 
 def test_role_setting_does_not_strip_passwords_from_globals(attacker: Attacker, postgres: LabPostgres) -> None:
@@ -222,7 +223,7 @@ def test_datastore_query_uses_builtin_operators(attacker: Attacker, postgres: La
     """The table of k3s is found through the database's search path; operators are not."""
     kine = "create table kine as select 7 as id, '/bootstrap/a'::text as name, 0 as deleted;"
     name = attacker.own(kine + SHADOWED_BUILTINS)
-    assert datastore._ask(_configured(postgres, name)) == (7, ("/bootstrap/a",))
+    assert _query_kine(_configured(postgres, name)) == (7, ("/bootstrap/a",))
     assert attacker.sprung() == []
 
 

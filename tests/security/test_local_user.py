@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.ssh import SshNode
-from drkit.config.model import Ssh
-from drkit.datastore import postgresql
+from drkit.backup.datastore.external_datastores import _with_tunnel
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig
 from tests.contract.node_suite import shell_host
 from tests.lab.site import PASSPHRASE, Site, finish
 from tests.lab.waiting import until
@@ -22,8 +22,9 @@ from tests.security.checking import run_check
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.box import LabBox
     from drkit.lab.postgres import LabPostgres
+    from drkit.lab.storage_box_server import BorgServer
+
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
@@ -58,7 +59,7 @@ def site(lab_directory: Path, postgres: LabPostgres) -> Site:
     return Site(path, postgres, {"TMPDIR": str(path / "tmp")})
 
 
-def test_running_backup_exposes_nothing(site: Site, box: LabBox, small: str) -> None:
+def test_running_backup_exposes_nothing(site: Site, box: BorgServer, small: str) -> None:
     """Process lists, the SSH socket, temporary files and state are closed, even in directories made by hand."""
     site.write({"shop": small}, url=box.url("db"), vault=f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}")
     directories = [site.path / name for name in ("tmp", "state/drkit", "cache/drkit")]
@@ -134,9 +135,9 @@ def test_tunnel_to_the_datastore_refuses_other_users(postgres: LabPostgres) -> N
     ssl_request = r'exec 3<>/dev/tcp/127.0.0.1/$1; printf "\0\0\0\10\4\322\26\57" >&3; head -c 1 <&3'
     assert attack(ssl_request, postgres.port) == "N"
     with shell_host() as host, ExitStack() as stack:
-        node = SshNode("server", "127.0.0.1", Ssh(key=host.key, known_hosts=host.known_hosts, port=host.port))
+        node = SshNode("server", "127.0.0.1", SshConfig(key=host.key, known_hosts=host.known_hosts, port=host.port))
         stack.callback(node.close)
-        dsn = postgresql._through(stack, node, postgres.dsn("postgres"))
+        dsn = _with_tunnel(stack, node, postgres.dsn("postgres"))
         assert attack(ssl_request, dsn.parameters["port"]) == ""
         with dsn.connect() as connection:
             assert connection.execute("select repeat('x', 3000000)").fetchone() == ("x" * 3_000_000,)

@@ -11,37 +11,38 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import yaml
 
-from drkit.backup.run import Run
-from drkit.checks import rights
-from drkit.checks.rights import Right
-from drkit.checks.together import tried
-from drkit.clock import SystemClock
-from drkit.cluster import claims
-from drkit.cluster.api import connect
-from drkit.config.load import load
-from drkit.config.model import Secret
-from drkit.cronjobs.files import write
-from drkit.cronjobs.tree import render
-from drkit.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
-from drkit.observe.progress import PlainReporter
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.sources import cnpg_databases
+from drkit.cli.checks import cluster_checks
+from drkit.cli.checks.cluster_checks import ApiPermission
+from drkit.cli.checks.runner import run_check
+from drkit.cluster import volume_claims
+from drkit.cluster.kube.client import connect
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config
+from drkit.common.config.sections import Secret
+from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
+from drkit.common.progress import PlainReporter
 from drkit.points import descriptor, signing
-from drkit.restore import holds
-from drkit.sources import cnpg
-from drkit.vault.configured import vaults
-from tests.contract.api_rights import covers
+from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION, suspend
+from drkit.schedule.cronjobs.kustomize import render_tree, write_tree
+from drkit.vault.configured import open_vaults
+from tests.contract.api_permissions import covers
 from tests.contract.api_server import memory_api, resource
-from tests.lab.pod_here import PodHere
-from tests.unit import cronjobs_tree, test_claims, test_cnpg
+from tests.lab.fake_pod import LocalPod
+from tests.unit.cluster import test_cnpg, test_volume_claims
+from tests.unit.schedule import cronjobs_tree
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from drkit.checks.result import Result
-    from drkit.cluster.kube import Kube, Object
-    from tests.lab.pod_here import ProgramHere
+    from drkit.cli.checks.runner import CheckResult
+    from drkit.cluster.kube.api import KubeClient, Object
+    from tests.lab.fake_pod import LocalExecution
     from tests.lab.site import Site
+
 
 TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
 DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namespace in TENANTS]
@@ -50,7 +51,7 @@ DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namesp
 @pytest.mark.parametrize("count", [1, 3])
 def test_database_namespaces_get_only_roles(count: int) -> None:
     """No Secret, pod, ServiceAccount or state of drkit is within the attacker's reach."""
-    tree = render(cronjobs_tree.config(databases=DATABASES[:count]), "x", {}, {})
+    tree = render_tree(cronjobs_tree.config(databases=DATABASES[:count]), "x", {}, {})
     assert {secret.namespace for secret in tree.secrets} == {"drkit"}
     kinds = {item["kind"] for _, item in cronjobs_tree.objects(tree) if item["metadata"]["namespace"] in TENANTS}
     assert kinds == {"Role", "RoleBinding"}
@@ -59,19 +60,19 @@ def test_database_namespaces_get_only_roles(count: int) -> None:
 def test_jobs_cannot_be_configured_into_a_database_namespace() -> None:
     """That would hand the attacker the credentials of every job."""
     with pytest.raises(ConfigurationError, match=r"cronjobs\.namespace"):
-        render(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x", {}, {})
+        render_tree(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x", {}, {})
 
 
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="needs kubectl for kustomize")
 def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
     """After kustomize, jobs that share drkit's namespace have their own account, Secret, configuration and claim."""
-    tree = render(cronjobs_tree.config(databases=DATABASES, cronjobs={"shares": 2}), "x", {}, {})
-    write(tree, tmp_path)
+    tree = render_tree(cronjobs_tree.config(databases=DATABASES, cronjobs={"shares": 2}), "x", {}, {})
+    write_tree(tree, tmp_path)
     built = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", tmp_path / "overlays/x"])))
     by_name = {(item["kind"], item["metadata"]["name"]): item for item in built}
     for job, namespace in zip(tree.jobs, TENANTS, strict=False):
         assert len(job.name) <= 52
-        pod = cronjobs_tree.pod_of(by_name["CronJob", job.name])
+        pod = cronjobs_tree.cronjob_pod_spec(by_name["CronJob", job.name])
         volumes = {volume["name"]: volume for volume in pod["volumes"]}
         assert volumes["secrets"]["secret"]["secretName"] == job.name
         assert volumes["state"]["persistentVolumeClaim"]["claimName"] == job.name
@@ -84,7 +85,7 @@ def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
 
 def test_render_reports_shared_credentials(site: Site) -> None:
     """Vaults that share credentials get a warning, and the reference configurations get none."""
-    config = cronjobs_tree.written()
+    config = cronjobs_tree.config_document()
     config["vaults"]["databases"] |= {key: config["vaults"]["cluster"][key] for key in ("passphrase", "ssh")}
     site.config.write_text(json.dumps(config))
     warnings = str(site.run("cronjobs", "render", "--json").json()["warnings"])
@@ -97,7 +98,7 @@ def test_render_reports_shared_credentials(site: Site) -> None:
 
 def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
     """The database job's key seals real backups, but neither cluster objects nor verification records."""
-    keys = render(cronjobs_tree.config(), "x", {}, {}).secrets[0].keys
+    keys = render_tree(cronjobs_tree.config(), "x", {}, {}).secrets[0].keys
     assert [key for key in keys if "signing" in key] == ["databases-signing.key"]
     site.write({"shop": small})
     site.run("backup")
@@ -107,19 +108,19 @@ def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
     point = site.run("backup", "--json", "--config", "job.yaml").json()["point"]["id"]
     site.run("verify", point)
 
-    verifier = signing.verifier(load(site.config))
-    stolen = signing.signer(load(site.path / "job.yaml"), may_create=False)
+    verifier = signing.load_verifier(load_config(site.config))
+    stolen = signing.load_or_create_signer(load_config(site.path / "job.yaml"), may_create=False)
     for name, kind in (("manifests", "manifests"), ("manifests", "database"), ("database/shop", "manifests")):
         forged = descriptor.Descriptor(
             point, "shop", "", "", (descriptor.SourceEntry(name, kind, "databases", "ok"),), {}
         )
-        text = descriptor.encode(forged, stolen)
+        text = descriptor.encode_descriptor(forged, stolen)
         with pytest.raises(WrongKey, match="databases only"):
             descriptor.decode_summary(descriptor.encode_summary(forged, text, stolen), verifier)
         innocent = descriptor.encode_summary(replace(forged, sources=()), text, stolen)
         digest = descriptor.decode_summary(innocent, verifier).sha256
         with pytest.raises(WrongKey, match="databases only"):
-            descriptor.decode(text, verifier, digest)
+            descriptor.decode_descriptor(text, verifier, digest)
     record = descriptor.encode_verification(point, descriptor.Verification("", "restored"), stolen)
     with pytest.raises(WrongKey, match="databases only"):
         descriptor.decode_verification(point, record, verifier)
@@ -128,11 +129,13 @@ def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
 def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
     """A delegation counts only if a pinned key signed it."""
     owner, attacker = (
-        signing.signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / name)), may_create=True)
+        signing.load_or_create_signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / name)), may_create=True)
         for name in ("owner", "attacker")
     )
     (tmp_path / "job").write_text(attacker.delegate())
-    forger = signing.signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / "job")), may_create=False)
+    forger = signing.load_or_create_signer(
+        cronjobs_tree.config(signing_key=Secret(file=tmp_path / "job")), may_create=False
+    )
     verifier = signing.Verifier(frozenset({owner.public}))
     with pytest.raises(WrongKey):
         verifier.check(b"point", forger.public, forger.sign(b"point"), databases_only=True)
@@ -141,23 +144,33 @@ def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
         verifier.check(b"point", renamed, forger.sign(b"point"), databases_only=True)
 
 
-@pytest.mark.parametrize("file", [rights.READING, rights.DATABASES, rights.DRILLS])
+@pytest.mark.parametrize(
+    "file", [cluster_checks.READ_RBAC_FILE, cluster_checks.DATABASES_RBAC_FILE, cluster_checks.DRILLS_RBAC_FILE]
+)
 def test_no_cluster_role_allows_exec(file: str) -> None:
     """A token of drkit runs no programs outside the database namespaces."""
-    granted = rights.rights(role for role in yaml.safe_load_all(rights.text(file)) if role["kind"] == "ClusterRole")
+    granted = cluster_checks.role_permissions(
+        role for role in yaml.safe_load_all(cluster_checks.read_rbac_file(file)) if role["kind"] == "ClusterRole"
+    )
     for verb in ("get", "create"):
-        assert not covers(granted, Right(verb, "", "pods/exec", "kube-system"))
+        assert not covers(granted, ApiPermission(verb, "", "pods/exec", "kube-system"))
 
 
-def check_rights(*extra: Right, databases: str = "postgres") -> dict[str, Result]:
+def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str, CheckResult]:
     """Check an account with the documented rights for the namespace ``databases``, and with ``extra``."""
     namespaces = resource("namespaces", "Namespace", namespaced=False)
     with memory_api() as api:
         api.resources.append(namespaces)
         api.add(namespaces, *({"metadata": {"name": name}} for name in ("postgres", "web", "kube-system")))
-        scoped = [replace(right, namespace=databases) for right in rights.read(rights.DATABASES)]
-        api.granted = (*rights.read(rights.READING), *scoped, *extra)
-        return {check.what: tried(check) for check in rights.looks(cronjobs_tree.config(), connect(api.access))}
+        scoped = [
+            replace(right, namespace=databases)
+            for right in cluster_checks.load_permissions(cluster_checks.DATABASES_RBAC_FILE)
+        ]
+        api.granted = (*cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), *scoped, *extra)
+        return {
+            check.name: run_check(check)
+            for check in cluster_checks.permission_checks(cronjobs_tree.config(), connect(api.access))
+        }
 
 
 def test_documented_rights_are_sufficient_and_not_excessive() -> None:
@@ -170,18 +183,18 @@ def test_documented_rights_are_sufficient_and_not_excessive() -> None:
 @pytest.mark.parametrize(
     "extra",
     [
-        Right("*", "*", "*"),
-        Right("create", "", "pods/exec"),
-        Right("get", "", "pods/exec", "web"),
-        Right("get", "", "nodes/proxy"),
-        Right("create", "", "pods", "kube-system"),
-        Right("delete", "", "pods"),
-        Right("patch", "apps", "deployments"),
-        Right("impersonate", "", "users"),
+        ApiPermission("*", "*", "*"),
+        ApiPermission("create", "", "pods/exec"),
+        ApiPermission("get", "", "pods/exec", "web"),
+        ApiPermission("get", "", "nodes/proxy"),
+        ApiPermission("create", "", "pods", "kube-system"),
+        ApiPermission("delete", "", "pods"),
+        ApiPermission("patch", "apps", "deployments"),
+        ApiPermission("impersonate", "", "users"),
     ],
     ids=str,
 )
-def test_excess_rights_are_reported(extra: Right) -> None:
+def test_excess_rights_are_reported(extra: ApiPermission) -> None:
     """The check names each dangerous right that the configuration does not need."""
     result = check_rights(extra)["excess permissions"]
     assert result.status == "warning"
@@ -200,23 +213,23 @@ def test_excess_rights_are_reported(extra: Right) -> None:
 def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
     """Backup and restore use a volume only if its claimRef names the claim."""
     key = ("attacker", "files")
-    volume = test_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
+    volume = test_volume_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
     with pytest.raises(SourceFailed, match="not bound"):
-        claims.place(key, {key: test_claims.claim(*key, "pv")}, {"pv": volume})
+        volume_claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
 
 
 @pytest.mark.parametrize("forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "was", "suspend": []}])
 def test_forged_annotation_does_not_stop_a_restore(forged: Object) -> None:
     """A workload with a malformed annotation of drkit is suspended like any other."""
-    job = {"kind": "CronJob", "metadata": {"annotations": {holds.ANNOTATION: json.dumps(forged)}}, "spec": {}}
-    assert holds.hold(job)["spec"] == {"suspend": True}
+    job = {"kind": "CronJob", "metadata": {"annotations": {SUSPENDED_ANNOTATION: json.dumps(forged)}}, "spec": {}}
+    assert suspend(job)["spec"] == {"suspend": True}
 
 
 class TwoTenants:
     """An API with two CloudNativePG clusters: a real PostgreSQL, and a pod in which one program is a script."""
 
     def __init__(self, site: Site, program: str, script: str) -> None:
-        self.pod, self.program, self.script = PodHere(site.postgres, site.path), program, script
+        self.pod, self.program, self.script = LocalPod(site.postgres, site.path), program, script
 
     def pages(self, _: str) -> Iterator[Object]:
         """List no clusters beyond the configured ones."""
@@ -228,7 +241,7 @@ class TwoTenants:
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], **_: Any
-    ) -> AbstractContextManager[ProgramHere]:
+    ) -> AbstractContextManager[LocalExecution]:
         """Run the program on this machine."""
         argv = [word.replace("PGHOST=/controller/run", "PGHOST=127.0.0.1") for word in argv]
         if namespace == "attacker" and self.program in argv:
@@ -251,11 +264,11 @@ def test_hostile_pod_does_not_stop_other_backups(
     """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
-    monkeypatch.setattr("drkit.postgres.psql.MAX_OUTPUT_BYTES", 1_000_000)
+    monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
     site.write({}, more=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small}]}}")
-    config = load(site.config)
-    sources = cnpg.sources(config, cast("Kube", TwoTenants(site, program, script)))
-    sealed = Run(config, vaults(config), SystemClock(), PlainReporter()).execute(sources).descriptor
+    config = load_config(site.config)
+    sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
+    sealed = BackupRun(config, open_vaults(config), SystemClock(), PlainReporter()).execute(sources).descriptor
     assert {source.name for source in sealed.sources if source.ok} == {
         f"database/victim/db/{small}",
         "globals/victim/db",

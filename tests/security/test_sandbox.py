@@ -20,24 +20,25 @@ import msgpack  # type: ignore[import-untyped]
 import psycopg
 import pytest
 
-from drkit.postgres.quoting import literal
-from tests.lab.processes import alive, command_line
+from drkit.postgres.sql_session import quote_literal
+from tests.lab.processes import command_line, is_alive
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.box import LabBox
     from drkit.lab.postgres import LabPostgres
+    from drkit.lab.storage_box_server import BorgServer
     from tests.lab.site import Site
+
 
 RESTRICTED = (sys.executable, "-P", str(Path(__file__).with_name("restricted.py")))
 HOSTS = ("root", "user", "pod", "root in the unit")
 HOLD_SERVER = """
 import shlex, sys
-from drkit.config.model import Postgresql
-from drkit.observe.progress import PlainReporter
-from drkit.postgres.scratch import choose
+from drkit.common.config.sections import PostgresqlConfig as Postgresql
+from drkit.common.progress import PlainReporter
+from drkit.postgres.scratch import start as choose
 with choose.server(int(sys.argv[1]), Postgresql(), None, PlainReporter()) as scratch:
     print(shlex.join([str(scratch.directory), *scratch.client("psql")]), flush=True)
     sys.stdin.read()
@@ -91,7 +92,7 @@ class Captured:
         """Run a shell command in the server, over a new connection, and return whether it succeeded."""
         with psycopg.connect(host=str(self.directory), user="drkit", dbname="postgres") as connection:
             connection.execute("create temporary table status (code int)")
-            connection.execute(f"copy status from program {literal(f'({command}) >/dev/null; echo $?')}")
+            connection.execute(f"copy status from program {quote_literal(f'({command}) >/dev/null; echo $?')}")
             return connection.execute("table status").fetchone() == (0,)
 
 
@@ -158,7 +159,7 @@ def test_socket_cannot_be_redirected(server: Captured) -> None:
 
 def _processes(marker: str) -> list[int]:
     pids = [int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()]
-    return [pid for pid in pids if marker in command_line(pid) and alive(pid)]
+    return [pid for pid in pids if marker in command_line(pid) and is_alive(pid)]
 
 
 @pytest.mark.parametrize("ending", ["exit", "kill -9"])
@@ -206,14 +207,14 @@ def _destroy_request(repository: Path) -> str:
 
 @pytest.mark.parametrize("host", ["user", "pod"])
 def test_dump_cannot_use_a_shared_ssh_connection(
-    site: Site, box: LabBox, database: Callable[..., str], host: str
+    site: Site, box: BorgServer, database: Callable[..., str], host: str
 ) -> None:
     """The attacker knows the path of an open connection to the Storage Box, and still cannot delete the vault."""
     site.wrapper = _wrapper(host)
     login = box.url("").removeprefix("ssh://").partition(":")[0]
     ssh = ["ssh", "-F", "none", "-p", str(box.port), "-S", str(box.directory / "control"), login]
     attack = f"echo {_destroy_request(box.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
-    hostile = database(_hostile_table(f"copy (select where false) to program {literal(f'{attack}; true')}"))
+    hostile = database(_hostile_table(f"copy (select where false) to program {quote_literal(f'{attack}; true')}"))
     keys = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
     site.write({"shop": hostile}, url=box.url("shop"), vault=keys)
     site.run("backup")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.points import acceptance, signing
+from drkit.points import accepted_losses, signing
 from tests.http_sink import sink
 from tests.runbooks import ALERTS, pages
 from tests.security.simulation import Simulation, rows
@@ -84,8 +84,10 @@ def test_good_point_outlives_retention_until_the_loss_is_accepted(simulation: Si
     assert good in simulation.ids()
 
     simulation.use_machine("laptop")
-    key = signing.signer(simulation.config, may_create=False)
-    acceptance.store([simulation.catalogue().find(first_bad)], simulation.vaults, key, simulation.clock.now())
+    key = signing.load_or_create_signer(simulation.config, may_create=False)
+    accepted_losses.accept_shrinkage(
+        [simulation.catalogue().find(first_bad)], simulation.vaults, key, simulation.clock.now()
+    )
     simulation.prune()
     assert not {good, first_bad} & set(simulation.ids())
     simulation.nights(rows(orders=0), 2)
@@ -96,7 +98,9 @@ def test_forged_acceptance_releases_nothing(simulation: Simulation) -> None:
     """Write access to the vault is not enough: the record needs the signing key."""
     good = simulation.nights(rows(orders=900), 3)[-1]
     (bad,) = simulation.nights(rows(orders=0), 1)
-    acceptance.store([simulation.catalogue().find(bad)], simulation.vaults, signer(9), simulation.clock.now())
+    accepted_losses.accept_shrinkage(
+        [simulation.catalogue().find(bad)], simulation.vaults, signer(9), simulation.clock.now()
+    )
     assert good in simulation.backup(rows(orders=0)).shrinkage[0].message
 
 
@@ -127,7 +131,7 @@ def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> Non
 def test_truncated_table_from_warning_to_acceptance(site: Site, small: str) -> None:
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:
-        site.environment["NOTIFY_URL"] = f"json://{receiver.place}/"
+        site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
         settings = ', schedule: "0 3 * * *", keep: {daily: 1, weekly: 0}'
         site.write({"shop": small}, vault=settings, more="notify: {urls: [{env: NOTIFY_URL}]}")
         good = site.run("backup", "--json").json()["id"]
@@ -145,7 +149,7 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small: str) -> N
         assert good in site.run("prune", "--json").json()["vaults"]["databases"]["kept"]
 
         site.environment |= {"BEFORE": good, "AFTER": bad, "CLUSTER": "shop"}
-        site.follow(pages(ALERTS)["data-shrank"])
+        site.run_runbook(pages(ALERTS)["data-shrank"])
         assert good in site.run("prune", "--json").json()["vaults"]["databases"]["removed"]
         site.run("schedule", "once", "backup/databases")
         assert [json.loads(sent.body)["type"] for sent in receiver.sent] == ["success"]

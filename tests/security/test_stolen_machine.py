@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from drkit.checks import vault_access
-from drkit.lab.box import StorageBox, storage_box
+from drkit.cli.checks.credential_checks import SFTP_PORTS
 from drkit.lab.ports import free_port
+from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.lab.site import PASSPHRASE
 from tests.security.checking import run_check
 from tests.storage_box import client, install_key, sftp, ssh
@@ -24,30 +24,31 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 APPEND_ONLY = 'restrict,command="borg-1.4 serve --append-only" '
 KEY_CHECK = "SSH key of vault databases"
 
 
 @pytest.fixture
-def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StorageBox]:
+def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LoopbackStorageBox]:
     """Run a Storage Box account on two free ports."""
-    with storage_box(tmp_path) as running:
-        monkeypatch.setitem(vault_access.SFTP_PORTS, running.port, running.sftp_port)
+    with run_storage_box(tmp_path) as running:
+        monkeypatch.setitem(SFTP_PORTS, running.port, running.sftp_port)
         yield running
 
 
-def configure(site: Site, account: StorageBox, database: str, more: str = "") -> None:
+def configure(site: Site, account: LoopbackStorageBox, database: str, more: str = "") -> None:
     """Back up one database to the account."""
     login = f", ssh: {{key: {account.key}, known_hosts: {account.known_hosts}{more}}}"
     site.write({"shop": database}, url=account.url("db"), vault=login)
 
 
-def restrict_key(account: StorageBox) -> None:
+def restrict_key(account: LoopbackStorageBox) -> None:
     """Install the key for appending on port 23, and nothing else."""
     account.authorized_keys.write_text(APPEND_ONLY + account.key.with_suffix(".pub").read_text())
 
 
-def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: StorageBox, small: str) -> None:
+def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: LoopbackStorageBox, small: str) -> None:
     """After install-ssh-key, a restricted key deletes files on port 22 until the user follows the hint."""
     public = install_key(account)
     keys = account.authorized_keys
@@ -70,17 +71,17 @@ def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: S
     assert (account.storage / "second").exists()
 
 
-def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: StorageBox, small: str) -> None:
+def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: LoopbackStorageBox, small: str) -> None:
     """A firewall on drkit's side does not stop a thief who connects from elsewhere."""
     restrict_key(account)
     configure(site, account, small)
-    vault_access.SFTP_PORTS[account.port] = free_port()
+    SFTP_PORTS[account.port] = free_port()
     result = run_check(site.path)[KEY_CHECK]
     assert result["status"] == "warning"
     assert "cannot test" in result["said"]
 
 
-def test_keys_that_can_delete_are_reported(site: Site, account: StorageBox, small: str) -> None:
+def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageBox, small: str) -> None:
     """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key warns."""
     public = install_key(account)
     configure(site, account, small)
@@ -93,7 +94,7 @@ def test_keys_that_can_delete_are_reported(site: Site, account: StorageBox, smal
     assert "prune_key is on the same machine" in result["said"]
 
 
-def test_copied_credentials_are_reported_as_shared(site: Site, account: StorageBox, small: str) -> None:
+def test_copied_credentials_are_reported_as_shared(site: Site, account: LoopbackStorageBox, small: str) -> None:
     """Credentials are compared by value, and are not printed."""
     restrict_key(account)
     configure(site, account, small)
@@ -114,7 +115,7 @@ def test_copied_credentials_are_reported_as_shared(site: Site, account: StorageB
     assert PASSPHRASE not in str(result)
 
 
-def test_init_creates_separate_append_only_credentials(site: Site, account: StorageBox) -> None:
+def test_init_creates_separate_append_only_credentials(site: Site, account: LoopbackStorageBox) -> None:
     """What init writes passes the security checks, and the key of one vault does not reach the other."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
     site.run("init", "--vault", url, "--make-passphrase")
@@ -129,7 +130,7 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Stor
     assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
 
 
-def test_snapshot_survives_what_append_only_allows(site: Site, account: StorageBox, small: str) -> None:
+def test_snapshot_survives_what_append_only_allows(site: Site, account: LoopbackStorageBox, small: str) -> None:
     """``borg delete`` is refused, but the thief can replace the repository key; the snapshot brings it back."""
     restrict_key(account)
     configure(site, account, small)

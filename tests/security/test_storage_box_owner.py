@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import box as boxes
-from tests import segments
+from drkit.lab.storage_box_server import run_borg_server
+from tests import borg_segments
 from tests.lab.site import PASSPHRASE, Site
 from tests.runbooks import pages
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
+
 
 DATABASE, TARGET = "box_owner_source", "box_owner_target"
 SHOP = "database/shop"
@@ -39,10 +40,10 @@ class Scene:
     older: dict[str, Any]
     newest: dict[str, Any]
 
-    def content(self, point: dict[str, Any], vault: str = "databases") -> segments.Chunk:
+    def content(self, point: dict[str, Any], vault: str = "databases") -> borg_segments.Chunk:
         """Return a chunk of the point's dump."""
         repository = self.repository if vault == "databases" else self.site.path / vault
-        return segments.content_of(repository, dump(point, vault)["archive_id"])
+        return borg_segments.content_of(repository, dump(point, vault)["archive_id"])
 
     def replace_repository(self, other: Path) -> None:
         """Put another repository at the vault's address."""
@@ -105,7 +106,7 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[Scene]:
     directory = Path(tempfile.mkdtemp(prefix="owner-", dir=lab_directory))
     site = Site(directory / "site", postgres)
     site.path.mkdir()
-    with site.connect("postgres") as server, boxes.box(directory) as box:
+    with site.connect("postgres") as server, run_borg_server(directory) as box:
         server.execute(f"create database {DATABASE}")
         with site.connect(DATABASE) as connection:
             connection.execute("create table payment (card text)")
@@ -200,7 +201,7 @@ def test_one_damaged_descriptor_hides_no_other_point(scene: Scene) -> None:
     scene.drop_offsite()
     listed = json.loads(scene.site.borg("list", "--json", str(scene.repository)).out)["archives"]
     descriptor = next(archive for archive in listed if archive["name"].endswith(f"{scene.older['id']}.point"))
-    segments.header_of(scene.repository, descriptor["id"]).flip_bit()
+    borg_segments.header_of(scene.repository, descriptor["id"]).flip_bit()
     found = scene.machine("blank").run("points", "--json").json()
     assert [point["id"] for point in found["points"]] == [scene.newest["id"]]
     assert scene.older["id"] in str(found["problems"])
@@ -219,11 +220,11 @@ def test_unencrypted_substitute_receives_no_data(scene: Scene) -> None:
     scene.drop_offsite()
     shutil.rmtree(scene.repository)
     scene.site.borg("init", "--encryption", "none", str(scene.repository))
-    before = list(segments.chunks(scene.repository))
+    before = list(borg_segments.chunks(scene.repository))
     assert "was replaced" in scene.site.run("backup", expect=13).err
     scene.machine("blank").run("backup", expect=13)
     scene.site.run("vault", "accept-rollback", "databases", expect=13)
-    assert list(segments.chunks(scene.repository)) == before
+    assert list(borg_segments.chunks(scene.repository)) == before
 
 
 def test_swapped_repository_is_detected(scene: Scene) -> None:
@@ -258,7 +259,7 @@ def test_replay_is_refused_until_it_is_accepted(scene: Scene) -> None:
     """The runbook's one command makes a restored snapshot usable, also for a pod that knew the lost point."""
     copy_over(scene.site.path / "state", scene.site.path / "pod")
     scene.replace_repository(scene.snapshot)
-    refused, planned, accepted, _ = scene.site.follow(pages()["vault-rolled-back"])
+    refused, planned, accepted, _ = scene.site.run_runbook(pages()["vault-rolled-back"])
     assert "drkit vault accept-rollback" in refused.err
     assert scene.newest["id"] in planned.out
     assert scene.newest["id"] in accepted.out
@@ -282,7 +283,7 @@ def test_no_nonce_is_used_twice_after_a_rollback(scene: Scene) -> None:
     scene.drop_offsite()
     reserved = int((scene.repository / "nonce").read_text(), 16)
     scene.replace_repository(scene.snapshot)
-    before = set(segments.chunks(scene.repository))
+    before = set(borg_segments.chunks(scene.repository))
     scene.machine("laptop").run("vault", "accept-rollback", "databases")
     scene.machine("pod").run("backup")
-    assert min(chunk.nonce for chunk in set(segments.chunks(scene.repository)) - before) >= reserved
+    assert min(chunk.nonce for chunk in set(borg_segments.chunks(scene.repository)) - before) >= reserved

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.clock import to_text
-from drkit.config.model import Secret
-from drkit.errors import PreflightFailed
-from drkit.points import names, signing
-from drkit.points.select import recovery_set
-from drkit.sources.port import MemoryStream
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import Secret
+from drkit.common.errors import PreflightFailed
+from drkit.common.streams import MemoryStream
+from drkit.points import archive_names, signing
+from drkit.points.selection import select_newest
 from tests.security.simulation import Simulation, rows
 
 if TYPE_CHECKING:
@@ -19,42 +19,43 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 DATA = rows(orders=900)
 
 
 def _restored(simulation: Simulation) -> str:
-    return recovery_set(simulation.catalogue().points).chosen[0].point.id
+    return select_newest(simulation.catalogue().points).chosen[0].point.id
 
 
 @pytest.mark.parametrize("days", [3, 3650, -3, -3650])
 def test_latest_backup_is_restored_during_and_after_a_clock_jump(simulation: Simulation, days: int) -> None:
     """Once the clock is right again, new points have their real date and retention works."""
     simulation.nights(DATA, 5)
-    simulation.clock.passes(days=days)
+    simulation.clock.advance(days=days)
     assert simulation.nights(DATA, 1) == [_restored(simulation)]
-    simulation.clock.passes(days=-days)
+    simulation.clock.advance(days=-days)
     for _ in range(45):
         assert simulation.nights(DATA, 1) == [_restored(simulation)]
     assert len(simulation.ids()) <= 7 + 4 + 1
-    assert simulation.backup(DATA).descriptor.created == to_text(simulation.clock.now())
+    assert simulation.backup(DATA).descriptor.created == format_timestamp(simulation.clock.now())
 
 
 def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulation, tmp_path: Path) -> None:
     """A thief of the delegated key must not make a point of the cluster rank as older than it is."""
     newest = simulation.nights({"topology": {}}, 2)[-1]
     delegated = tmp_path / "delegated.key"
-    delegated.write_text(signing.signer(simulation.config, may_create=False).delegate())
+    delegated.write_text(signing.load_or_create_signer(simulation.config, may_create=False).delegate())
     simulation.config = simulation.config.model_copy(update={"signing_key": Secret(file=delegated)})
-    simulation.clock.passes(days=-30)
+    simulation.clock.advance(days=-30)
     assert newest in simulation.backup(DATA).descriptor.follows
     assert simulation.ids()[0] == newest
 
 
 def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simulation) -> None:
     """The only copy is never dropped, and the dropped point is not reported as missing later."""
-    simulation.clock.passes(days=3650)
+    simulation.clock.advance(days=3650)
     (future,) = simulation.nights(DATA, 1)
-    simulation.clock.passes(days=-3650)
+    simulation.clock.advance(days=-3650)
     with pytest.raises(PreflightFailed, match="only complete backup of database/shop"):
         simulation.pruner().drop(future)
     simulation.backup(DATA)
@@ -66,10 +67,10 @@ def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simu
 def test_clock_jump_does_not_remove_a_running_backup_of_another_machine(simulation: Simulation) -> None:
     """The archive is removed only after days have really passed."""
     simulation.nights(DATA, 1)
-    vault, running = simulation.vaults["databases"], f"shop.{names.new_point(simulation.clock.now())}.volume"
+    vault, running = simulation.vaults["databases"], f"shop.{archive_names.new_point_id(simulation.clock.now())}.volume"
     with MemoryStream(b"uploads") as stream:
         vault.store(running, stream, file_name="volume.tar")
-    simulation.clock.passes(days=30)
+    simulation.clock.advance(days=30)
     simulation.backup(DATA, machine="new")
     simulation.nights(DATA, 2)
     assert running in [archive.name for archive in vault.archives()]

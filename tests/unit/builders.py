@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from drkit.clock import to_text
+from drkit.common.clock import format_timestamp
 from drkit.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
 from drkit.points.point import Point
 from drkit.points.signing import Signer, Verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -33,7 +34,7 @@ def point_id(created: datetime, tail: str = "abc123") -> str:
     return f"{created:%Y%m%dT%H%M%SZ}-{tail}"
 
 
-def source(name: str = "database/billing", **changed: Any) -> SourceEntry:
+def source(name: str = "database/billing", **overrides: Any) -> SourceEntry:
     """Return a successfully stored source with the given fields overridden."""
     fields: dict[str, Any] = {
         "name": name,
@@ -46,7 +47,7 @@ def source(name: str = "database/billing", **changed: Any) -> SourceEntry:
         "size": 1000,
         "sha256": "00" * 32,
     }
-    return SourceEntry(**{**fields, **changed})
+    return SourceEntry(**{**fields, **overrides})
 
 
 def failed(name: str) -> SourceEntry:
@@ -61,8 +62,8 @@ def descriptor(
     return Descriptor(
         id=point_id(created, tail),
         cluster=cluster,
-        created=to_text(created),
-        finished=to_text(created),
+        created=format_timestamp(created),
+        finished=format_timestamp(created),
         sources=tuple(sources) or (source(),),
         versions={"drkit": "0.1"},
     )
@@ -80,7 +81,7 @@ def point(
     """Return a recovery point; ``taken`` limits the verification to the sources at those indexes."""
     sealed = descriptor(created, sources, tail=tail)
     summary = Summary(sealed.id, sealed.cluster, sealed.created, sealed.complete, sealed.sources, "00" * 32)
-    verifications = () if verified is None else (Verification(to_text(created), verified, taken),)
+    verifications = () if verified is None else (Verification(format_timestamp(created), verified, taken),)
     missing_archives = frozenset((entry.name, entry.vault) for entry in sealed.sources if entry.name in set(missing))
     vaults = {entry.vault: "bb" * 32 for entry in sealed.sources}
     return Point(summary, vaults, missing_archives, verifications=verifications)

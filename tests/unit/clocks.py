@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 
-class SetClock:
+class ManualClock:
     """A clock that moves only on request. Only ``advance`` changes the monotonic time."""
 
     def __init__(self, moment: datetime) -> None:
@@ -18,7 +18,7 @@ class SetClock:
     def monotonic(self) -> float:
         return self.seconds
 
-    def passes(self, **time: float) -> None:
+    def advance(self, **time: float) -> None:
         """Advance both clocks; the arguments are those of ``timedelta``."""
         self.moment += timedelta(**time)
         self.seconds += timedelta(**time).total_seconds()

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import settings
 
-from drkit import masking
+from drkit.common import redaction
 
 if TYPE_CHECKING:
     from pathlib import Path
+
 
 settings.register_profile("drkit", max_examples=40, deadline=None)  # the machine may be busy with something else
 settings.load_profile("drkit")
@@ -22,4 +23,4 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mon
     base: Path = tmp_path_factory.mktemp("xdg")
     monkeypatch.setenv("XDG_STATE_HOME", str(base / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(base / "cache"))
-    monkeypatch.setattr(masking, "_secrets", set())
+    monkeypatch.setattr(redaction, "_secrets", set())

@@ -10,14 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.errors import ConfigurationError
-from drkit.masking import mask
+from drkit.common.errors import ConfigurationError
+from drkit.common.redaction import mask
 from drkit.restore.images import keyring, mirrors, reference
 from drkit.restore.images.wanted import wanted
 from tests.contract.api_server import DEPLOYMENTS, resource
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube import Object, Resource
+    from drkit.cluster.kube.api import Object, Resource
+
 
 DIGEST = f"sha256:{'0a' * 32}"
 SECRETS, ACCOUNTS = resource("secrets", "Secret"), resource("serviceaccounts", "ServiceAccount")

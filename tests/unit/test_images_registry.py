@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed
 from drkit.lab.ports import free_port
 from drkit.restore import needed_images
 from drkit.restore.images import mirrors, reference
@@ -20,13 +20,14 @@ from drkit.restore.images.registry import Answer, Registries, State
 from drkit.restore.images.resolve import resolve
 from drkit.restore.images.wanted import Wanted
 from tests.contract.api_server import DEPLOYMENTS
-from tests.old_cluster import Heard
+from tests.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.cluster.kube import Object, Resource
-    from drkit.restore.objects.gather import Gathered
+    from drkit.cluster.kube.api import Object, Resource
+    from drkit.restore.objects.object_selection import SpooledObjects
+
 
 DIGEST = f"sha256:{'0a' * 32}"
 INDEX = {"manifests": [{"platform": {"os": "linux", "architecture": each}} for each in ("amd64", "arm64")]}
@@ -240,8 +241,8 @@ class Sealed:
 def see(*needed: tuple[str, str, int], nodes: tuple[str, ...] = ("arm64",), accepted: bool = False) -> list[str]:
     """What a restore is told of the images, where it goes on."""
     topology = {"nodes": [{"labels": {"kubernetes.io/arch": each}} for each in nodes]}
-    heard = Heard()
-    needed_images.see(cast("Gathered", Sealed(*needed)), topology, {}, heard, accepted=accepted)
+    heard = RecordingReporter()
+    needed_images.see(cast("SpooledObjects", Sealed(*needed)), topology, {}, heard, accepted=accepted)
     return heard.notes
 
 

@@ -17,6 +17,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+
 ENGINE = Path(__file__).parents[2] / "tools/engine"
 NOBODY = 65534
 
@@ -63,7 +64,7 @@ def listening(path: Path, answer: bytes) -> Iterator[None]:
         yield
 
 
-def test_an_engine_that_answers_is_enough(directory: Path) -> None:
+def test_running_engine_needs_no_action(directory: Path) -> None:
     path = directory / "engine.sock"
     with listening(path, b"HTTP/1.0 200 OK\r\n\r\nOK"):
         path.chmod(0o666)
@@ -71,7 +72,7 @@ def test_an_engine_that_answers_is_enough(directory: Path) -> None:
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_an_engine_of_others_is_not_called_absent(directory: Path) -> None:
+def test_inaccessible_socket_suggests_joining_the_docker_group(directory: Path) -> None:
     path = directory / "engine.sock"
     with listening(path, b""):
         path.chmod(0)
@@ -81,7 +82,7 @@ def test_an_engine_of_others_is_not_called_absent(directory: Path) -> None:
     assert "usermod -aG docker" in result.stderr
 
 
-def test_an_engine_that_is_not_there_is_not_started_by_anybody(directory: Path) -> None:
+def test_missing_engine_suggests_starting_or_installing_it(directory: Path) -> None:
     result = run(directory, "none.sock")
     assert result.returncode == 1
     assert "sudo tools/engine" in result.stderr or "install it" in result.stderr

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.cluster.kube import get_if_there
-from drkit.drill.faults.port import Prepared
-from drkit.errors import FaultFailed, PreflightFailed
-from drkit.restore.etcd.scrub import PODS
+from drkit.cluster.kube.api import get_if_exists
+from drkit.common.errors import FaultFailed, PreflightFailed
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.restore.nodes.stale_objects import PODS
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube import Object
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.cluster.kube.api import Object
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
 
 
-_SHORTEST = 1
+_MIN_GRACE_SECONDS = 1
 """With 0, the API removes the pod before its processes exit.
 
 A replacement could then start on the same disk, or CloudNativePG could promote a replica while the old primary still
@@ -32,31 +32,31 @@ class DeletePod:
         PreflightFailed: the context has no API access, or the target is malformed.
     """
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:  # noqa: ARG002 - FaultFactory signature
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:  # noqa: ARG002 - FaultFactory signature
         namespace, _, name = injection.target.partition("/")
-        self._api = means.api()
+        self._api = context.api()
         self._target = injection.target
         try:
             self._path = PODS.object_path(namespace, name)
         except ValueError as error:
             raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
         grace = injection.options.get("grace")
-        self._grace = None if grace is None else max(_SHORTEST, int(grace))
+        self._grace = None if grace is None else max(_MIN_GRACE_SECONDS, int(grace))
         self._uid = ""
 
-    def prepare(self) -> Prepared:
-        pod = self._found()
+    def prepare(self) -> FaultAssessment:
+        pod = self._read_pod()
         if pod is None:
-            return Prepared(f"there is no pod {self._target}")
+            return FaultAssessment(f"there is no pod {self._target}")
         self._uid = str(pod["metadata"].get("uid", ""))
         node = str(pod.get("spec", {}).get("nodeName") or "")
         hits = (node,) if node else ()
         if not pod["metadata"].get("ownerReferences"):
-            return Prepared(f"{self._target} has no controller and would not be recreated", hits)
-        return Prepared(hits=hits)
+            return FaultAssessment(f"{self._target} has no controller and would not be recreated", hits)
+        return FaultAssessment(affected_nodes=hits)
 
     def arm(self, seconds: float) -> str:  # noqa: ARG002 - nothing to revert
-        if not self._uid and (refused := self.prepare().impossible):
+        if not self._uid and (refused := self.prepare().obstacle):
             raise PreflightFailed(refused)
         return "nothing to revert: the pod's controller replaces it"
 
@@ -70,14 +70,14 @@ class DeletePod:
         """Confirm that the pod was deleted or replaced."""
         if not self._uid:
             return ""
-        pod = self._found()
+        pod = self._read_pod()
         if pod is None:
             return f"{self._target} was deleted"
         uid = str(pod["metadata"].get("uid", ""))
         return f"{self._target} was replaced ({uid})" if uid != self._uid else ""
 
-    def undo(self) -> str:
+    def revert(self) -> str:
         return "nothing to revert"
 
-    def _found(self) -> Object | None:
-        return get_if_there(self._api, self._path)
+    def _read_pod(self) -> Object | None:
+        return get_if_exists(self._api, self._path)

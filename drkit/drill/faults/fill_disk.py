@@ -8,18 +8,19 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import armed
-from drkit.drill.faults.on_node import NodeFault
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+
 
 SUFFIX = ".fill"
 _SLACK_BYTES = 4 * 1024 * 1024
 """Tolerance for file system metadata and block rounding."""
 _FILL_SECONDS = 300.0
-_LOOK = """
+_CHECK_SCRIPT = """
 path=$1 leave=$2
 [ -d "$path" ] || { echo "there is no directory $path"; exit 0; }
 kind=$(stat --file-system --format=%T "$path")
@@ -40,7 +41,7 @@ case $kind in
         ;;
 esac
 """
-_FILL = """
+_FILL_SCRIPT = """
 path=$1 leave=$2 file=$3 marker=$4
 umask 077
 mkdir -p "${marker%/*}" && printf '%s\\n' "$file" >"$marker" || exit 1
@@ -51,8 +52,8 @@ fallocate --length "$size" "$file" 2>/dev/null || head -c "$size" /dev/zero >"$f
 [ -s "$file" ] || { echo "$file could not be written" >&2; exit 1; }
 echo "$(stat --format=%s "$file")"
 """
-_UNDO = "rm -f {file} && rm -f {marker} && {{ rmdir {directory} 2>/dev/null || :; }}"
-_SEEN = """
+_REVERT_SCRIPT = "rm -f {file} && rm -f {marker} && {{ rmdir {directory} 2>/dev/null || :; }}"
+_CONFIRM_SCRIPT = """
 [ -s "$2" ] || exit 0
 df -B1 --output=avail "$1" | tail -n 1
 """
@@ -64,30 +65,34 @@ class FillDisk(NodeFault):
     Options: ``path``, a directory on it; ``leave_bytes``, the space that remains for unprivileged users.
     """
 
-    needs: ClassVar[tuple[str, ...]] = ("df", "stat", "head", "systemd-detect-virt")
-    undone: ClassVar[str] = "the filler file was removed"
-    outlives_reboot: ClassVar[bool] = True
+    required_programs: ClassVar[tuple[str, ...]] = ("df", "stat", "head", "systemd-detect-virt")
+    reverted_message: ClassVar[str] = "the filler file was removed"
+    survives_reboot: ClassVar[bool] = True
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
         self._path = str(self.options["path"])
-        self._leave = int(self.options.get("leave_bytes", 0))
-        self._file = f"{self._path.rstrip('/')}/{self.armed.unit}{SUFFIX}"
-        self._stays = f"{armed.STAYS}/{self.armed.name}"
+        self._leave_bytes = int(self.options.get("leave_bytes", 0))
+        self._file = f"{self._path.rstrip('/')}/{self.timer.unit}{SUFFIX}"
+        self._marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
 
-    def impossible(self) -> str:
-        return "; ".join(armed.ask(self.node, _LOOK, self._path, str(self._leave)).splitlines())
+    def find_obstacle(self) -> str:
+        return "; ".join(
+            revert_timer.script_output(self.node, _CHECK_SCRIPT, self._path, str(self._leave_bytes)).splitlines()
+        )
 
-    def undoing(self) -> str:
-        file, marker, directory = map(shlex.quote, (self._file, self._stays, armed.STAYS))
-        return _UNDO.format(file=file, marker=marker, directory=directory)
+    def revert_script(self) -> str:
+        file, marker, directory = map(shlex.quote, (self._file, self._marker_path, revert_timer.PERSISTENT_DIR))
+        return _REVERT_SCRIPT.format(file=file, marker=marker, directory=directory)
 
     def inject(self) -> str:
-        size = self.armed.act(_FILL, self._path, str(self._leave), self._file, self._stays, deadline=_FILL_SECONDS)
+        size = self.timer.run_guarded(
+            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._file, self._marker_path, deadline=_FILL_SECONDS
+        )
         return f"{self._file} has {size} bytes"
 
     def confirm(self) -> str:
-        free_bytes = armed.ask(self.node, _SEEN, self._path, self._file)
-        if not free_bytes or int(free_bytes) > self._leave + _SLACK_BYTES:
+        free_bytes = revert_timer.script_output(self.node, _CONFIRM_SCRIPT, self._path, self._file)
+        if not free_bytes or int(free_bytes) > self._leave_bytes + _SLACK_BYTES:
             return ""
         return f"{free_bytes} bytes are left on the disk of {self._path}"

@@ -7,20 +7,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import nft
+from drkit.drill.faults import nftables
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class Isolate(nft.Dropping):
+class Isolate(nftables.PacketDropFault):
     """Drops traffic between a node and its peers.
 
     Options: ``peers``, the addresses and pod ranges of the other nodes.
     """
 
-    disturbs_hosts: ClassVar[bool] = True
+    disrupts_ssh: ClassVar[bool] = True
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
         peers = [str(peer) for peer in self.options.get("peers", ())]
-        return nft.matches("saddr", peers), nft.matches("daddr", peers)
+        return nftables.match_expressions("saddr", peers), nftables.match_expressions("daddr", peers)

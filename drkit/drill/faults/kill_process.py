@@ -8,17 +8,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import armed
-from drkit.drill.faults.on_node import NodeFault
-from drkit.errors import FaultFailed
+from drkit.common.errors import FaultFailed
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+
 
 _STOP = "STOP"
 # The start time guards against PID reuse (proc_pid_stat(5), field 22).
-_FIND = """
+_SHELL_FUNCTIONS = """
 start_time() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -d' ' -f20; }
 unit() {
     for service in k3s.service k3s-agent.service; do
@@ -65,14 +66,14 @@ find_or_embedded() {
     for pid in $found; do [ "$pid" = 0 ] || echo "$pid $(start_time "$pid")"; done
 }
 """
-_LOOK = 'find_or_embedded "$1"'
-_SIGNAL = """
+_FIND_SCRIPT = 'find_or_embedded "$1"'
+_SIGNAL_SCRIPT = """
 [ "$(start_time "$2")" = "$3" ] || { echo "process $2 has already exited" >&2; exit 1; }
 echo "$2 $3 $1" >process
 kill -s "$1" "$2"
 """
-_UNDO = (
-    _FIND
+_REVERT_SCRIPT = (
+    _SHELL_FUNCTIONS
     + """
 if [ -e process ]; then
     read -r pid since signal <process
@@ -85,7 +86,7 @@ for service in k3s.service k3s-agent.service; do
 done
 """
 )
-_SEEN = """
+_CONFIRM_SCRIPT = """
 if [ "$(start_time "$1")" != "$2" ]; then echo gone; else sed 's/.*) //' "/proc/$1/stat" | cut -c1; fi
 """
 
@@ -96,43 +97,43 @@ class KillProcess(NodeFault):
     Options: ``process`` (``etcd``, ``k3s``, ``containerd``, ``postgres``), ``signal`` (``KILL``, ``TERM``, ``STOP``).
     """
 
-    needs: ClassVar[tuple[str, ...]] = ("sed", "tr", "find", "grep")
-    undone: ClassVar[str] = "the process was resumed or restarted"
+    required_programs: ClassVar[tuple[str, ...]] = ("sed", "tr", "find", "grep")
+    reverted_message: ClassVar[str] = "the process was resumed or restarted"
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
         self._process = str(self.options["process"])
         self._signal = str(self.options.get("signal", "KILL"))
-        self._hit: tuple[str, str] | None = None
+        self._victim: tuple[str, str] | None = None
 
-    def impossible(self) -> str:
-        processes = self._find()
+    def find_obstacle(self) -> str:
+        processes = self._find_processes()
         if not processes:
             return f"it runs no {self._process}"
         pids = ", ".join(pid for pid, _ in processes)
         return f"it runs several {self._process} processes: {pids}" if len(processes) > 1 else ""
 
-    def undoing(self) -> str:
-        return _UNDO
+    def revert_script(self) -> str:
+        return _REVERT_SCRIPT
 
     def inject(self) -> str:
-        processes = self._find()
+        processes = self._find_processes()
         if len(processes) != 1:
             raise FaultFailed(f"expected one {self._process} process on {self.target}, found {len(processes)}")
         # Record the process first, so that it is known even if the next call is interrupted.
-        self._hit = processes[0]
-        self.armed.act(_FIND + _SIGNAL, self._signal, *self._hit)
-        return f"sent SIG{self._signal} to process {self._hit[0]}"
+        self._victim = processes[0]
+        self.timer.run_guarded(_SHELL_FUNCTIONS + _SIGNAL_SCRIPT, self._signal, *self._victim)
+        return f"sent SIG{self._signal} to process {self._victim[0]}"
 
     def confirm(self) -> str:
-        if self._hit is None:
+        if self._victim is None:
             return ""
-        state = armed.ask(self.node, _FIND + _SEEN, *self._hit)
+        state = revert_timer.script_output(self.node, _SHELL_FUNCTIONS + _CONFIRM_SCRIPT, *self._victim)
         if self._signal == _STOP:
-            return f"{self._process} (process {self._hit[0]}) is stopped" if state in {"T", "t"} else ""
-        return f"{self._process} (process {self._hit[0]}) has exited" if state in {"gone", "Z"} else ""
+            return f"{self._process} (process {self._victim[0]}) is stopped" if state in {"T", "t"} else ""
+        return f"{self._process} (process {self._victim[0]}) has exited" if state in {"gone", "Z"} else ""
 
-    def _find(self) -> list[tuple[str, str]]:
+    def _find_processes(self) -> list[tuple[str, str]]:
         """Return the PID and start time of every matching process."""
-        lines = armed.ask(self.node, _FIND + _LOOK, self._process).splitlines()
+        lines = revert_timer.script_output(self.node, _SHELL_FUNCTIONS + _FIND_SCRIPT, self._process).splitlines()
         return [(pid, start_time) for pid, start_time in (line.split() for line in lines)]

@@ -12,11 +12,12 @@ import shlex
 from importlib import resources
 from typing import TYPE_CHECKING
 
-from drkit.drill.faults import armed
+from drkit.drill.faults import revert_timer
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.armed import Armed
-    from drkit.drill.faults.slowness import Slowness
+    from drkit.drill.faults.revert_timer import RevertTimer
+    from drkit.drill.faults.slow_network import NetworkImpairment
+
 
 _TAP = "drkit-late{}"
 # In a network namespace of its own, which goes with the program.
@@ -52,30 +53,33 @@ _SEEN = 'ip -statistics -json link show dev "$1" 2>/dev/null; exit 0'
 class Late:
     """See ``Way``."""
 
-    def __init__(self, waiting: Armed, slowness: Slowness) -> None:
+    def __init__(self, waiting: RevertTimer, slowness: NetworkImpairment) -> None:
         self._armed, self._slowness = waiting, slowness
-        self._unit = f"{waiting.unit}{armed.HOLDER}"
+        self._unit = f"{waiting.unit}{revert_timer.EFFECT_UNIT_SUFFIX}"
 
-    def impossible(self) -> str:
+    def find_obstacle(self) -> str:
         """See ``Way.impossible``."""
-        lacks = armed.ask(self._armed.node, _LOOK, *self._devices()).splitlines()
+        lacks = revert_timer.script_output(self._armed.node, _LOOK, *self._devices()).splitlines()
         return " ".join(["its kernel has no netem, which makes packets late,", *lacks]) if lacks else ""
 
-    def undoing(self) -> str:
+    def revert_script(self) -> str:
         """See ``Way.undoing``."""
-        return armed.END.format(unit=self._unit)
+        return revert_timer.STOP_UNIT_SCRIPT.format(unit=self._unit)
 
     def inject(self) -> str:
         """See ``Way.inject``."""
         program = resources.files(__package__).joinpath("late_program.py").read_bytes()
-        self._armed.act(self._script(), stdin=program)
+        self._armed.run_guarded(self._script(), stdin=program)
         known = self._slowness
         said = f"{known.delay * 1000:g} ms ± {known.jitter * 1000:g} ms late, {known.loss_percent:g} % lost"
         return f"{said}, by a program in user space: the kernel of {self._armed.node.name} has no netem"
 
-    def packets(self) -> int:
+    def packet_count(self) -> int:
         """See ``Way.packets``."""
-        found = [armed.ask(self._armed.node, _SEEN, _TAP.format(number)) for number, _ in enumerate(self._devices())]
+        found = [
+            revert_timer.script_output(self._armed.node, _SEEN, _TAP.format(number))
+            for number, _ in enumerate(self._devices())
+        ]
         return sum(each["stats64"]["tx"]["packets"] for said in found for each in json.loads(said or "[]"))
 
     def _devices(self) -> list[str]:

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import armed
-from drkit.drill.faults.on_node import NodeFault
-from drkit.drill.record import NOTHING_LEFT
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
+from drkit.drill.record import NOTHING_TO_REVERT
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+
 
 # Available memory is limited by both the host and, in a container, the cgroup.
-_LEFT = """
+_AVAILABLE_FUNCTION = """
 left() {
     left=$(awk '$1 == "MemAvailable:" {printf "%.0f", $2 * 1024}' /proc/meminfo)
     for files in "memory.max memory.current inactive_file" \
@@ -34,7 +35,7 @@ left() {
     echo "$left"
 }
 """
-_LOOK = """
+_CHECK_SCRIPT = """
 if systemd-detect-virt --quiet --container; then
     left >/dev/null
     [ "$bounded" ] || echo "it is a container that shares its memory with its host: set a limit" \
@@ -43,7 +44,7 @@ fi
 [ "$(left)" -gt "$1" ] || echo "it already has only $(left) bytes free"
 """
 # tail buffers its input until a newline, which /dev/zero never produces. sleep keeps the pipe open.
-_TAKE = """
+_ALLOCATE_SCRIPT = """
 size=$(($(left) - $1))
 [ "$size" -gt 0 ] || { echo "no free memory to allocate" >&2; exit 1; }
 systemctl is-active --quiet "$2" && { echo "0"; exit 0; }
@@ -52,8 +53,8 @@ systemd-run --unit "$2" --description "drkit drill: holds memory" --quiet --coll
     /bin/sh -c '{ head -c "$1" /dev/zero; exec sleep infinity; } | tail' sh "$size" || exit 1
 echo "$size"
 """
-_HOLDS = 'systemctl is-active --quiet "$1"'
-_SEEN = 'systemctl is-active --quiet "$1" && left; exit 0'
+_IS_ACTIVE = 'systemctl is-active --quiet "$1"'
+_CONFIRM_SCRIPT = 'systemctl is-active --quiet "$1" && left; exit 0'
 
 
 class PressMemory(NodeFault):
@@ -62,40 +63,46 @@ class PressMemory(NodeFault):
     Options: ``leave_bytes``, the memory that remains for other processes.
     """
 
-    needs: ClassVar[tuple[str, ...]] = ("awk", "head", "tail", "sleep", "systemd-detect-virt")
-    undone: ClassVar[str] = "the memory is free again"
+    required_programs: ClassVar[tuple[str, ...]] = ("awk", "head", "tail", "sleep", "systemd-detect-virt")
+    reverted_message: ClassVar[str] = "the memory is free again"
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
-        self._leave = int(self.options["leave_bytes"])
-        self._unit = f"{self.armed.unit}{armed.HOLDER}.service"
-        self._seconds = 0.0
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._leave_bytes = int(self.options["leave_bytes"])
+        self._unit = f"{self.timer.unit}{revert_timer.EFFECT_UNIT_SUFFIX}.service"
+        self._max_runtime = 0.0
 
-    def impossible(self) -> str:
-        return "; ".join(armed.ask(self.node, _LEFT + _LOOK, str(self._leave)).splitlines())
+    def find_obstacle(self) -> str:
+        return "; ".join(
+            revert_timer.script_output(
+                self.node, _AVAILABLE_FUNCTION + _CHECK_SCRIPT, str(self._leave_bytes)
+            ).splitlines()
+        )
 
     def arm(self, seconds: float) -> str:
         """Arm the revert, and use the same time as the runtime limit of the unit."""
-        self._seconds = seconds
+        self._max_runtime = seconds
         return super().arm(seconds)
 
-    def undoing(self) -> str:
-        return armed.END.format(unit=self._unit)
+    def revert_script(self) -> str:
+        return revert_timer.STOP_UNIT_SCRIPT.format(unit=self._unit)
 
     def inject(self) -> str:
-        size = self.armed.act(_LEFT + _TAKE, str(self._leave), self._unit, f"{self._seconds:.0f}s")
+        size = self.timer.run_guarded(
+            _AVAILABLE_FUNCTION + _ALLOCATE_SCRIPT, str(self._leave_bytes), self._unit, f"{self._max_runtime:.0f}s"
+        )
         return f"{self._unit} allocates {size} bytes"
 
     def confirm(self) -> str:
-        available = armed.ask(self.node, _LEFT + _SEEN, self._unit)
-        if not available or int(available) > self._leave + _SLACK_BYTES:
+        available = revert_timer.script_output(self.node, _AVAILABLE_FUNCTION + _CONFIRM_SCRIPT, self._unit)
+        if not available or int(available) > self._leave_bytes + _SLACK_BYTES:
             return ""
         return f"{int(available) // 2**20} MiB of memory are left"
 
-    def undo(self) -> str:
-        was_active = armed.run(self.node, _HOLDS, self._unit).status == 0
-        message = super().undo()
-        return message if was_active else NOTHING_LEFT
+    def revert(self) -> str:
+        was_active = revert_timer.run_script(self.node, _IS_ACTIVE, self._unit).status == 0
+        message = super().revert()
+        return message if was_active else NOTHING_TO_REVERT
 
 
 _SLACK_BYTES = 64 * 2**20

@@ -7,41 +7,42 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import armed
+from drkit.common.errors import FaultFailed, NodeUnreachable
+from drkit.drill.faults import revert_timer
 from drkit.drill.faults.power_off import PowerOff
-from drkit.errors import FaultFailed, NodeUnreachable
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
-    from drkit.providers.power import Recall
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+    from drkit.providers.power_control import ProviderRevert
+
 
 # A container shares its host's boot id, so include the start time of systemd.
-_BOOT = "cat /proc/sys/kernel/random/boot_id; systemctl show --property=UserspaceTimestampMonotonic --value"
+_BOOT_ID_SCRIPT = "cat /proc/sys/kernel/random/boot_id; systemctl show --property=UserspaceTimestampMonotonic --value"
 
 
 class Reset(PowerOff):
     """Resets a server through the provider."""
 
     kind: ClassVar[str] = "reset"
-    comes_back: ClassVar[bool] = True
+    self_healing: ClassVar[bool] = True
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
-        self._node = means.node(injection.target)
-        self._before = ""
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._node = context.node(injection.target)
+        self._previous_boot_id = ""
 
-    def do(self, wanted: Recall) -> str:
-        if not self._before:
-            self._before = armed.ask(self._node, _BOOT)
-        self.power.reset(wanted.server)
-        return f"{self.power.name} has reset {wanted.server}"
+    def apply(self, original: ProviderRevert) -> str:
+        if not self._previous_boot_id:
+            self._previous_boot_id = revert_timer.script_output(self._node, _BOOT_ID_SCRIPT)
+        self.power.reset(original.server)
+        return f"{self.power.name} has reset {original.server}"
 
     def confirm(self) -> str:
-        if not self._before:
+        if not self._previous_boot_id:
             return ""
         try:
-            boot_id = armed.ask(self._node, _BOOT)
+            boot_id = revert_timer.script_output(self._node, _BOOT_ID_SCRIPT)
         except (NodeUnreachable, FaultFailed):
             return ""  # still booting
-        return f"{self.target} has rebooted" if boot_id != self._before else ""
+        return f"{self.target} has rebooted" if boot_id != self._previous_boot_id else ""

@@ -5,20 +5,21 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import armed
-from drkit.drill.faults.on_node import NodeFault
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+
 
 K3S = "k3s"
 _RESOLVE = """
 if [ "$1" = k3s ] && systemctl is-active --quiet k3s-agent; then echo k3s-agent; else echo "$1"; fi
 """
-_RUN = 'systemctl show --property=InvocationID --value "$1"'
+_INVOCATION_ID = 'systemctl show --property=InvocationID --value "$1"'
 _IS_ACTIVE = 'systemctl is-active --quiet "$1" && echo yes; exit 0'
-_UNDO = """
+_REVERT_SCRIPT = """
 systemctl is-active --quiet {unit} || systemctl start --no-block {unit}
 """
 
@@ -29,36 +30,40 @@ class RestartService(NodeFault):
     Options: ``unit``, without ``.service``. On an agent, ``k3s`` stands for ``k3s-agent``.
     """
 
-    undone: ClassVar[str] = "the service is started"
+    reverted_message: ClassVar[str] = "the service is started"
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
-        self._asked = str(self.options.get("unit", K3S)).removesuffix(".service")
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._requested_unit = str(self.options.get("unit", K3S)).removesuffix(".service")
         self._unit = ""
-        self._before: str | None = None
+        self._previous_invocation: str | None = None
 
-    def impossible(self) -> str:
-        unit = self._resolved()
-        return "" if armed.ask(self.node, _IS_ACTIVE, unit) == "yes" else f"its service {unit} is not running"
+    def find_obstacle(self) -> str:
+        unit = self._resolve_unit()
+        return (
+            ""
+            if revert_timer.script_output(self.node, _IS_ACTIVE, unit) == "yes"
+            else f"its service {unit} is not running"
+        )
 
-    def undoing(self) -> str:
-        return _UNDO.format(unit=shlex.quote(self._resolved()))
+    def revert_script(self) -> str:
+        return _REVERT_SCRIPT.format(unit=shlex.quote(self._resolve_unit()))
 
     def inject(self) -> str:
-        unit = self._resolved()
-        if self._before is None:
-            self._before = armed.ask(self.node, _RUN, unit)
+        unit = self._resolve_unit()
+        if self._previous_invocation is None:
+            self._previous_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, unit)
         # Do not wait: the drill measures what happens during the restart.
-        self.armed.act('systemctl restart --no-block "$1"', unit)
+        self.timer.run_guarded('systemctl restart --no-block "$1"', unit)
         return f"systemd is restarting {unit}"
 
     def confirm(self) -> str:
-        if self._before is None:
+        if self._previous_invocation is None:
             return ""
-        invocation = armed.ask(self.node, _RUN, self._resolved())
-        return "" if invocation == self._before else f"{self._resolved()} was restarted"
+        invocation = revert_timer.script_output(self.node, _INVOCATION_ID, self._resolve_unit())
+        return "" if invocation == self._previous_invocation else f"{self._resolve_unit()} was restarted"
 
-    def _resolved(self) -> str:
+    def _resolve_unit(self) -> str:
         # Cached, because neither unit is active during the restart.
-        self._unit = self._unit or armed.ask(self.node, _RESOLVE, self._asked)
+        self._unit = self._unit or revert_timer.script_output(self.node, _RESOLVE, self._requested_unit)
         return self._unit

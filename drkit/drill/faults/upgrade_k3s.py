@@ -10,32 +10,33 @@ import hashlib
 import time
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit import process
-from drkit.cluster import fields
-from drkit.drill.faults import armed
-from drkit.drill.faults.on_node import NodeFault
-from drkit.errors import DrkitError, FaultFailed, PreflightFailed
+from drkit.cluster.kube import fields
+from drkit.common import process
+from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.drill.faults.means import Means
-    from drkit.drill.values import Injection
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
 
-OLD = ".old"
-_BLOCK = 1024 * 1024
-_BRING_SECONDS, _MARGIN_SECONDS = 1800.0, 60.0
+
+OLD_SUFFIX = ".old"
+_BLOCK_BYTES = 1024 * 1024
+_UPLOAD_SECONDS, _MARGIN_SECONDS = 1800.0, 60.0
 """The binary (about 70 MB) is uploaded to all nodes before the first injection. Timers must allow for that."""
-_WHERE = 'readlink -f "$(command -v k3s)"'
-_SUM = 'sha256sum "$1" | cut -d" " -f1'
-_ROOM = 'df -B1 --output=avail "${1%/*}" | tail -n 1'
+_BINARY_PATH = 'readlink -f "$(command -v k3s)"'
+_CHECKSUM = 'sha256sum "$1" | cut -d" " -f1'
+_FREE_SPACE = 'df -B1 --output=avail "${1%/*}" | tail -n 1'
 _VERSION = '"$1" --version 2>/dev/null | head -n 1'
 _UNIT = """
 for service in k3s k3s-agent; do if systemctl is-active --quiet "$service"; then echo "$service"; exit 0; fi; done
 exit 0
 """
-_RUN = 'systemctl show --property=InvocationID --value "$1"'
+_INVOCATION_ID = 'systemctl show --property=InvocationID --value "$1"'
 _ACTIVE = 'systemctl is-active "$1"; exit 0'
 _START_SECONDS = 60.0
 """How long to wait for k3s to report readiness. A crash-looping k3s never does."""
@@ -47,7 +48,7 @@ mkdir -p "${stays%/*}" && printf '%s\\n' "$old" >"$stays" || exit 1
 if [ -e "$new" ]; then mv -f "$new" "$program" || exit 1; fi
 systemctl restart --no-block "$unit"
 """
-PUT_BACK = """
+RESTORE_BINARY_SCRIPT = """
 if [ -e "$old" ]; then
     mv -f "$old" "${old%.drkit-drill-*}" || return 1
     for service in k3s k3s-agent; do
@@ -65,41 +66,43 @@ rm -f "$stays"
 class UpgradeK3s(NodeFault):
     """Upgrades a node to ``FaultContext.k3s_binary``."""
 
-    needs: ClassVar[tuple[str, ...]] = ("k3s", "sha256sum", "readlink", "df")
-    undone: ClassVar[str] = "the previous k3s was restored"
-    outlives_reboot: ClassVar[bool] = True
+    required_programs: ClassVar[tuple[str, ...]] = ("k3s", "sha256sum", "readlink", "df")
+    reverted_message: ClassVar[str] = "the previous k3s was restored"
+    survives_reboot: ClassVar[bool] = True
 
-    def __init__(self, injection: Injection, means: Means, number: int) -> None:
-        super().__init__(injection, means, number)
-        self._stays = f"{armed.STAYS}/{self.armed.name}"
-        self._lasts = injection.lasts
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
+        self._duration = injection.lasts
         self._program = self._unit = ""
-        self._before: str | None = None
+        self._previous_invocation: str | None = None
 
-    def impossible(self) -> str:
-        binary = self.means.k3s_binary
+    def find_obstacle(self) -> str:
+        binary = self.context.k3s_binary
         if binary is None:
             return "no k3s binary to upgrade to: set drills.k3s_binary"
         if not binary.is_file():
             return f"there is no file {binary}"
-        if not self._running():
+        if not self._k3s_unit():
             return "k3s is not running"
-        if armed.ask(self.node, _SUM, self._where()) == _sha256(binary):
+        if revert_timer.script_output(self.node, _CHECKSUM, self._binary_path()) == _sha256(binary):
             return f"it already runs the k3s in {binary}"
-        if int(armed.ask(self.node, _ROOM, self._where())) < 2 * binary.stat().st_size:
+        if int(revert_timer.script_output(self.node, _FREE_SPACE, self._binary_path())) < 2 * binary.stat().st_size:
             return "not enough disk space for a second k3s binary"
         return ""
 
     def arm(self, seconds: float) -> str:
         """Arm the revert, upload the new binary, and check its version on the node."""
-        binary = self.means.k3s_binary
+        binary = self.context.k3s_binary
         if binary is None:
             raise FaultFailed("no k3s binary to upgrade to: set drills.k3s_binary")
-        self._running()
-        location = super().arm(seconds + _BRING_SECONDS)
-        new = f"{self._beside()}.new"
-        self.node.send(new, _blocks(binary), size=binary.stat().st_size, sha256=_sha256(binary), mode=0o755)
-        obstacle = unfit(*(armed.ask(self.node, _VERSION, path) for path in (self._where(), new)))
+        self._k3s_unit()
+        location = super().arm(seconds + _UPLOAD_SECONDS)
+        new = f"{self._staging_prefix()}.new"
+        self.node.send(new, _read_blocks(binary), size=binary.stat().st_size, sha256=_sha256(binary), mode=0o755)
+        obstacle = upgrade_obstacle(
+            *(revert_timer.script_output(self.node, _VERSION, path) for path in (self._binary_path(), new))
+        )
         if obstacle:
             raise PreflightFailed(
                 f"upgrade-k3s of {self.target}: {obstacle}",
@@ -107,69 +110,73 @@ class UpgradeK3s(NodeFault):
             )
         return location
 
-    def undoing(self) -> str:
-        return f"old={self._beside()}{OLD} stays={self._stays}\n{PUT_BACK}"
+    def revert_script(self) -> str:
+        return f"old={self._staging_prefix()}{OLD_SUFFIX} stays={self._marker_path}\n{RESTORE_BINARY_SCRIPT}"
 
     def inject(self) -> str:
-        unit = self._running()
-        if self._before is None:
-            self._before = armed.ask(self.node, _RUN, unit)
-        prefix = self._beside()
-        if self.armed.waits():
-            super().arm(self._lasts + _MARGIN_SECONDS)
-        self.armed.act(_REPLACE, self._where(), f"{prefix}.new", f"{prefix}{OLD}", self._stays, unit)
+        unit = self._k3s_unit()
+        if self._previous_invocation is None:
+            self._previous_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, unit)
+        prefix = self._staging_prefix()
+        if self.timer.is_armed():
+            super().arm(self._duration + _MARGIN_SECONDS)
+        self.timer.run_guarded(
+            _REPLACE, self._binary_path(), f"{prefix}.new", f"{prefix}{OLD_SUFFIX}", self._marker_path, unit
+        )
         deadline = time.monotonic() + _START_SECONDS
         while not self._is_up() and time.monotonic() < deadline:
             process.pause(1.0)
-            process.see_interrupt()
-        return f"{self._where()} was replaced, and systemd is restarting {unit}"
+            process.check_interrupt()
+        return f"{self._binary_path()} was replaced, and systemd is restarting {unit}"
 
     def confirm(self) -> str:
-        if self._before is None or not self._runs_anew():
+        if self._previous_invocation is None or not self._has_restarted():
             return ""
-        version = armed.ask(self.node, 'k3s --version | head -n 1; [ -e "$1" ]', f"{self._beside()}{OLD}")
+        version = revert_timer.script_output(
+            self.node, 'k3s --version | head -n 1; [ -e "$1" ]', f"{self._staging_prefix()}{OLD_SUFFIX}"
+        )
         return f"{self._unit} was restarted: {version}"
 
     def _is_up(self) -> bool:
         try:
-            return self._runs_anew()
+            return self._has_restarted()
         except DrkitError:  # the node may be briefly unreachable while k3s restarts
             return False
 
-    def _runs_anew(self) -> bool:
-        new_invocation = armed.ask(self.node, _RUN, self._unit) != self._before
-        return new_invocation and armed.ask(self.node, _ACTIVE, self._unit) == "active"
+    def _has_restarted(self) -> bool:
+        new_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, self._unit) != self._previous_invocation
+        return new_invocation and revert_timer.script_output(self.node, _ACTIVE, self._unit) == "active"
 
-    def _where(self) -> str:
-        self._program = self._program or armed.ask(self.node, _WHERE)
+    def _binary_path(self) -> str:
+        self._program = self._program or revert_timer.script_output(self.node, _BINARY_PATH)
         return self._program
 
-    def _beside(self) -> str:
-        return f"{self._where()}.{self.armed.unit}"
+    def _staging_prefix(self) -> str:
+        return f"{self._binary_path()}.{self.timer.unit}"
 
-    def _running(self) -> str:
+    def _k3s_unit(self) -> str:
         # Cached, because no unit is active during the restart.
-        self._unit = self._unit or armed.ask(self.node, _UNIT)
+        self._unit = self._unit or revert_timer.script_output(self.node, _UNIT)
         return self._unit
 
 
-def unfit(now: str, given: str) -> str:
+def upgrade_obstacle(current: str, candidate: str) -> str:
     """Return why a temporary upgrade is unsafe, or an empty string.
 
     The revert is a downgrade. Kubernetes supports that only within a minor release, and etcd does not start after a
     minor downgrade. Both arguments are the first line of ``k3s --version``.
     """
-    old, new = (fields.version(line.removeprefix("k3s version ")) for line in (now, given))
+    old, new = (fields.parse_version(line.removeprefix("k3s version ")) for line in (current, candidate))
     if new is None:
         return "the given binary does not run on the node: wrong architecture, or not k3s"
     if old is not None and old[:2] != new[:2]:
-        return f"cannot revert from {given} to {now}: downgrades across a minor release are not supported"
+        return f"cannot revert from {candidate} to {current}: downgrades across a minor release are not supported"
     return ""
 
 
-def _blocks(path: Path) -> Iterator[bytes]:
+def _read_blocks(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while block := file.read(_BLOCK):
+        while block := file.read(_BLOCK_BYTES):
             yield block
 
 

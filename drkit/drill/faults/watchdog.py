@@ -14,46 +14,74 @@ import select
 import subprocess
 import sys
 import time
-from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Protocol
 
-from drkit import process
-from drkit.drill.faults import armed, notes
-from drkit.drill.faults.armed import Armed
-from drkit.errors import DrkitError, FaultFailed, PreflightFailed
+from drkit.common import process
+from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
+from drkit.common.state import state_dir, write_durably
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.providers.power_control import ProviderRevert, revert_from_json
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
+    from pathlib import Path
 
-    from drkit.cluster.node import Node
-    from drkit.drill.faults.notes import Note
-    from drkit.providers.power import Power
+    from drkit.cluster.nodes.node import Node
+    from drkit.providers.power_control import PowerControl
 
-_BEGIN_SECONDS = 60.0
-_PASSED_ON = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")
-_REACH = """
+
+_PROCESS_TIMEOUT = 60.0
+_INHERITED_VARIABLES = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")
+_REACHABILITY_SCRIPT = """
 curl --silent --output /dev/null --max-time 15 "$1" || echo "it cannot reach $1, which the revert needs"
 """
 """The request is unauthenticated, so any HTTP status counts as success."""
-_PROGRAM = "drkit.drill.faults.waiting"
-_FIRED = "/run/drkit-undone"
+_PROGRAM = "drkit.drill.faults.watchdog_process"
+_FIRED_DIR = "/run/drkit-undone"
 """Contains one file per revert that the watchdog ran, until drkit has seen it."""
 
+_NOTE_SUFFIX = ".json"
 
-def lacking(node: Node, address: str) -> str:
+
+def watchdog_obstacle(node: Node, address: str) -> str:
     """Return why a host cannot run reverts that call the provider's API URL, or an empty string.
 
     Raises:
         NodeUnreachable: the host does not respond.
     """
     # A node without a public address often has no outbound route either.
-    return armed.missing(node, ["curl", "grep"]) or armed.ask(node, _REACH, address)
+    return revert_timer.unmet_requirements(node, ["curl", "grep"]) or revert_timer.script_output(
+        node, _REACHABILITY_SCRIPT, address
+    )
+
+
+@dataclass(frozen=True)
+class RevertNote:
+    """A local record of how to revert a provider fault. It contains no secrets.
+
+    The note exists from arming until the revert, so that a later run can clean up after a crash.
+
+    Attributes:
+        name: the unique name of the injection.
+        recall: the state to restore.
+        watchdog: the host with the revert timer; empty if it is local or there is none.
+        reverted: whether the fault is reverted and only the timer remains to be removed.
+    """
+
+    name: str
+    cluster: str
+    fault: str
+    recall: ProviderRevert
+    watchdog: str = ""
+    reverted: bool = False
 
 
 class Watchdog(Protocol):
     """Runs the revert of a provider fault after a delay. All methods are idempotent."""
 
-    def sparing(self, hit: Collection[str]) -> Watchdog:
+    def avoiding(self, affected_nodes: Collection[str]) -> Watchdog:
         """Return a watchdog that arms no revert on the affected nodes."""
         ...
 
@@ -61,11 +89,11 @@ class Watchdog(Protocol):
         """Return the host that reverts faults of a server; empty if it is local or there is none."""
         ...
 
-    def lacks(self, note: Note, power: Power) -> str:
+    def find_obstacle(self, note: RevertNote, power: PowerControl) -> str:
         """Return why the revert cannot be armed, or an empty string."""
         ...
 
-    def arm(self, note: Note, power: Power, seconds: float) -> str:
+    def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Schedule the revert to run after ``seconds``, and return its location.
 
         Raises:
@@ -74,20 +102,20 @@ class Watchdog(Protocol):
         """
         ...
 
-    def waits(self, note: Note) -> bool:
+    def is_armed(self, note: RevertNote) -> bool:
         """Return whether the revert is still pending."""
         ...
 
-    def has_undone(self, note: Note) -> bool:
+    def has_reverted(self, note: RevertNote) -> bool:
         """Return whether the revert ran without the note being removed."""
         ...
 
-    def disarm(self, note: Note) -> None:
+    def disarm(self, note: RevertNote) -> None:
         """Cancel the revert."""
         ...
 
 
-def settle(note: Note, watchdog: Watchdog | None) -> str:
+def finish_revert(note: RevertNote, watchdog: Watchdog | None) -> str:
     """Disarm the watchdog and remove the note of a reverted fault.
 
     If the watchdog is unreachable, keep the note and return a warning to append to the result. A later run then removes
@@ -97,9 +125,9 @@ def settle(note: Note, watchdog: Watchdog | None) -> str:
         try:
             watchdog.disarm(note)
         except DrkitError as error:
-            notes.write(replace(note, undone=True))
+            write_note(replace(note, reverted=True))
             return f"; the revert timer on {note.watchdog or 'this machine'} is still armed: {error.message}"
-    notes.remove(note.name)
+    remove_note(note.name)
     return ""
 
 
@@ -111,76 +139,84 @@ class HostWatchdog:
         fallbacks: tried in order if the drill affects the preferred host.
     """
 
-    def __init__(self, node: Node, others: Sequence[Node] = (), hit: Collection[str] = ()) -> None:
-        self._nodes, self._hit = (node, *others), frozenset(hit)
+    def __init__(self, node: Node, fallbacks: Sequence[Node] = (), affected_nodes: Collection[str] = ()) -> None:
+        self._nodes, self._affected_nodes = (node, *fallbacks), frozenset(affected_nodes)
 
-    def sparing(self, hit: Collection[str]) -> HostWatchdog:
+    def avoiding(self, affected_nodes: Collection[str]) -> HostWatchdog:
         first, *others = self._nodes
-        return HostWatchdog(first, others, hit)
+        return HostWatchdog(first, others, affected_nodes)
 
     def host(self, server: str) -> str:
-        return next((node.name for node in self._nodes if node.name != server and node.name not in self._hit), "")
+        return next(
+            (node.name for node in self._nodes if node.name != server and node.name not in self._affected_nodes), ""
+        )
 
-    def _node(self, note: Note) -> Node | None:
+    def _node(self, note: RevertNote) -> Node | None:
         return next((node for node in self._nodes if node.name == note.watchdog), None)
 
-    def _armed(self, note: Note) -> Armed | None:
+    def _timer(self, note: RevertNote) -> RevertTimer | None:
         node = self._node(note)
-        return None if node is None else Armed(node, note.name)
+        return None if node is None else RevertTimer(node, note.name)
 
-    def lacks(self, note: Note, power: Power) -> str:
+    def find_obstacle(self, note: RevertNote, power: PowerControl) -> str:
         node = self._node(note)
         if node is None:
             return f"the drill affects the watchdog {self._nodes[0].name} and all of its fallbacks"
-        remote_revert = power.remotely(note.recall)
+        remote_revert = power.revert_script(note.recall)
         if remote_revert is None:
             return f"{power.name} cannot be called from another host: the watchdog has to be local"
-        obstacle = lacking(node, remote_revert.address)
+        obstacle = watchdog_obstacle(node, remote_revert.address)
         return f"the watchdog {node.name}: {obstacle}" if obstacle else ""
 
-    def arm(self, note: Note, power: Power, seconds: float) -> str:
+    def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Arm the timer. The token is kept in a root-only file in memory until the revert."""
-        remote_revert, timer = power.remotely(note.recall), self._armed(note)
+        remote_revert, timer = power.revert_script(note.recall), self._timer(note)
         if remote_revert is None or timer is None:
-            raise PreflightFailed(self.lacks(note, power))
+            raise PreflightFailed(self.find_obstacle(note, power))
         # Wrap the script in a function, so that its `return` does not skip the marker.
-        body = f"restore() {{\n{remote_revert.script}\n}}\nrestore && mkdir -p {_FIRED} && : >{_FIRED}/{note.name}"
-        return timer.place(body, f"{note.recall.server} was restored", seconds, remote_revert.header)
+        body = (
+            f"restore() {{\n{remote_revert.script}\n}}\nrestore && mkdir -p {_FIRED_DIR} && : >{_FIRED_DIR}/{note.name}"
+        )
+        return timer.arm(body, f"{note.recall.server} was restored", seconds, remote_revert.header)
 
-    def waits(self, note: Note) -> bool:
-        timer = self._armed(note)
-        return timer is not None and timer.waits()
+    def is_armed(self, note: RevertNote) -> bool:
+        timer = self._timer(note)
+        return timer is not None and timer.is_armed()
 
-    def has_undone(self, note: Note) -> bool:
+    def has_reverted(self, note: RevertNote) -> bool:
         node = self._node(note)
-        return node is not None and armed.run(node, '[ -e "$1" ]', f"{_FIRED}/{note.name}").status == 0
+        return (
+            node is not None and revert_timer.run_script(node, '[ -e "$1" ]', f"{_FIRED_DIR}/{note.name}").status == 0
+        )
 
-    def disarm(self, note: Note) -> None:
-        timer = self._armed(note)
+    def disarm(self, note: RevertNote) -> None:
+        timer = self._timer(note)
         if timer is not None:
-            timer.drop()
-            armed.run(timer.node, 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0', f"{_FIRED}/{note.name}")
+            timer.disarm()
+            revert_timer.run_script(
+                timer.node, 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0', f"{_FIRED_DIR}/{note.name}"
+            )
 
 
 class LocalWatchdog:
     """A detached local process that holds a lock on the note while it waits."""
 
-    def sparing(self, hit: Collection[str]) -> LocalWatchdog:  # noqa: ARG002 - drills never affect this machine
+    def avoiding(self, affected_nodes: Collection[str]) -> LocalWatchdog:  # noqa: ARG002 - drills never affect this machine
         return self
 
     def host(self, server: str) -> str:  # noqa: ARG002 - always local
         return ""
 
-    def lacks(self, note: Note, power: Power) -> str:  # noqa: ARG002 - supports every revert
+    def find_obstacle(self, note: RevertNote, power: PowerControl) -> str:  # noqa: ARG002 - supports every revert
         return ""
 
-    def arm(self, note: Note, power: Power, seconds: float) -> str:
+    def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Start the process, passing its job and the token through a pipe."""
         self.disarm(note)
-        path = notes.write(note)
-        access = power.way()
+        path = write_note(note)
+        access = power.spec()
         job = {"note": note.name, "seconds": seconds, "provider": access.provider, "arguments": dict(access.arguments)}
-        inherited = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
+        inherited = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
         # The kernel kills drkit's direct children when drkit dies. With --fork, that is only setsid.
         child = process.spawn(
             ["setsid", "--fork", sys.executable, "-P", "-m", _PROGRAM],
@@ -193,7 +229,7 @@ class LocalWatchdog:
         try:
             child.stdin.write(json.dumps(job).encode())
             child.stdin.close()
-            ready, _, _ = select.select([child.stdout], [], [], _BEGIN_SECONDS)
+            ready, _, _ = select.select([child.stdout], [], [], _PROCESS_TIMEOUT)
             pid_line = child.stdout.readline() if ready else b""
         finally:
             process.stop(child)
@@ -201,12 +237,12 @@ class LocalWatchdog:
             raise FaultFailed("the local watchdog process did not start")
         return f"process {pid_line.decode().strip()} on this machine, in {seconds:.0f} s, for {path.stem}"
 
-    def has_undone(self, note: Note) -> bool:  # noqa: ARG002 - the process removes the note itself
+    def has_reverted(self, note: RevertNote) -> bool:  # noqa: ARG002 - the process removes the note itself
         return False
 
-    def waits(self, note: Note) -> bool:
+    def is_armed(self, note: RevertNote) -> bool:
         try:
-            with notes.path_of(note.name).open("rb") as file:
+            with note_path(note.name).open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except FileNotFoundError:
             return False
@@ -214,14 +250,14 @@ class LocalWatchdog:
             return True
         return False
 
-    def disarm(self, note: Note) -> None:
+    def disarm(self, note: RevertNote) -> None:
         """Remove the note and wait for the process to notice and exit."""
-        if not self.waits(note):
+        if not self.is_armed(note):
             return
         # The lock belongs to the open file, so it outlasts the unlink.
-        with notes.path_of(note.name).open("rb") as file:
-            notes.remove(note.name)
-            deadline = time.monotonic() + _BEGIN_SECONDS
+        with note_path(note.name).open("rb") as file:
+            remove_note(note.name)
+            deadline = time.monotonic() + _PROCESS_TIMEOUT
             while time.monotonic() < deadline:
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -230,3 +266,45 @@ class LocalWatchdog:
                 else:
                     return
         raise FaultFailed(f"the local watchdog process for {note.name} did not exit")
+
+
+def note_path(name: str) -> Path:
+    """Return the path of a note in the state directory."""
+    return state_dir() / "drills" / "undo" / f"{name}{_NOTE_SUFFIX}"
+
+
+def write_note(note: RevertNote) -> Path:
+    """Write a note durably, replacing one of the same name."""
+    path = note_path(note.name)
+    data = {
+        "cluster": note.cluster,
+        "fault": note.fault,
+        "recall": note.recall.as_json(),
+        "watchdog": note.watchdog,
+        "undone": note.reverted,
+    }
+    write_durably(path, json.dumps(data))
+    return path
+
+
+def read_note(name: str) -> RevertNote | None:
+    """Return a note, or None if it is missing or unreadable."""
+    try:
+        data: dict[str, Any] = json.loads(note_path(name).read_text(encoding="utf-8"))
+        recall = revert_from_json(data["recall"])
+        host, reverted = str(data.get("watchdog", "")), bool(data.get("undone"))
+        return RevertNote(name, str(data["cluster"]), str(data["fault"]), recall, host, reverted)
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def remove_note(name: str) -> None:
+    """Delete a note if it exists."""
+    note_path(name).unlink(missing_ok=True)
+
+
+def list_notes(cluster: str) -> list[RevertNote]:
+    """Return the notes of a cluster, oldest run first."""
+    names = sorted(path.name.removesuffix(_NOTE_SUFFIX) for path in note_path("").parent.glob(f"*{_NOTE_SUFFIX}"))
+    loaded = (read_note(name) for name in names)
+    return [note for note in loaded if note is not None and note.cluster == cluster]

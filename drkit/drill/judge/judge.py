@@ -6,67 +6,84 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from drkit.drill.judge.collected import collect
-from drkit.drill.judge.faults import faults
-from drkit.drill.judge.finding import exceeded, invalid, length, note, weigh
-from drkit.drill.judge.happened import backed_up, happened, missed, promotions, rescheduled, unwatched
-from drkit.drill.judge.ledger import ledgers, without
-from drkit.drill.judge.outages import Pace, outages
-from drkit.drill.judge.parts import explained
-from drkit.drill.judge.patches import kept, patches
-from drkit.drill.judge.series import percentile, series, wanted
-from drkit.drill.judge.sights import sights
-from drkit.drill.judge.soundness import of_run, of_series, shown
-from drkit.drill.judge.way import beside_it, reached
-from drkit.drill.judge.windows import window
+from drkit.drill.judge.entries import group_entries
+from drkit.drill.judge.event_times import (
+    build_fault_history,
+    check_concurrent_backup,
+    check_expected_events,
+    check_watch_errors,
+    find_promotions,
+    find_rescheduled_pods,
+    list_recoveries,
+    time_events,
+)
+from drkit.drill.judge.findings import (
+    check_patches,
+    check_window,
+    combine_findings,
+    exceeded,
+    format_seconds,
+    invalid,
+    note,
+    read_patch_status,
+)
+from drkit.drill.judge.outage_breakdown import collect_causes
+from drkit.drill.judge.outages import OutageCriteria, expected_series, find_outages, percentile, summarize_series
+from drkit.drill.judge.validity import (
+    check_adjacent_tunnel_failures,
+    find_run_times,
+    validate_run,
+    validate_series,
+    without_tunnel_failures,
+)
+from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
 from drkit.drill.record import AFTER, BACKUP_ENDED
-from drkit.drill.request_path import from_record
-from drkit.drill.values import CONTROL, CONTROL_PROBE, from_json, series_name
-from drkit.drill.verdict import INVALID, Verdict, of_stand_ins
+from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, drill_from_json, recorded_path, series_name
+from drkit.drill.verdict import INVALID, Verdict, stand_in_caveat
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from drkit.drill.judge.collected import Collected
-    from drkit.drill.judge.faults import Faults
-    from drkit.drill.judge.finding import Finding
-    from drkit.drill.judge.parts import Explained
-    from drkit.drill.record import Entry
-    from drkit.drill.values import Drill
-    from drkit.drill.verdict import Series
+    from drkit.drill.judge.entries import GroupedEntries
+    from drkit.drill.judge.event_times import FaultHistory
+    from drkit.drill.judge.findings import VerdictFinding
+    from drkit.drill.judge.outage_breakdown import OutageCauses
+    from drkit.drill.record import RecordEntry
+    from drkit.drill.resolved_scenario import Drill
+    from drkit.drill.verdict import ProbeSeries
 
 
-_USUAL = 0.9
+_BASELINE_PERCENTILE = 0.9
 """The percentile of latencies before the fault that counts as normal. It excludes outliers."""
 
 
-def judge(entries: Iterable[Entry]) -> Verdict:
+def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     """Return the verdict for a record's entries. Their order does not matter.
 
     Raises:
         ValueError: the entries are not a valid drill record.
     """
-    grouped = collect(entries)
-    begin, drill = grouped.begin, _drill(grouped)
-    ended = grouped.last if grouped.end is None else grouped.end.at
-    history, events = faults(drill, grouped.phases), sights(begin, grouped.events)
-    promoted, moved = promotions(events, history), rescheduled(drill, events, history)
-    recoveries = happened(promoted, moved, history)
-    ledger_checks, patch_status = ledgers(drill, grouped), patches(grouped.events)
-    results, findings = _series(drill, grouped, history, explained(drill, events, history), ended)
+    grouped = group_entries(entries)
+    begin, drill = grouped.begin, _parse_drill(grouped)
+    ended = grouped.last_at if grouped.end is None else grouped.end.at
+    history, events = build_fault_history(drill, grouped.phases), time_events(begin, grouped.events)
+    promoted, moved = find_promotions(events, history), find_rescheduled_pods(drill, events, history)
+    recoveries = list_recoveries(promoted, moved, history)
+    ledger_checks, patch_status = check_ledgers(drill, grouped), read_patch_status(grouped.events)
+    results, findings = _judge_series(drill, grouped, history, collect_causes(drill, events, history), ended)
     findings = [
-        *of_run(drill, grouped, history),
+        *validate_run(drill, grouped, history),
         *findings,
-        *_whole(drill, grouped, history),
-        *missed(drill, recoveries),
-        *backed_up(drill, grouped.events),
-        *unwatched(events),
-        *kept(drill, patch_status),
-        *without(drill),
+        *_check_recovery(drill, grouped, history),
+        *check_expected_events(drill, recoveries),
+        *check_concurrent_backup(drill, grouped.events),
+        *check_watch_errors(events),
+        *check_patches(drill, patch_status),
+        *check_has_write_probe(drill),
         *(finding for check in ledger_checks for finding in check.findings),
-        *_stand_ins(begin.stand_ins),
+        *_note_stand_ins(begin.stand_ins),
     ]
-    outcome, reasons, notes = weigh(findings)
+    outcome, reasons, notes = combine_findings(findings)
     return Verdict(
         run=begin.run,
         scenario=drill.scenario,
@@ -76,7 +93,7 @@ def judge(entries: Iterable[Entry]) -> Verdict:
         outcome=outcome,
         reasons=reasons,
         notes=notes,
-        faults=history.seen,
+        faults=history.observed,
         happened=tuple(recoveries),
         series=tuple(results),
         ledgers=tuple(check.ledger for check in ledger_checks),
@@ -89,9 +106,9 @@ def judge(entries: Iterable[Entry]) -> Verdict:
     )
 
 
-def _drill(collected: Collected) -> Drill:
+def _parse_drill(grouped: GroupedEntries) -> Drill:
     """Return the recorded drill, including the control probe."""
-    drill = from_json(collected.begin.drill)
+    drill = drill_from_json(grouped.begin.drill)
     try:
         valid = drill.needed >= 1 and all(probe.every > 0 and probe.timeout > 0 for probe in drill.probes)
         valid = valid and all(probe.window is None or probe.window >= 0 for probe in drill.probes)
@@ -104,68 +121,73 @@ def _drill(collected: Collected) -> Drill:
     return replace(drill, probes=(*drill.probes, CONTROL_PROBE))
 
 
-def _series(
-    drill: Drill, collected: Collected, met: Faults, why: Explained, ended: float
-) -> tuple[list[Series], list[Finding]]:
+def _judge_series(
+    drill: Drill, grouped: GroupedEntries, history: FaultHistory, causes: OutageCauses, ended: float
+) -> tuple[list[ProbeSeries], list[VerdictFinding]]:
     """Judge the series one by one, so that only one is unpacked in memory at a time."""
-    results: list[Series] = []
-    findings: list[Finding] = []
-    since = -math.inf if met.first is None else met.first
-    times = shown(drill, collected, met, ended)
-    expected = list(wanted(drill))
+    results: list[ProbeSeries] = []
+    findings: list[VerdictFinding] = []
+    since = -math.inf if history.first_sent is None else history.first_sent
+    times = find_run_times(drill, grouped, history, ended)
+    expected = list(expected_series(drill))
     baselines: dict[str, float] = {}
     for spec in expected:
-        packed = collected.questions.get((spec.probe.name, spec.session))
-        requests = packed.in_order() if packed else []
-        skipped = sorted(packed.unasked) if packed else []
-        findings += of_series(spec, requests, skipped, packed.why if packed else "", times)
-        baseline = percentile(sorted(request.at - request.due for request in requests if request.ok and request.at <= since), _USUAL)
+        packed = grouped.requests.get((spec.probe.name, spec.session))
+        requests = packed.unpack() if packed else []
+        skipped = sorted(packed.skipped) if packed else []
+        findings += validate_series(spec, requests, skipped, packed.first_error if packed else "", times)
+        baseline = percentile(
+            sorted(request.at - request.due for request in requests if request.ok and request.at <= since),
+            _BASELINE_PERCENTILE,
+        )
         # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
         baseline = baselines[spec.probe.name] = max(baseline, baselines.get(spec.probe.name, 0.0))
         # A response slower than the window is a failure, regardless of the probe's timeout.
-        criteria = Pace(spec.probe.every, drill.needed, baseline, spec.probe.window or math.inf)
-        detected = outages([request for request in reached(spec, requests) if request.at > since], criteria, skipped)
-        findings += beside_it(spec, requests, detected)
-        path = from_record(collected.begin.paths, spec.probe)
-        failed = [request for request in reached(spec, requests) if not request.ok]
-        detected = [replace(outage, parts=why.parts(outage, spec.probe, path, failed)) for outage in detected]
-        predicted = None if spec.session else collected.begin.predicted.get(spec.probe.name)
-        results.append(series(spec, requests, detected, skipped, predicted))
-        findings += window(spec.name, results[-1])
+        criteria = OutageCriteria(spec.probe.every, drill.needed, baseline, spec.probe.window or math.inf)
+        detected = find_outages(
+            [request for request in without_tunnel_failures(spec, requests) if request.at > since], criteria, skipped
+        )
+        findings += check_adjacent_tunnel_failures(spec, requests, detected)
+        path = recorded_path(grouped.begin.paths, spec.probe)
+        failed = [request for request in without_tunnel_failures(spec, requests) if not request.ok]
+        detected = [replace(outage, parts=causes.break_down(outage, spec.probe, path, failed)) for outage in detected]
+        predicted = None if spec.session else grouped.begin.predicted.get(spec.probe.name)
+        results.append(summarize_series(spec, requests, detected, skipped, predicted))
+        findings += check_window(spec.name, results[-1])
     known = {(spec.probe.name, spec.session) for spec in expected}
-    for name, session in sorted(collected.questions.keys() - known):
+    for name, session in sorted(grouped.requests.keys() - known):
         findings.append(note(f"ignored requests of {series_name(name, session=session)}: not part of this drill"))
     return results, findings
 
 
-def _whole(drill: Drill, collected: Collected, met: Faults) -> Iterator[Finding]:
+def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory) -> Iterator[VerdictFinding]:
     """Check that the cluster recovered in time. A failure to recover counts as exceeded, not as invalid."""
-    if met.undone is None:
-        if met.first is not None:
+    if history.last_reverted is None:
+        if history.first_sent is not None:
             yield invalid("the fault was never reverted, so recovery could not be checked")
         return
     healthy_since: float | None = None
     message, checked = "", False
-    for health in collected.steady:
-        if health.when == AFTER and health.at >= met.undone:
+    for health in grouped.steady:
+        if health.when == AFTER and health.at >= history.last_reverted:
             checked, message = True, health.said
             healthy_since = (health.at if healthy_since is None else healthy_since) if health.holds else None
     if not checked:
         yield invalid("cluster health was not recorded after the fault")
     elif healthy_since is None:
         yield exceeded(f"the cluster did not become healthy again after the fault{f': {message}' if message else ''}")
-    elif healthy_since - (start := _looked_since(collected, met.undone)) > drill.settle_seconds:
+    elif healthy_since - (start := _health_checks_start(grouped, history.last_reverted)) > drill.settle_seconds:
         yield exceeded(
-            f"the cluster became healthy again {length(healthy_since - start)} after the fault was reverted,"
-            f" {length(drill.settle_seconds)} were allowed"
+            f"the cluster became healthy again {format_seconds(healthy_since - start)} after the fault was reverted,"
+            f" {format_seconds(drill.settle_seconds)} were allowed"
         )
 
 
-def _looked_since(collected: Collected, undone: float) -> float:
+def _health_checks_start(grouped: GroupedEntries, reverted: float) -> float:
     """Return when the health checks began. They wait for a concurrent backup to finish."""
-    return max([undone, *(event.at for event in collected.events if event.what == BACKUP_ENDED)])
+    return max([reverted, *(event.at for event in grouped.events if event.what == BACKUP_ENDED)])
 
 
-def _stand_ins(stand_ins: Iterable[str]) -> Iterator[Finding]:
-    if caveat := of_stand_ins(stand_ins):
+def _note_stand_ins(stand_ins: Iterable[str]) -> Iterator[VerdictFinding]:
+    if caveat := stand_in_caveat(stand_ins):
         yield note(caveat)

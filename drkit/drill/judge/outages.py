@@ -10,24 +10,31 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from drkit.drill.verdict import Outage
+from drkit.drill.record import FAILED, UNKNOWN
+from drkit.drill.resolved_scenario import CONTROL, series_name
+from drkit.drill.verdict import Outage, ProbeSeries
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
-    from drkit.drill.judge.collected import Question, Unasked
+    from drkit.drill.judge.entries import SentRequest, UnsentRequest
+    from drkit.drill.resolved_scenario import Drill, Probe
+
 
 LATE_SECONDS = 0.010
 """How late a request may be sent and still count as on schedule."""
-_AROUND, _RARE = 20, 0.1
+_OUTLIER_NEIGHBORS, _OUTLIER_SHARE = 20, 0.1
 """A slow request is an outlier if, among this many requests on either side, at most this share is slow."""
-_SAYINGS = 2
+_MAX_REPORTED_ERRORS = 2
 """How many of the most frequent errors are reported for an outage."""
-_LONGEST_SAYING = 100
+_MAX_ERROR_LENGTH = 100
+
+
+_due = attrgetter("due")
 
 
 @dataclass
-class _Open:
+class _OpenOutage:
     """An outage that has not ended yet.
 
     Attributes:
@@ -36,14 +43,14 @@ class _Open:
         successes: consecutive successes since the last failure.
     """
 
-    begun: int
-    failing: int
+    first_index: int
+    last_index: int
     failed: int = 1
-    right: int = 0
+    successes: int = 0
 
 
 @dataclass(frozen=True)
-class Pace:
+class OutageCriteria:
     """The parameters of outage detection for one series.
 
     Attributes:
@@ -53,13 +60,15 @@ class Pace:
         tolerance: additional seconds that a user waits for a response.
     """
 
-    every: float
-    needed: int
-    usual: float = 0.0
-    patience: float = math.inf
+    interval: float
+    required_successes: int
+    baseline_latency: float = 0.0
+    tolerance: float = math.inf
 
 
-def outages(questions: Sequence[Question], pace: Pace, unasked: Sequence[Unasked] = ()) -> list[Outage]:
+def find_outages(
+    requests: Sequence[SentRequest], criteria: OutageCriteria, skipped: Sequence[UnsentRequest] = ()
+) -> list[Outage]:
     """Return the outages of one series. ``requests`` and ``skipped`` must be sorted by due time.
 
     An outage starts with a failed request and ends with the first of ``required_successes`` consecutive successes. An
@@ -72,85 +81,190 @@ def outages(questions: Sequence[Question], pace: Pace, unasked: Sequence[Unasked
     measurement error.
     """
     detected: list[Outage] = []
-    current: _Open | None = None
-    for index, served in enumerate(_answered(questions, pace)):
+    current: _OpenOutage | None = None
+    for index, served in enumerate(_mark_served(requests, criteria)):
         if not served:
             if current is None:
-                current = _Open(index, index)
+                current = _OpenOutage(index, index)
             else:
-                current.failing, current.failed, current.right = index, current.failed + 1, 0
+                current.last_index, current.failed, current.successes = index, current.failed + 1, 0
         elif current is not None:
-            current.right += 1
-            if current.right == pace.needed:
-                detected.append(_closed(questions, current, index - pace.needed + 1, pace, unasked))
+            current.successes += 1
+            if current.successes == criteria.required_successes:
+                detected.append(
+                    _close_outage(requests, current, index - criteria.required_successes + 1, criteria, skipped)
+                )
                 current = None
     if current is not None:
-        detected.append(_closed(questions, current, None, pace, unasked))
+        detected.append(_close_outage(requests, current, None, criteria, skipped))
     return detected
 
 
-def _answered(questions: Sequence[Question], pace: Pace) -> list[bool]:
+def _mark_served(requests: Sequence[SentRequest], criteria: OutageCriteria) -> list[bool]:
     """Return for each request whether a user would have been served, in time or by retrying.
 
     A retry counts if a later request succeeded within the tolerance and few neighbors were late. If a page is slow
     every other time, the retry may be slow too.
     """
-    deadlines = [request.due + pace.usual + pace.patience for request in questions]
-    late = [not request.ok or request.at > end for request, end in zip(questions, deadlines, strict=True)]
+    deadlines = [request.due + criteria.baseline_latency + criteria.tolerance for request in requests]
+    late = [not request.ok or request.at > end for request, end in zip(requests, deadlines, strict=True)]
     late_counts = [0, *accumulate(late)]
     served, soonest = [], math.inf
-    for index in reversed(range(len(questions))):
-        first, last = max(0, index - _AROUND), min(len(questions), index + _AROUND + 1)
-        rare = late_counts[last] - late_counts[first] <= max(1, _RARE * (last - first))
-        served.append(not late[index] or (questions[index].ok and rare and soonest <= deadlines[index]))
-        if questions[index].ok:
-            soonest = min(soonest, questions[index].at)
+    for index in reversed(range(len(requests))):
+        first, last = max(0, index - _OUTLIER_NEIGHBORS), min(len(requests), index + _OUTLIER_NEIGHBORS + 1)
+        rare = late_counts[last] - late_counts[first] <= max(1, _OUTLIER_SHARE * (last - first))
+        served.append(not late[index] or (requests[index].ok and rare and soonest <= deadlines[index]))
+        if requests[index].ok:
+            soonest = min(soonest, requests[index].at)
     return served[::-1]
 
 
-def _closed(
-    questions: Sequence[Question], outage: _Open, success: int | None, pace: Pace, unasked: Sequence[Unasked]
+def _close_outage(
+    requests: Sequence[SentRequest],
+    outage: _OpenOutage,
+    success: int | None,
+    criteria: OutageCriteria,
+    skipped: Sequence[UnsentRequest],
 ) -> Outage:
-    first, last = questions[outage.begun], questions[outage.failing]
-    until = questions[-1] if success is None else questions[success]
-    successes = questions[success : success + pace.needed] if success is not None else ()
-    ended = min((max(request.due, request.at - pace.usual) for request in successes), default=until.due)
-    gap_at_start, gap_at_end = _not_asked_before(first, unasked), _not_asked_before(until, unasked)
-    if last.ok or until.at - until.due > pace.usual + pace.every:
+    first, last = requests[outage.first_index], requests[outage.last_index]
+    until = requests[-1] if success is None else requests[success]
+    successes = requests[success : success + criteria.required_successes] if success is not None else ()
+    ended = min((max(request.due, request.at - criteria.baseline_latency) for request in successes), default=until.due)
+    gap_at_start, gap_at_end = _count_skipped_before(first, skipped), _count_skipped_before(until, skipped)
+    if last.ok or until.at - until.due > criteria.baseline_latency + criteria.interval:
         gap_at_end = 0  # a delayed response marks the exact end
-    sent = (len(questions) if success is None else success) - outage.begun
+    sent = (len(requests) if success is None else success) - outage.first_index
     # The true start lies between the previous success and the first failure. The same applies to the end.
-    edges = (*questions[max(0, outage.begun - 1) : outage.begun + 1], last, until)
-    late = round(max(request.late for request in edges), 6)
+    edges = (*requests[max(0, outage.first_index - 1) : outage.first_index + 1], last, until)
+    late = round(max(request.lateness for request in edges), 6)
     return Outage(
         first_failure=first.due,
         last_failure=last.due,
         first_success=None if success is None else ended,
         seconds=round(ended - first.due, 6),
-        error=round(pace.every * (1 + max(gap_at_start, gap_at_end)) + (late if late >= LATE_SECONDS else 0.0), 6),
+        error=round(
+            criteria.interval * (1 + max(gap_at_start, gap_at_end)) + (late if late >= LATE_SECONDS else 0.0), 6
+        ),
         failed=outage.failed,
         sent=sent,
         flapped=sent - outage.failed,
-        said=_said(questions[outage.begun : outage.failing + 1]),
-        hidden=round(gap_at_end * pace.every, 6),
+        said=_summarize_errors(requests[outage.first_index : outage.last_index + 1]),
+        hidden=round(gap_at_end * criteria.interval, 6),
     )
 
 
-def _said(questions: Sequence[Question]) -> str:
+def _summarize_errors(requests: Sequence[SentRequest]) -> str:
     """Return the most frequent errors: ``timeout (48), refused (3)``."""
-    counts = Counter(request.said[:_LONGEST_SAYING] for request in questions if request.said)
+    counts = Counter(request.error[:_MAX_ERROR_LENGTH] for request in requests if request.error)
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
-    return ", ".join(f"{error} ({times})" for error, times in ordered[:_SAYINGS])
+    return ", ".join(f"{error} ({times})" for error, times in ordered[:_MAX_REPORTED_ERRORS])
 
 
-def _not_asked_before(question: Question, unasked: Sequence[Unasked]) -> int:
+def _count_skipped_before(request: SentRequest, skipped: Sequence[UnsentRequest]) -> int:
     """Count the consecutive skipped requests immediately before ``request``."""
     count = 0
-    for previous in reversed(unasked[: bisect_left(unasked, question.due, key=_due)]):
-        if previous.number != question.number - count - 1:
+    for previous in reversed(skipped[: bisect_left(skipped, request.due, key=_due)]):
+        if previous.number != request.number - count - 1:
             break
         count += 1
     return count
 
 
-_due = attrgetter("due")
+@dataclass(frozen=True)
+class ExpectedSeries:
+    """A series that the record must contain: one probe, over new connections or a long-lived session."""
+
+    probe: Probe
+    session: bool
+
+    @property
+    def name(self) -> str:
+        return series_name(self.probe.name, session=self.session)
+
+    @property
+    def is_judged(self) -> bool:
+        """Whether the series must keep a window. A probe's window also applies to its session."""
+        return self.probe.window is not None and self.probe.kind != CONTROL
+
+
+def expected_series(drill: Drill) -> Iterator[ExpectedSeries]:
+    """Yield the series of a drill in verdict order, with the control probe last."""
+    for probe in sorted(drill.probes, key=lambda probe: probe.kind == CONTROL):
+        yield ExpectedSeries(probe, session=False)
+        if probe.session:
+            yield ExpectedSeries(probe, session=True)
+
+
+def summarize_series(
+    spec: ExpectedSeries,
+    requests: Sequence[SentRequest],
+    outages: Sequence[Outage],
+    skipped: Sequence[UnsentRequest] = (),
+    predicted: object = None,
+) -> ProbeSeries:
+    """Return the statistics of one series.
+
+    Args:
+        requests: sorted by due time, like ``skipped``.
+        predicted: the probe's prediction from the record's begin entry.
+    """
+    probe = spec.probe
+    latencies = sorted(
+        [*(request.at - request.due for request in requests if request.ok), *_skipped_latencies(requests, skipped)]
+    )
+    late = [*(request.lateness for request in requests), *(request.lateness for request in skipped)]
+    longest = max((outage.seconds for outage in outages), default=0.0)
+    seconds, error = _parse_prediction(predicted)
+    return ProbeSeries(
+        probe=probe.name,
+        kind=probe.kind,
+        where=probe.where,
+        session=spec.session,
+        every=probe.every,
+        window=probe.window,
+        sent=len(requests),
+        failed=sum(request.outcome == FAILED for request in requests),
+        unknown=sum(request.outcome == UNKNOWN for request in requests),
+        outages=tuple(outages),
+        longest=longest,
+        beyond=_seconds_beyond_window(probe, outages) if spec.is_judged else None,
+        lateness_p99=percentile(sorted(late), 0.99),
+        latency_p50=percentile(latencies, 0.5),
+        latency_p99=percentile(latencies, 0.99),
+        predicted=seconds,
+        predicted_error=error,
+        not_asked=len(skipped),
+    )
+
+
+def _skipped_latencies(requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest]) -> Iterator[float]:
+    """Yield an upper bound for each skipped request's latency: the time until the next response.
+
+    Without these, a session would look faster the longer it is stuck (coordinated omission).
+    """
+    index = 0
+    for request in skipped:
+        while index < len(requests) and requests[index].due <= request.due:
+            index += 1
+        if index < len(requests) and requests[index].ok:
+            yield requests[index].at - request.due
+
+
+def percentile(ordered: Sequence[float], share: float) -> float:
+    """Return the nearest-rank percentile of sorted values, or 0 if there are none."""
+    return round(ordered[max(0, math.ceil(share * len(ordered)) - 1)], 6) if ordered else 0.0
+
+
+def _seconds_beyond_window(probe: Probe, outages: Sequence[Outage]) -> float:
+    beyond = round(max((outage.observed_seconds for outage in outages), default=0.0) - (probe.window or 0.0), 6)
+    ongoing = any(outage.first_success is None for outage in outages)
+    return max(beyond, probe.every) if ongoing else beyond
+
+
+def _parse_prediction(data: object) -> tuple[float | None, float | None]:
+    if not isinstance(data, dict):
+        return None, None
+    seconds, error = data.get("seconds"), data.get("error")
+    if not isinstance(seconds, int | float):
+        return None, None
+    return float(seconds), float(error) if isinstance(error, int | float) else None

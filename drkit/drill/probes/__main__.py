@@ -17,36 +17,69 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from drkit.drill.probes import wanted
-from drkit.drill.probes.doors import Ways
-from drkit.drill.probes.kinds import kind_of
-from drkit.drill.probes.port import OwnTrouble
-from drkit.drill.probes.schedule import Series
-from drkit.drill.probes.timetable import timetables
-from drkit.drill.probes.writer import Writer
-from drkit.drill.record import Recorder, Used
-from drkit.errors import DrkitError
-from drkit.masking import mask, register
+from drkit.common.errors import DrkitError
+from drkit.common.redaction import mask, register_secret
+from drkit.drill.probes import prober_config
+from drkit.drill.probes.network_clients import (
+    DnsProbeClient,
+    HttpProbeClient,
+    TcpProbeClient,
+    create_control_client,
+    create_kube_api_client,
+)
+from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
+from drkit.drill.probes.probe_client import LocalProberError, TunnelAddresses
+from drkit.drill.probes.prober_config import ControlRequest, DnsRequest, HttpRequest, KubeApiRequest, TcpRequest
+from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
+from drkit.drill.record import ProberUsage, Recorder
+from drkit.drill.resolved_scenario import SQL_WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from drkit.drill.probes.port import Kind
-    from drkit.drill.probes.wanted import Order
+    from drkit.drill.probes.probe_client import Address, ProbeClient
+    from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig
 
-LARGEST_ORDER = 16 * 1024 * 1024
-_READY_SECONDS = 0.2
+
+MAX_CONFIG_BYTES = 16 * 1024 * 1024
+_START_DELAY_SECONDS = 0.2
 """Delay before the first request, so that the event loop is idle by then."""
-_USED_SECONDS = 1.0
-_GARBAGE = (500, 4, 200)
+_USAGE_INTERVAL_SECONDS = 1.0
+_GC_THRESHOLDS = (500, 4, 200)
 """Collect garbage often and in small steps, because a collection delays all requests."""
 
 
-def _tell(**words: Any) -> None:
-    os.write(1, (json.dumps(words, separators=(",", ":")) + "\n").encode())
+def create_client(spec: ConfiguredProbe, tunnels: TunnelAddresses, parent: Address) -> ProbeClient:
+    """Return the client for a probe. ``parent`` is the address of the control probe's echo server.
+
+    Raises:
+        LocalProberError: a host name cannot be resolved.
+        ConfigurationError: the connection settings are not supported.
+        ValueError: a certificate is invalid.
+    """
+    probe, request = spec.probe, spec.request
+    if isinstance(request, HttpRequest):
+        return HttpProbeClient(request, tunnels)
+    if isinstance(request, TcpRequest):
+        return TcpProbeClient(request, tunnels, probe.timeout)
+    if isinstance(request, KubeApiRequest):
+        return create_kube_api_client(request, tunnels)
+    if isinstance(request, DnsRequest):
+        return DnsProbeClient(request, tunnels)
+    if isinstance(request, ControlRequest):
+        return create_control_client(parent, tunnels, probe.timeout)
+    return (
+        create_sql_write_client(request, probe.name, tunnels)
+        if probe.kind == SQL_WRITE
+        else create_sql_read_client(request, tunnels)
+    )
 
 
-def _go_first() -> None:
+def _notify_parent(**message: Any) -> None:
+    os.write(1, (json.dumps(message, separators=(",", ":")) + "\n").encode())
+
+
+def _raise_priority() -> None:
     """Switch to real-time scheduling if permitted. Requests delayed by CPU contention invalidate a run.
 
     Threads started later inherit the priority. They need it because this thread waits for them to release the GIL.
@@ -55,75 +88,75 @@ def _go_first() -> None:
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
 
 
-def _slept() -> float:
+def _suspended_seconds() -> float:
     """Return the seconds spent suspended since boot, which the monotonic clock does not count."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
 
 
-class _Probing:
+class _ProbeRunner:
     """The runner of all series."""
 
-    def __init__(self, order: Order, recorder: Recorder) -> None:
+    def __init__(self, config: ProberConfig, recorder: Recorder) -> None:
         self._loop = asyncio.get_running_loop()
         self._recorder = recorder
-        self._trouble: asyncio.Future[None] = self._loop.create_future()
-        self._ways = Ways(dict(order.ways), lambda tunnel: _tell(broken=tunnel))
-        clients = {spec.probe.name: kind_of(spec, self._ways, order.control) for spec in order.askings}
-        _go_first()
-        self._writer = Writer(recorder, self._fail_from_outside)
-        self._series = self._made(order, clients)
-        self._missing = len(self._series)
-        self._began = (time.process_time(), time.monotonic(), _slept())
+        self._fatal_error: asyncio.Future[None] = self._loop.create_future()
+        self._tunnels = TunnelAddresses(dict(config.tunnels), lambda tunnel: _notify_parent(broken=tunnel))
+        clients = {spec.probe.name: create_client(spec, self._tunnels, config.control) for spec in config.specs}
+        _raise_priority()
+        self._writer = RecordWriter(recorder, self._fail_threadsafe)
+        self._series = self._create_series(config, clients)
+        self._not_started = len(self._series)
+        self._usage_baseline = (time.process_time(), time.monotonic(), _suspended_seconds())
         self._timer: asyncio.TimerHandle | None = None
 
-    def _made(self, order: Order, kinds: Mapping[str, Kind]) -> list[Series]:
-        probes = {spec.probe.name: spec.probe for spec in order.askings}
-        write_flags = [(spec.probe, kinds[spec.probe.name].writes) for spec in order.askings]
-        schedule = timetables(write_flags, self._recorder.at() + _READY_SECONDS)
-        _tell(series=[vars(timetable) for timetable in schedule])
+    def _create_series(self, config: ProberConfig, clients: Mapping[str, ProbeClient]) -> list[SeriesRunner]:
+        probes = {spec.probe.name: spec.probe for spec in config.specs}
+        write_flags = [(spec.probe, clients[spec.probe.name].writes) for spec in config.specs]
+        schedule = build_timetables(write_flags, self._recorder.at() + _START_DELAY_SECONDS)
+        _notify_parent(series=[vars(timetable) for timetable in schedule])
         return [
-            Series(
+            SeriesRunner(
                 timetable,
-                kinds[timetable.probe],
+                clients[timetable.probe],
                 probes[timetable.probe].timeout,
                 self._recorder,
                 self._writer,
                 self._fail,
-                self._one_left,
+                self._on_series_started,
             )
             for timetable in schedule
         ]
 
-    def _one_left(self) -> None:
-        self._missing -= 1
-        if not self._missing:
-            _tell(begun=self._recorder.at())
+    def _on_series_started(self) -> None:
+        self._not_started -= 1
+        if not self._not_started:
+            _notify_parent(begun=self._recorder.at())
 
     def _fail(self, error: BaseException) -> None:
-        if not self._trouble.done():
-            self._trouble.set_exception(error)
+        if not self._fatal_error.done():
+            self._fatal_error.set_exception(error)
 
-    def _fail_from_outside(self, error: BaseException) -> None:
+    def _fail_threadsafe(self, error: BaseException) -> None:
         self._loop.call_soon_threadsafe(self._fail, error)
 
-    def _say_used(self) -> None:
-        cpu, wall, suspended = self._began
-        usage = Used(
+    def _record_usage(self) -> None:
+        cpu, wall, suspended = self._usage_baseline
+        usage = ProberUsage(
             self._recorder.at(),
             round(time.process_time() - cpu, 6),
             round(time.monotonic() - wall, 6),
-            round(max(0.0, _slept() - suspended), 3),
+            round(max(0.0, _suspended_seconds() - suspended), 3),
         )
         self._writer.put(usage)
-        self._timer = self._loop.call_later(_USED_SECONDS, self._say_used)
+        self._timer = self._loop.call_later(_USAGE_INTERVAL_SECONDS, self._record_usage)
 
     async def run(self, reader: asyncio.StreamReader) -> None:
         """Send requests until stdin closes or a fatal error occurs."""
         for series in self._series:
             series.start()
-        self._timer = self._loop.call_later(_USED_SECONDS, self._say_used)
+        self._timer = self._loop.call_later(_USAGE_INTERVAL_SECONDS, self._record_usage)
         listening = asyncio.create_task(self._listen(reader))
-        await asyncio.wait((listening, self._trouble), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((listening, self._fatal_error), return_when=asyncio.FIRST_COMPLETED)
         if self._timer is not None:
             self._timer.cancel()
         if listening.done():
@@ -135,28 +168,28 @@ class _Probing:
         while line := await reader.readline():
             message = json.loads(line)
             address = message["begins"]
-            self._ways.now[message["way"]] = None if address is None else (address[0], address[1])
+            self._tunnels.addresses[message["way"]] = None if address is None else (address[0], address[1])
 
     def finish(self) -> None:
         """Flush the record and raise the fatal error, if there was one."""
         self._writer.close()
-        if self._trouble.done():
-            self._trouble.result()
-        self._trouble.cancel()
+        if self._fatal_error.done():
+            self._fatal_error.result()
+        self._fatal_error.cancel()
 
 
 async def _main() -> None:
-    reader = asyncio.StreamReader(limit=LARGEST_ORDER)
+    reader = asyncio.StreamReader(limit=MAX_CONFIG_BYTES)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    config = wanted.from_json(json.loads(await reader.readline()))
-    for secret in wanted.registered(config):
-        register(secret)
+    config = prober_config.config_from_json(json.loads(await reader.readline()))
+    for secret in prober_config.config_secrets(config):
+        register_secret(secret)
     with Recorder(config.record, config.start) as recorder:
-        runner = _Probing(config, recorder)
+        runner = _ProbeRunner(config, recorder)
         gc.collect()
         gc.freeze()
-        gc.set_threshold(*_GARBAGE)
+        gc.set_threshold(*_GC_THRESHOLDS)
         try:
             await runner.run(reader)
         finally:
@@ -170,7 +203,7 @@ def main() -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     try:
         asyncio.run(_main())
-    except (OwnTrouble, DrkitError, OSError, ValueError) as error:
+    except (LocalProberError, DrkitError, OSError, ValueError) as error:
         print(mask(str(error)), file=sys.stderr)  # noqa: T201 - read by the parent
         return 1
     return 0

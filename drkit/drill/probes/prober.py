@@ -6,60 +6,115 @@ The prober never outlives its parent.
 from __future__ import annotations
 
 import json
+import socketserver
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Self
 
-from drkit import process
+from drkit.common import process
+from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
+from drkit.common.process import DeadlineExceeded
 from drkit.drill import record
-from drkit.drill.probes.echo import Echo
-from drkit.drill.probes.timetable import Timetable, unheard
-from drkit.drill.probes.wanted import Asking, Order
-from drkit.drill.probes.ways import Ways
-from drkit.errors import DrkitError, ProberFailed
+from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
+from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
     from types import TracebackType
 
-_BEGIN_SECONDS = 30.0
-_AGAIN_SECONDS = 1.0
-_MORE_SECONDS = 10.0
+    from drkit.cluster.nodes.node import Node
+
+
+_START_TIMEOUT_SECONDS = 30.0
+_TUNNEL_RETRY_SECONDS = 1.0
+_STOP_GRACE_SECONDS = 10.0
 """Time allowed on top of the longest probe timeout to finish and flush the record."""
 
+Address = tuple[str, int]
 
-class Prober:
+_ECHO_BLOCK_BYTES = 4096
+
+
+class TunnelPool:
+    """Named SSH tunnels to targets that only the nodes can reach. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._tunnels: dict[str, _Tunnel] = {}
+
+    def open(self, name: str, nodes: Sequence[Node], host: str, port: int) -> None:
+        """Open a tunnel to ``host:port`` through the first of ``nodes`` that works.
+
+        Raises:
+            NodeUnreachable: no node can forward the port.
+        """
+        tunnel = _Tunnel(nodes, host, port)
+        tunnel.open()
+        with self._lock:
+            self._tunnels[name] = tunnel
+
+    @property
+    def addresses(self) -> dict[str, Address | None]:
+        """The current local address of each tunnel."""
+        with self._lock:
+            return {name: tunnel.local_address for name, tunnel in self._tunnels.items()}
+
+    def reopen(self, name: str) -> Address:
+        """Reopen a broken tunnel and return its local address. Raises ``NodeUnreachable``."""
+        with self._lock:
+            tunnel = self._tunnels.get(name)
+            if tunnel is None:
+                raise NodeUnreachable(f"the tunnel {name} was closed")
+            tunnel.close()
+            return tunnel.open()
+
+    def close(self) -> None:
+        with self._lock:
+            for tunnel in self._tunnels.values():
+                tunnel.close()
+            self._tunnels.clear()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class ProberProcess:
     """A running prober process from ``start_prober``. Use it as a context manager or call ``stop``."""
 
-    def __init__(self, order: Order, child: subprocess.Popen[bytes], ways: Ways, held: ExitStack) -> None:
-        self._order, self._child, self._ways, self._held = order, child, ways, held
+    def __init__(
+        self, config: ProberConfig, child: subprocess.Popen[bytes], tunnels: TunnelPool, cleanup: ExitStack
+    ) -> None:
+        self._config, self._child, self._tunnels, self._cleanup = config, child, tunnels, cleanup
         assert child.stdin is not None  # noqa: S101 - all three are pipes
         assert child.stdout is not None  # noqa: S101
         assert child.stderr is not None  # noqa: S101
-        self._last_words = process.TailReader(child.stderr)
-        self._series: list[Timetable] = []
-        self._begun: float | None = None
-        self._gone: float | None = None
-        self._news = threading.Condition()
+        self._stderr_tail = process.TailReader(child.stderr)
+        self._timetables: list[Timetable] = []
+        self._started_at: float | None = None
+        self._exited_at: float | None = None
+        self._changed = threading.Condition()
         self._ended = threading.Event()
         self._stopped = False
-        self._speaking = threading.Lock()
+        self._stdin_lock = threading.Lock()
         self._listener = threading.Thread(target=self._listen, name="prober", daemon=True)
 
     @property
     def pid(self) -> int:
         return self._child.pid
 
-    def begin(self) -> None:
+    def configure(self) -> None:
         """Start listening to the process and send it the configuration."""
         self._listener.start()
-        self._say(self._order.as_json())
+        self._send(self._config.as_json())
 
-    def begun(self, seconds: float = _BEGIN_SECONDS) -> float:
+    def wait_until_started(self, seconds: float = _START_TIMEOUT_SECONDS) -> float:
         """Wait until every series has sent a request, and return that time on the record's clock.
 
         Raises:
@@ -67,19 +122,19 @@ class Prober:
             KeyboardInterrupt: a signal was received.
         """
         deadline = time.monotonic() + seconds
-        while self._begun is None:
-            self.see()
-            process.see_interrupt()
+        while self._started_at is None:
+            self.check_alive()
+            process.check_interrupt()
             if time.monotonic() > deadline:
                 raise ProberFailed(f"the prober did not start within {seconds:.0f} s", "is this machine overloaded?")
-            with self._news:
-                self._news.wait(0.1)
-        return self._begun
+            with self._changed:
+                self._changed.wait(0.1)
+        return self._started_at
 
-    def see(self) -> None:
+    def check_alive(self) -> None:
         """Raise ``ProberFailed`` if the process has exited unexpectedly."""
         if self._child.poll() is not None and not self._stopped:
-            raise self._failure()
+            raise self._exit_error()
 
     def stop(self) -> None:
         """Stop the prober and wait until the requests in flight are recorded.
@@ -92,49 +147,49 @@ class Prober:
         if self._stopped:
             return
         self._stopped = True
-        timeouts = [spec.probe.timeout for spec in self._order.askings]
+        timeouts = [spec.probe.timeout for spec in self._config.specs]
         try:
-            with self._speaking:
+            with self._stdin_lock:
                 assert self._child.stdin is not None  # noqa: S101 - see __init__
                 self._child.stdin.close()
-            self._child.wait(max(timeouts, default=0.0) + _MORE_SECONDS)
+            self._child.wait(max(timeouts, default=0.0) + _STOP_GRACE_SECONDS)
         except (subprocess.TimeoutExpired, BrokenPipeError):
             pass
         finally:
-            self._end()
+            self._terminate()
         if self._child.returncode != 0:
-            self._settle()
-            raise self._failure()
+            self._record_unknown_writes()
+            raise self._exit_error()
 
-    def _end(self) -> None:
+    def _terminate(self) -> None:
         self._child.poll()
         self._ended.set()
-        process.stop(self._child, patience=0.0)
-        self._listener.join(_MORE_SECONDS)
-        self._held.close()
+        process.stop(self._child, grace_period=0.0)
+        self._listener.join(_STOP_GRACE_SECONDS)
+        self._cleanup.close()
 
-    def _settle(self) -> None:
-        if all(timetable.row is None for timetable in self._series):
+    def _record_unknown_writes(self) -> None:
+        if all(timetable.row is None for timetable in self._timetables):
             return
-        with record.Recorder(self._order.record, self._order.start) as recorder:
-            exited_at = recorder.at() if self._gone is None else round(self._gone, 6)
-            for entry in list(unheard(record.read(recorder.path), self._series, exited_at)):
+        with record.Recorder(self._config.record, self._config.start) as recorder:
+            exited_at = recorder.at() if self._exited_at is None else round(self._exited_at, 6)
+            for entry in list(unrecorded_writes(record.read_record(recorder.path), self._timetables, exited_at)):
                 recorder.write(entry)
 
-    def _failure(self) -> ProberFailed:
+    def _exit_error(self) -> ProberFailed:
         status = self._child.returncode
         reason = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         return ProberFailed(
-            "\n".join(["the prober " + reason, process.tail(self._last_words.text())]).strip(),
+            "\n".join(["the prober " + reason, process.tail(self._stderr_tail.text())]).strip(),
             "the results up to that point are in the record; run the drill again",
         )
 
-    def _say(self, words: dict[str, Any]) -> None:
-        with self._speaking:
+    def _send(self, message: dict[str, Any]) -> None:
+        with self._stdin_lock:
             stdin = self._child.stdin
             assert stdin is not None  # noqa: S101 - see __init__
             try:
-                stdin.write(json.dumps(words).encode() + b"\n")
+                stdin.write(json.dumps(message).encode() + b"\n")
                 stdin.flush()
             except (BrokenPipeError, ValueError):  # check_alive and stop report a dead process
                 return
@@ -146,28 +201,30 @@ class Prober:
                 break  # killed in the middle of a line
             message = json.loads(line)
             if "series" in message:
-                self._series = [
+                self._timetables = [
                     Timetable(**{**timetable, "row": None if timetable["row"] is None else tuple(timetable["row"])})
                     for timetable in message["series"]
                 ]
             elif "begun" in message:
-                self._begun = message["begun"]
+                self._started_at = message["begun"]
             elif "broken" in message:
-                threading.Thread(target=self._reopen, args=(message["broken"],), name="tunnel", daemon=True).start()
-            with self._news:
-                self._news.notify_all()
-        self._gone = time.monotonic() - self._order.start
-        with self._news:
-            self._news.notify_all()
+                threading.Thread(
+                    target=self._reopen_tunnel, args=(message["broken"],), name="tunnel", daemon=True
+                ).start()
+            with self._changed:
+                self._changed.notify_all()
+        self._exited_at = time.monotonic() - self._config.start
+        with self._changed:
+            self._changed.notify_all()
 
-    def _reopen(self, way: str) -> None:
+    def _reopen_tunnel(self, tunnel: str) -> None:
         while not self._ended.is_set():
             try:
-                address = self._ways.reopen(way)
+                address = self._tunnels.reopen(tunnel)
             except (DrkitError, process.DeadlineExceeded):
-                self._ended.wait(_AGAIN_SECONDS)
+                self._ended.wait(_TUNNEL_RETRY_SECONDS)
             else:
-                self._say({"way": way, "begins": address})
+                self._send({"way": tunnel, "begins": address})
                 return
 
     def __enter__(self) -> Self:
@@ -183,7 +240,9 @@ class Prober:
                 raise
 
 
-def start(path: Path, began: float, askings: Sequence[Asking], ways: Ways | None = None) -> Prober:
+def start_prober(
+    path: Path, record_start: float, specs: Sequence[ConfiguredProbe], tunnels: TunnelPool | None = None
+) -> ProberProcess:
     """Start the prober and wait until every series has sent a request.
 
     Args:
@@ -194,10 +253,10 @@ def start(path: Path, began: float, askings: Sequence[Asking], ways: Ways | None
     Raises:
         ProberFailed: the prober could not start.
     """
-    pool = Ways() if ways is None else ways
+    pool = TunnelPool() if tunnels is None else tunnels
     with ExitStack() as stack:
-        echo = stack.enter_context(Echo())
-        config = Order(path.absolute(), began, tuple(askings), pool.now, echo.address)
+        echo = stack.enter_context(EchoServer())
+        config = ProberConfig(path.absolute(), record_start, tuple(specs), pool.addresses, echo.address)
         child = process.spawn(
             # -P prevents imports from the current directory.
             [sys.executable, "-P", "-m", "drkit.drill.probes"],
@@ -205,11 +264,78 @@ def start(path: Path, began: float, askings: Sequence[Asking], ways: Ways | None
             stdin=subprocess.PIPE,
         )
         stack.callback(process.stop, child)
-        prober = Prober(config, child, pool, stack.pop_all())
+        prober = ProberProcess(config, child, pool, stack.pop_all())
     try:
-        prober.begin()
-        prober.begun()
+        prober.configure()
+        prober.wait_until_started()
     except BaseException:
         with prober:
             raise
     return prober
+
+
+class _Tunnel:
+    def __init__(self, nodes: Sequence[Node], host: str, port: int) -> None:
+        self.nodes, self.host, self.port = nodes, host, port
+        self.cleanup = ExitStack()
+        self.local_address: Address | None = None
+
+    def open(self) -> Address:
+        """Open the tunnel through the first node that accepts the connection."""
+        errors: list[str] = []
+        for node in self.nodes:
+            with ExitStack() as stack:
+                try:
+                    self.local_address = stack.enter_context(node.forward(self.host, self.port))
+                except (SourceFailed, DeadlineExceeded) as error:
+                    errors.append(str(error))
+                    continue
+                self.cleanup = stack.pop_all()
+                return self.local_address
+        raise NodeUnreachable(
+            "\n".join([f"cannot open a tunnel to {self.host}:{self.port}:", *errors]),
+            "check cluster.servers and cluster.ssh with drkit check",
+        )
+
+    def close(self) -> None:
+        self.local_address = None
+        with suppress(SourceFailed, DeadlineExceeded):  # usually broken already
+            self.cleanup.close()
+
+
+class _EchoHandler(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        while block := self.request.recv(_ECHO_BLOCK_BYTES):
+            self.request.sendall(block)
+
+
+class _QuietTcpServer(socketserver.ThreadingTCPServer):
+    daemon_threads = True
+    request_queue_size = 128
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Ignore abandoned requests. The prober records them itself."""
+
+
+class EchoServer:
+    """A context manager that runs the loopback echo server for the control probe."""
+
+    def __init__(self) -> None:
+        self._server = _QuietTcpServer(("127.0.0.1", 0), _EchoHandler)
+        self._thread = threading.Thread(
+            target=self._server.serve_forever, kwargs={"poll_interval": 0.1}, name="control", daemon=True
+        )
+
+    @property
+    def address(self) -> tuple[str, int]:
+        host, port = self._server.server_address[:2]
+        return str(host), port
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._server.shutdown()
+        self._thread.join()
+        self._server.server_close()

@@ -15,14 +15,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from drkit.drill.probes import scram
-from drkit.drill.probes.doors import plain
-from drkit.drill.probes.port import Failed
+from drkit.drill.probes.probe_client import RequestFailed, sanitize_reason
 
 if TYPE_CHECKING:
     import ssl
 
-    from drkit.drill.probes.doors import Door
-    from drkit.drill.probes.streams import Stream
+    from drkit.drill.probes.probe_client import Dialer, ProbeStream
+
 
 _PROTOCOL = 196608
 """3.0."""
@@ -37,7 +36,7 @@ _MOST_KEYS = 32
 Row = tuple[str | None, ...]
 
 
-class Refused(Failed):
+class Refused(RequestFailed):
     """The server's own word that a statement, or a client, is refused.
 
     Attributes:
@@ -46,7 +45,7 @@ class Refused(Failed):
     """
 
     def __init__(self, severity: str, state: str, message: str) -> None:
-        super().__init__(plain(f"{state} {message}"))
+        super().__init__(sanitize_reason(f"{state} {message}"))
         self.severity, self.state = severity, state
 
 
@@ -82,7 +81,7 @@ class Login:
 class Wire:
     """A session with a server. Made by ``connected``."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: ProbeStream) -> None:
         self._stream = stream
         self.in_doubt = False
 
@@ -104,11 +103,11 @@ class Wire:
             EOFError: the connection was ended.
         """
         while True:
-            await self._stream.need(_HEADER)
-            kind, size = struct.unpack_from(">cI", self._stream.held)
+            await self._stream.receive_at_least(_HEADER)
+            kind, size = struct.unpack_from(">cI", self._stream.buffer)
             if not 4 <= size <= _LARGEST:  # noqa: PLR2004 - its own four bytes
-                raise Failed("no PostgreSQL")
-            await self._stream.need(1 + size)
+                raise RequestFailed("no PostgreSQL")
+            await self._stream.receive_at_least(1 + size)
             body = self._stream.take(1 + size)[_HEADER:]
             if kind == b"E":
                 raise refusal(body)
@@ -171,7 +170,7 @@ def refusal(body: bytes) -> Refused:
     return Refused(severity, found.get(b"C", ""), found.get(b"M", ""))
 
 
-async def connected(door: Door, login: Login) -> Wire:
+async def connected(door: Dialer, login: Login) -> Wire:
     """A new session.
 
     Raises:
@@ -188,7 +187,7 @@ async def connected(door: Door, login: Login) -> Wire:
         raise
 
 
-async def _started(stream: Stream, login: Login) -> Wire:
+async def _started(stream: ProbeStream, login: Login) -> Wire:
     try:
         told = {"user": login.user, "database": login.database, "application_name": login.application}
         body = b"".join(f"{name}\0{value}\0".encode() for name, value in told.items())
@@ -198,21 +197,21 @@ async def _started(stream: Stream, login: Login) -> Wire:
         while (await wire.receive())[0] != b"Z":
             pass
     except (struct.error, ValueError) as error:
-        raise Failed(plain(f"no PostgreSQL: {error}")) from None
+        raise RequestFailed(sanitize_reason(f"no PostgreSQL: {error}")) from None
     return wire
 
 
-async def _secure(stream: Stream, login: Login) -> None:
+async def _secure(stream: ProbeStream, login: Login) -> None:
     stream.write(TLS_REQUEST)
-    await stream.need(1)
+    await stream.receive_at_least(1)
     # All that is held: what came in clear behind the server's word must not be taken for what came over TLS.
     if (answer := stream.take()) == b"S":
         assert login.context is not None  # noqa: S101 - the caller's condition
-        await stream.secure(login.context, login.server_name)
+        await stream.start_tls(login.context, login.server_name)
     elif answer != b"N":
-        raise Failed("no PostgreSQL")
+        raise RequestFailed("no PostgreSQL")
     elif login.needs_tls:
-        raise Failed("no TLS")
+        raise RequestFailed("no TLS")
 
 
 async def _authenticate(wire: Wire, transport: asyncio.Transport, login: Login) -> None:
@@ -220,7 +219,7 @@ async def _authenticate(wire: Wire, transport: asyncio.Transport, login: Login) 
     while True:
         kind, body = await wire.receive()
         if kind != b"R":
-            raise Failed("no PostgreSQL")
+            raise RequestFailed("no PostgreSQL")
         (how,), rest = struct.unpack_from(">I", body), body[4:]
         if how == _OK:
             exchange.end()
@@ -236,7 +235,7 @@ async def _authenticate(wire: Wire, transport: asyncio.Transport, login: Login) 
         elif how == _SASL_FINAL:
             exchange.verify(rest)
         else:
-            raise Failed("asks for an unknown authentication")
+            raise RequestFailed("asks for an unknown authentication")
 
 
 def _password(how: int, salt: bytes, transport: asyncio.Transport, login: Login) -> bytes:
@@ -244,7 +243,7 @@ def _password(how: int, salt: bytes, transport: asyncio.Transport, login: Login)
     if how == _MD5:
         return b"md5" + _md5(_md5(login.password.encode() + login.user.encode()) + salt[:4])
     if transport.get_extra_info("ssl_object") is None and transport.get_extra_info("peername")[0] not in _LOCAL:
-        raise Failed("asks for the password in clear")
+        raise RequestFailed("asks for the password in clear")
     return login.password.encode()
 
 

@@ -8,26 +8,25 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, ConfigDict, Field, ValidationInfo, create_model, field_validator
 
-from drkit.config.model import Model
-from drkit.drill.scenario.kinds import KINDS, POD, Nothing, Options
-from drkit.drill.scenario.quantities import Seconds, SomeSeconds
-from drkit.drill.values import PATCHES_KEPT, PROBE_KINDS, SQL_WRITE
+from drkit.common.config.sections import Model
+from drkit.drill.resolved_scenario import PATCHES_KEPT, PROBE_KINDS, SQL_WRITE
+from drkit.drill.scenario.fault_kinds import FAULT_KINDS, POD, FaultOptions, NoOptions, PositiveSeconds, Seconds
 
-MOST_PROBES = 20
-MOST_FAULTS = 10
+MAX_PROBES = 20
+MAX_FAULTS = 10
 _HOST = r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
 _ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):([0-9]{{1,5}})")
-_LARGEST_PORT = 65535
+_MAX_PORT = 65535
 
 
-def _address(value: str) -> str:
+def _validate_address(value: str) -> str:
     match = _ADDRESS.fullmatch(value)
-    if match is None or not 1 <= int(match[3]) <= _LARGEST_PORT:
+    if match is None or not 1 <= int(match[3]) <= _MAX_PORT:
         raise ValueError("expected HOST:PORT, such as 198.51.100.7:443")
     return value
 
 
-def web_address(value: str) -> str:
+def validate_url(value: str) -> str:
     """Return the URL if a probe can use it.
 
     Raises:
@@ -45,28 +44,28 @@ def web_address(value: str) -> str:
     return value
 
 
-Address = Annotated[str, AfterValidator(_address)]
-Url = Annotated[str, AfterValidator(web_address)]
+Address = Annotated[str, AfterValidator(_validate_address)]
+Url = Annotated[str, AfterValidator(validate_url)]
 Host = Annotated[str, Field(pattern=rf"^{_HOST}\.?$", max_length=253)]
 ClusterName = Annotated[str, Field(pattern=r"^[a-z0-9.-]+/[a-z0-9.-]+$", max_length=320)]
 SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)]
 
 
-class Part(Model):
+class ScenarioModel(Model):
     """Base class of scenario models. Field docstrings become descriptions in the JSON schema."""
 
     model_config = ConfigDict(use_attribute_docstrings=True)
 
 
-class Probe(Part):
+class ProbeSpec(ScenarioModel):
     """The settings common to all probes."""
 
     kind: str
     name: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._/:-]*$", max_length=100)
     """The name in reports. Derived from the endpoint by default."""
-    every: Annotated[SomeSeconds, Field(ge=0.02)] = 0.2
+    every: Annotated[PositiveSeconds, Field(ge=0.02)] = 0.2
     """The interval between requests, regardless of responses."""
-    timeout: Annotated[SomeSeconds, Field(le=60)] = 2.0
+    timeout: Annotated[PositiveSeconds, Field(le=60)] = 2.0
     """The time after which a request fails."""
     window: Seconds | None = None
     """The longest allowed outage. Without a window, the probe is recorded but not judged."""
@@ -74,7 +73,7 @@ class Probe(Part):
     """Whether to use one long-lived connection in addition to new ones."""
 
 
-class HttpProbe(Probe):
+class HttpProbeSpec(ProbeSpec):
     """A URL that must respond."""
 
     kind: Literal["http"]
@@ -85,14 +84,14 @@ class HttpProbe(Probe):
     session: bool = True
 
 
-class TcpProbe(Probe):
+class TcpProbeSpec(ProbeSpec):
     """A port that must accept connections."""
 
     kind: Literal["tcp"]
     address: Address
 
 
-class SqlProbe(Probe):
+class SqlProbeSpec(ProbeSpec):
     """The settings common to SQL probes. ``cluster`` defaults to the only CloudNativePG cluster.
 
     Probes use a temporary database. A scenario cannot select an application's database.
@@ -104,7 +103,7 @@ class SqlProbe(Probe):
     """Tunnel through an unaffected node (``spared``), or the affected one (``hit``) to share its partition."""
 
 
-class SqlReadProbe(SqlProbe):
+class SqlReadProbeSpec(SqlProbeSpec):
     """A query that must be answered."""
 
     kind: Literal["sql-read"]
@@ -112,14 +111,14 @@ class SqlReadProbe(SqlProbe):
     """``replicas`` is the ``-ro`` Service. Defaults to the pooler if there is one, otherwise to ``-rw``."""
 
 
-class SqlWriteProbe(SqlProbe):
+class SqlWriteProbeSpec(SqlProbeSpec):
     """A write that must be acknowledged and must not be lost."""
 
     kind: Literal["sql-write"]
     through: Literal["pooler", "service"] | None = None
 
 
-class KubeApiProbe(Probe):
+class KubeApiProbeSpec(ProbeSpec):
     """The ``/readyz`` endpoint of the API.
 
     ``at`` selects the ``kubeconfig`` server, ``each`` server, the unaffected servers (``spared``), or the affected
@@ -131,7 +130,7 @@ class KubeApiProbe(Probe):
     session: bool = True
 
 
-class DnsProbe(Probe):
+class DnsProbeSpec(ProbeSpec):
     """A name that the cluster's DNS service must resolve, over TCP."""
 
     kind: Literal["dns"]
@@ -139,11 +138,12 @@ class DnsProbe(Probe):
 
 
 AnyProbe = Annotated[
-    HttpProbe | TcpProbe | SqlReadProbe | SqlWriteProbe | KubeApiProbe | DnsProbe, Field(discriminator="kind")
+    HttpProbeSpec | TcpProbeSpec | SqlReadProbeSpec | SqlWriteProbeSpec | KubeApiProbeSpec | DnsProbeSpec,
+    Field(discriminator="kind"),
 ]
 
 
-class NodeSelector(Part):
+class NodeSelector(ScenarioModel):
     """Selects a node: by default the first eligible match by name.
 
     - ``worker``: a node without the control plane, preferably without a PostgreSQL primary.
@@ -163,7 +163,7 @@ class NodeSelector(Part):
     """The minimum number of matching nodes that the scenario requires."""
 
 
-class PodSelector(Part):
+class PodSelector(ScenarioModel):
     """Selects a pod: by default the first ready match by name. ``any`` requires ``labels``."""
 
     pod: Literal["primary", "replica", "pooler", "coredns", "any"]
@@ -177,7 +177,7 @@ class PodSelector(Part):
 
     @field_validator("labels")
     @classmethod
-    def _says_which(cls, labels: dict[str, str], info: ValidationInfo) -> dict[str, str]:
+    def _require_labels(cls, labels: dict[str, str], info: ValidationInfo) -> dict[str, str]:
         if info.data.get("pod") == "any" and not labels:
             raise ValueError("expected labels, such as {app: docfast}: otherwise every pod of the cluster matches")
         return labels
@@ -186,7 +186,7 @@ class PodSelector(Part):
 Selector = NodeSelector | PodSelector
 
 
-class Fault(Part):
+class FaultSpec(ScenarioModel):
     """Base class of the generated fault models, which narrow ``on`` and ``options``."""
 
     fault: str
@@ -194,24 +194,24 @@ class Fault(Part):
     """The target."""
     after: Seconds = 0.0
     """The time since the previous injection, or since the steady state for the first."""
-    lasts: SomeSeconds = 60.0
+    lasts: PositiveSeconds = 60.0
     """The time until the revert. The drill waits this long even if there is nothing to revert."""
-    options: Options = Nothing()
+    options: FaultOptions = NoOptions()
     """The options of this fault kind."""
 
 
-def _fault_model(kind: str) -> type[Fault]:
-    definition = KINDS[kind]
+def _fault_model(kind: str) -> type[FaultSpec]:
+    definition = FAULT_KINDS[kind]
     fields: dict[str, Any] = {
         "fault": (Literal[kind], ...),
-        "on": (PodSelector if definition.hits == POD else NodeSelector, ...),
-        "options": (definition.options, definition.options() if _can_be_left_out(definition.options) else ...),
+        "on": (PodSelector if definition.target_type == POD else NodeSelector, ...),
+        "options": (definition.options, definition.options() if _has_valid_defaults(definition.options) else ...),
     }
     name = "".join(word.capitalize() for word in [*kind.split("-"), "fault"])
-    return cast("type[Fault]", create_model(name, __base__=Fault, __doc__=definition.does, **fields))
+    return cast("type[FaultSpec]", create_model(name, __base__=FaultSpec, __doc__=definition.description, **fields))
 
 
-def _can_be_left_out(options: type[Options]) -> bool:
+def _has_valid_defaults(options: type[FaultOptions]) -> bool:
     try:
         options()
     except ValueError:
@@ -219,20 +219,20 @@ def _can_be_left_out(options: type[Options]) -> bool:
     return True
 
 
-FAULTS: dict[str, type[Fault]] = {kind: _fault_model(kind) for kind in KINDS}
+FAULTS: dict[str, type[FaultSpec]] = {kind: _fault_model(kind) for kind in FAULT_KINDS}
 if TYPE_CHECKING:
-    AnyFault = Fault
+    AnyFault = FaultSpec
 else:
     AnyFault = Annotated[Union[tuple(FAULTS.values())], Field(discriminator="fault")]  # noqa: UP007 - built at run time
 
 
-class SteadyState(Part):
+class SteadyState(ScenarioModel):
     """How long every probe has to succeed before the first fault."""
 
-    seconds: SomeSeconds = Field(default=15.0, alias="for")
+    seconds: PositiveSeconds = Field(default=15.0, alias="for")
 
 
-class Scenario(Part):
+class Scenario(ScenarioModel):
     """A scenario file. The scenario is named after the file, without ``.yaml``."""
 
     title: str = Field(min_length=1, max_length=100)
@@ -241,9 +241,9 @@ class Scenario(Part):
     suite: tuple[SuiteName, ...] = ()
     """The suites that include the scenario, as in `drkit drill run --suite nightly`."""
     steady: SteadyState = SteadyState()
-    probes: list[AnyProbe] = Field(min_length=1, max_length=MOST_PROBES)
+    probes: list[AnyProbe] = Field(min_length=1, max_length=MAX_PROBES)
     """The requests that simulate users throughout the drill."""
-    faults: list[AnyFault] = Field(min_length=1, max_length=MOST_FAULTS)
+    faults: list[AnyFault] = Field(min_length=1, max_length=MAX_FAULTS)
     during: Literal["backup"] | None = None
     """Run `drkit backup` during the faults. The backup must succeed."""
     expect: tuple[Literal["promoted", "rescheduled"], ...] = ()
@@ -255,7 +255,7 @@ class Scenario(Part):
 
     With too few, one dead endpoint out of two splits a long outage into short ones that each fit the window.
     """
-    settle: SomeSeconds = 300.0
+    settle: PositiveSeconds = 300.0
     """How long the cluster may take to recover after the last revert."""
     lab_only: bool = False
     """Refuse the scenario outside a lab, regardless of ``drills.allow``."""
@@ -271,12 +271,12 @@ class Scenario(Part):
 
     @field_validator("hold")
     @classmethod
-    def _can_be_told(cls, hold: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _require_write_probe(cls, hold: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         probes = info.data.get("probes")
         if set(hold) - {PATCHES_KEPT} and probes is not None and SQL_WRITE not in {probe.kind for probe in probes}:
             raise ValueError("expected a probe of kind sql-write: this cannot be checked without writes")
         return hold
 
 
-TAGS = frozenset({*PROBE_KINDS, *KINDS})
+TAGS = frozenset({*PROBE_KINDS, *FAULT_KINDS})
 """The union tags that pydantic adds to error locations. They are not keys in the file."""

@@ -14,23 +14,23 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster import fields
+from drkit.cluster.kube import fields
+from drkit.common.errors import DrkitError
 from drkit.drill import record
-from drkit.drill.probes.ledger import DATABASE
-from drkit.drill.watch.changes import Change
-from drkit.drill.watch.telling import Teller
-from drkit.errors import DrkitError
+from drkit.drill.probes.write_ledger import DATABASE
+from drkit.drill.watch.object_changes import ChangeWriter, ClusterChange
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from drkit.cluster.server import InPod
+    from drkit.postgres.pod_access import PodDatabase
+
 
 _SILENCE_SECONDS: Final = 10.0
 """A node that loses its power closes no connection."""
 _RETRY_SECONDS: Final = 3.0
 _STOP_SECONDS: Final = 0.2
-_LARGEST_SAMPLE: Final = 64 * 1024
+_MAX_SAMPLE_BYTES: Final = 64 * 1024
 # Applications may run long queries at any time, so only their waits for a standby count.
 _QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
  select case when datname = '{DATABASE}' then '{record.PROBES}' else '{record.APPLICATIONS}' end as clients,
@@ -42,7 +42,7 @@ _QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
 
 
 @contextmanager
-def sampling(recorder: record.Recorder, instances: Iterable[tuple[str, InPod]]) -> Iterator[None]:
+def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodDatabase]]) -> Iterator[None]:
     """Record the waits on these instances, each given with its cluster's name, until the block ends."""
     stop = threading.Event()
     threads = [
@@ -60,8 +60,8 @@ def sampling(recorder: record.Recorder, instances: Iterable[tuple[str, InPod]]) 
 
 
 class _Sampler:
-    def __init__(self, recorder: record.Recorder, cluster: str, server: InPod, stop: threading.Event) -> None:
-        self._teller, self._cluster, self._server, self._stop = Teller(recorder), cluster, server, stop
+    def __init__(self, recorder: record.Recorder, cluster: str, server: PodDatabase, stop: threading.Event) -> None:
+        self._writer, self._cluster, self._server, self._stop = ChangeWriter(recorder), cluster, server, stop
         self._began: dict[tuple[str, str], float] = {}
         self._sampled = False
 
@@ -78,7 +78,7 @@ class _Sampler:
             except (DrkitError, OSError, ValueError) as error:
                 # Failures after the first sample are caused by the fault.
                 if not self._sampled and not self._stop.is_set():
-                    self._teller.trouble(f"the wait events of {self._server.address}", str(error))
+                    self._writer.report_error(f"the wait events of {self._server.address}", str(error))
             self._stop.wait(_RETRY_SECONDS)
 
     def _lines(self, descriptor: int) -> Iterator[bytes]:
@@ -86,8 +86,8 @@ class _Sampler:
         poller.register(descriptor, select.POLLIN)
         while not self._stop.is_set() and time.monotonic() - last_data < _SILENCE_SECONDS:
             if poller.poll(_STOP_SECONDS * 1000):
-                block, last_data = os.read(descriptor, _LARGEST_SAMPLE), time.monotonic()
-                if not block or len(rest) > _LARGEST_SAMPLE:
+                block, last_data = os.read(descriptor, _MAX_SAMPLE_BYTES), time.monotonic()
+                if not block or len(rest) > _MAX_SAMPLE_BYTES:
                     return
                 *lines, rest = (rest + block).split(b"\n")
                 yield from lines
@@ -100,5 +100,7 @@ class _Sampler:
         for (clients, event), began in self._began.items():
             if (clients, event) not in current:
                 details = {"instance": self._server.pod, "clients": clients, "event": event}
-                self._teller.tell([Change(record.WAIT_ENDED, self._cluster, {**details, "seconds": f"{now - began:.3f}"})])
+                self._writer.write(
+                    [ClusterChange(record.WAIT_ENDED, self._cluster, {**details, "seconds": f"{now - began:.3f}"})]
+                )
         self._began = current

@@ -14,135 +14,160 @@ from typing import TYPE_CHECKING, Any
 
 from docker.errors import ImageNotFound
 
-from drkit import process
-from drkit.clock import SystemClock
-from drkit.cluster import kubeconfig
-from drkit.cluster.api import HttpApi
-from drkit.cluster.transport import Transport
-from drkit.errors import DrkitError, PreflightFailed
-from drkit.lab import balancer, containers, inside, traffic
-from drkit.lab.files import TOKEN
-from drkit.lab.placed import Placed
-from drkit.lab.topology import Role
-from drkit.lab.workload import components, health, images, manifests, real
-from drkit.lab.workload.certificate import self_signed
-from drkit.lab.workload.images import CNPG, INGRESS
+from drkit.cluster.kube import fields, kubeconfig
+from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.transport import HttpTransport
+from drkit.common import process
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.drill import cluster_health
+from drkit.drill.cluster_health import CLUSTER, DAEMON_SET, DEPLOYMENT
+from drkit.lab import containers, docker_engine, haproxy_config, releases, traffic_routing
+from drkit.lab.container_files import ContainerFile
+from drkit.lab.local_files import TOKEN
+from drkit.lab.topology import ContainerRole
+from drkit.lab.workload import pod_images, templates
+from drkit.lab.workload.pod_images import CNPG, INGRESS
+from drkit.lab.workload.templates import SITES, generate_certificate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     import docker.models.containers
     from docker import DockerClient
 
-    from drkit.lab.files import LabFiles
-    from drkit.lab.topology import Topology
-    from drkit.observe.progress import Reporter
+    from drkit.cluster.kube.api import Object
+    from drkit.common.progress import Reporter
+    from drkit.lab.local_files import LabFiles
+    from drkit.lab.topology import LabTopology
+
 
 _HEALTHY_SECONDS = 300.0
 _WEB_SECONDS = 60.0
 _WEBHOOK_SECONDS = 60.0
-_ANSWER_SECONDS = 8.0
-_PLACE = "/var/lib/lab/workload"
+_HTTP_TIMEOUT_SECONDS = 8.0
+_UPLOAD_DIRECTORY = "/var/lib/lab/workload"
 _TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 _DATA = {"docfast": "data.sql", "docfast_staging": "staging.sql"}
 
+KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
+KIND_PATHS = {
+    DEPLOYMENT: "/apis/apps/v1/deployments",
+    DAEMON_SET: "/apis/apps/v1/daemonsets",
+    CLUSTER: "/apis/postgresql.cnpg.io/v1/clusters",
+}
 
-def deploy(engine: DockerClient, lab: Topology, files: LabFiles, reporter: Reporter) -> None:
+DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
+OPERATOR_NAMESPACE = "cnpg-system"
+STAND_IN_INGRESS = (DAEMON_SET, "kube-system", "ingress-stand-in")
+TRAEFIK_INGRESS = (DAEMON_SET, "kube-system", "traefik")
+
+
+def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter: Reporter) -> None:
     """Deploy or update the workload, and wait until it is healthy.
 
     Raises:
         PreflightFailed: the lab is too small, or the real operator is only partly configured.
         DrkitError: an image build failed, an object was rejected, or the workload did not become healthy in time.
     """
-    if not manifests.is_enough(lab):
+    if not templates.has_enough_nodes(lab):
         raise PreflightFailed(
             f"the workload needs two nodes, but the lab {lab.spec.name} has one node", "use --agents 2 or --servers 3"
         )
-    selection = components.choose(engine, files, reporter)
+    selection = releases.choose_components(engine, files, reporter)
     real_operator = selection.operator
-    server = _Server(engine.containers.get(lab.the(Role.SERVER).name))
-    deployments = server.kubectl("get", "deployments", "-n", health.OPERATOR_NAMESPACE, "-o", "name")
-    real.check_the_same([line.rpartition("/")[2] for line in deployments.split()], real_operator)
-    built = images.ensure_all(engine, reporter)
-    required = _needed(engine, built, selection)
-    components.record(files, selection)
+    server = _ServerShell(engine.containers.get(lab.first(ContainerRole.SERVER).name))
+    deployments = server.kubectl("get", "deployments", "-n", OPERATOR_NAMESPACE, "-o", "name")
+    releases.check_operator_unchanged([line.rpartition("/")[2] for line in deployments.split()], real_operator)
+    built = pod_images.ensure_all(engine, reporter)
+    required = _required_images(engine, built, selection)
+    releases.record_components(files, selection)
     with ThreadPoolExecutor(max_workers=1) as pool:
         preparation = pool.submit(_prepare, server, lab, real_operator)
-        images.give(engine, [node.name for node in manifests.workers(lab)], required, reporter)
+        pod_images.copy_to_nodes(engine, [node.name for node in templates.worker_nodes(lab)], required, reporter)
         preparation.result()
     with reporter.task("deploying the sample workload"):
-        server.apply("operator", manifests.operator(built) if real_operator is None else real_operator.manifest)
-        _apply_objects(server, lab, manifests.objects(lab, built, files.secret(TOKEN), traefik=selection.traefik), real_operator)
+        server.apply("operator", templates.render_operator(built) if real_operator is None else real_operator.manifest)
+        _apply_objects(
+            server,
+            lab,
+            templates.render_objects(lab, built, files.secret(TOKEN), traefik=selection.traefik),
+            real_operator,
+        )
         _wait_until_healthy(files)
     with reporter.task("loading the sample databases"):
-        _load(server)
-    _publish(engine, lab)
+        _load_databases(server)
+    _expose_sites(engine, lab)
 
 
 def _wait_until_healthy(files: LabFiles) -> None:
     """Poll over one connection: starting kubectl twice a second would take processor time from the starting pods."""
-    transport = Transport(kubeconfig.read(files.kubeconfig), SystemClock())
+    transport = HttpTransport(kubeconfig.load_kubeconfig(files.kubeconfig), SystemClock())
     api = HttpApi(transport)
 
     def current_problems() -> list[str]:
         try:
-            items = [{**item, "kind": kind} for kind, path in health.PATHS.items() for item in api.get(path)["items"]]
+            items = [{**item, "kind": kind} for kind, path in KIND_PATHS.items() for item in api.get(path)["items"]]
         except DrkitError as error:
             return [error.message]
-        return health.problems(items, datetime.now(UTC))
+        return object_problems(items, datetime.now(UTC))
 
     with closing(transport):
-        containers.wait(
+        containers.wait_until(
             "the sample workload did not become healthy",
             lambda: not current_problems(),
             _HEALTHY_SECONDS,
             lambda: "\n".join(current_problems()),
-            containers.ASK_SECONDS,
+            containers.CLUSTER_POLL_SECONDS,
         )
 
 
-def image_names(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
+def prepare_images(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
     """Build or pull all images that the workload's pods run, and return their names."""
-    return _needed(engine, images.ensure_all(engine, reporter), components.choose(engine, files, reporter))
+    return _required_images(
+        engine, pod_images.ensure_all(engine, reporter), releases.choose_components(engine, files, reporter)
+    )
 
 
-def _needed(engine: DockerClient, found: Mapping[str, str], chosen: components.Components) -> list[str]:
-    required = dict(found)
-    if chosen.operator is not None:
-        required[CNPG] = chosen.operator.image
-    if chosen.traefik is not None:
-        required[INGRESS] = chosen.traefik
+def _required_images(
+    engine: DockerClient, built: Mapping[str, str], selection: releases.WorkloadComponents
+) -> list[str]:
+    required = dict(built)
+    if selection.operator is not None:
+        required[CNPG] = selection.operator.image
+    if selection.traefik is not None:
+        required[INGRESS] = selection.traefik
     for image in required.values():
         _check_image(engine, image)
     return list(required.values())
 
 
-class _Server:
+class _ServerShell:
     """Commands that run on a server node. They return their output or raise ``DrkitError``."""
 
     def __init__(self, container: docker.models.containers.Container) -> None:
         self.container = container
 
-    def kubectl(self, *words: str) -> str:
-        status, output = inside.run_in(self.container, "k3s", "kubectl", *words)
+    def kubectl(self, *arguments: str) -> str:
+        status, output = docker_engine.exec_in(self.container, "k3s", "kubectl", *arguments)
         if status != 0:
-            raise DrkitError(f"kubectl {' '.join(words[:3])} failed\n{process.tail(output)}")
+            raise DrkitError(f"kubectl {' '.join(arguments[:3])} failed\n{process.tail(output)}")
         return output
 
     def apply(self, name: str, text: str) -> None:
-        path = f"{_PLACE}/{name}.yaml"
-        containers.place(self.container, [Placed(path, text, 0o600)])
+        path = f"{_UPLOAD_DIRECTORY}/{name}.yaml"
+        containers.write_files(self.container, [ContainerFile(path, text, 0o600)])
         self.kubectl("apply", "--server-side", "--force-conflicts", "--field-manager=drkit-lab", "-f", path)
 
-    def psql(self, instance: str, database: str, *words: str, script: str = "") -> str:
-        call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *words]
+    def psql(self, instance: str, database: str, *arguments: str, script: str = "") -> str:
+        call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *arguments]
         argv = ["exec", "-n", "postgres", instance, "-c", "postgres"]
         if not script:
             return self.kubectl(*argv, "--", *call)
-        path = f"{_PLACE}/{database}.sql"
-        containers.place(self.container, [Placed(path, script, 0o600)])
+        path = f"{_UPLOAD_DIRECTORY}/{database}.sql"
+        containers.write_files(self.container, [ContainerFile(path, script, 0o600)])
         feed = f'k3s kubectl exec -i "$@" <{path}'
-        status, output = inside.run_in(self.container, "sh", "-c", feed, "sh", *argv[1:], "--", *call, "-1")
+        status, output = docker_engine.exec_in(self.container, "sh", "-c", feed, "sh", *argv[1:], "--", *call, "-1")
         if status != 0:
             raise DrkitError(f"loading {database} failed\n{process.tail(output)}")
         return output
@@ -157,21 +182,21 @@ def _check_image(engine: DockerClient, image: str) -> None:
         ) from error
 
 
-def _own_definitions() -> str:
+def _application_crds() -> str:
     return (resources.files(__package__) / "manifests/30-definitions.yaml").read_text(encoding="utf-8")
 
 
-def _prepare(server: _Server, lab: Topology, given: real.RealOperator | None) -> None:
+def _prepare(server: _ServerShell, lab: LabTopology, real_operator: releases.RealOperator | None) -> None:
     """Apply what needs none of the workload's images: the taint, CoreDNS's patch and the resource definitions."""
-    workers = {node.member for node in manifests.workers(lab)}
-    for node in lab.by_role(Role.SERVER):
+    workers = {node.member for node in templates.worker_nodes(lab)}
+    for node in lab.by_role(ContainerRole.SERVER):
         if node.member not in workers:
             server.kubectl("taint", "node", node.member, _TAINT, "--overwrite")
-    server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", manifests.coredns_patch())
-    server.apply("definitions", manifests.definitions() if given is None else _own_definitions())
+    server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", templates.coredns_patch())
+    server.apply("definitions", templates.read_crds() if real_operator is None else _application_crds())
 
 
-def _admitted(server: _Server, text: str) -> bool:
+def _try_apply(server: _ServerShell, text: str) -> bool:
     """Apply manifests. Return False if a webhook is unreachable: its pod is Ready before it is routable."""
     try:
         server.apply("objects", text)
@@ -182,34 +207,44 @@ def _admitted(server: _Server, text: str) -> bool:
     return True
 
 
-def _apply_objects(server: _Server, lab: Topology, text: str, given: real.RealOperator | None) -> None:
+def _apply_objects(
+    server: _ServerShell, lab: LabTopology, text: str, real_operator: releases.RealOperator | None
+) -> None:
     definitions = ("clusters.postgresql.cnpg.io", "poolers.postgresql.cnpg.io", "templates.docfast.dev")
     server.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", *definitions)
-    if given is not None:
+    if real_operator is not None:
         # The operator's webhooks reject all requests until it is running.
-        server.kubectl("rollout", "status", "-n", health.OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
-    containers.wait("the operator's webhooks did not answer", lambda: _admitted(server, text), _WEBHOOK_SECONDS)
-    for site in manifests.SITES:
+        server.kubectl("rollout", "status", "-n", OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
+    containers.wait_until("the operator's webhooks did not answer", lambda: _try_apply(server, text), _WEBHOOK_SECONDS)
+    for site in templates.SITES:
         if server.kubectl("get", "secret", "certificate", "-n", site.name, "--ignore-not-found").strip():
             continue
-        certificate, key = self_signed([site.host(lab.zone)])
+        certificate, key = generate_certificate([site.host(lab.zone)])
         secret = {
             "apiVersion": "v1",
             "kind": "Secret",
             "type": "kubernetes.io/tls",
             "metadata": {"name": "certificate", "namespace": site.name},
-            "data": {"tls.crt": _encoded(certificate), "tls.key": _encoded(key)},
+            "data": {"tls.crt": _to_base64(certificate), "tls.key": _to_base64(key)},
         }
         server.apply(f"certificate-{site.name}", json.dumps(secret))
 
 
-def _encoded(text: str) -> str:
+def _to_base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def _load(server: _Server) -> None:
+def _load_databases(server: _ServerShell) -> None:
     """Load the sample data into each empty database, in one transaction per database."""
-    arguments = ["get", "cluster.postgresql.cnpg.io", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}"]
+    arguments = [
+        "get",
+        "cluster.postgresql.cnpg.io",
+        "main-db",
+        "-n",
+        "postgres",
+        "-o",
+        "jsonpath={.status.currentPrimary}",
+    ]
     primary = server.kubectl(*arguments).strip()
     for database, file in _DATA.items():
         if server.psql(primary, database, "-c", "select to_regclass('loaded') is null").strip() == "t":
@@ -217,20 +252,22 @@ def _load(server: _Server) -> None:
             server.psql(primary, database, "-c", "set client_encoding = 'UTF8'", "-f", "-", script=text)
 
 
-def _publish(engine: DockerClient, lab: Topology) -> None:
+def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     """Create the sites' DNS records, and wait until they respond through the load balancer."""
-    load_balancer = lab.the(Role.BALANCER)
-    hosts = {site.host(lab.zone): load_balancer.address for site in manifests.SITES}
-    dns = engine.containers.get(lab.the(Role.DNS).name)
-    current = traffic.answers(dns)
-    traffic.answer(dns, replace(current, records={**current.records, **{name: [address] for name, address in hosts.items()}}))
+    load_balancer = lab.first(ContainerRole.BALANCER)
+    hosts = {site.host(lab.zone): load_balancer.address for site in templates.SITES}
+    dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
+    current = traffic_routing.read_dns(dns)
+    traffic_routing.update_dns(
+        dns, replace(current, records={**current.records, **{name: [address] for name, address in hosts.items()}})
+    )
     haproxy = engine.containers.get(load_balancer.name)
-    for service in balancer.INGRESS:
+    for service in haproxy_config.INGRESS:
         for node in lab.ingress:
             # The targets were down without an ingress. Mark them up instead of waiting for three checks.
-            command = f"echo 'set server port-{service.listen}/{node.member} health up' | socat - {balancer.SOCKET}"
-            inside.run_in(haproxy, "sh", "-c", command)
-    containers.wait(
+            command = f"echo 'set server port-{service.listen}/{node.member} health up' | socat - {haproxy_config.ADMIN_SOCKET}"
+            docker_engine.exec_in(haproxy, "sh", "-c", command)
+    containers.wait_until(
         "the sites do not answer through the load balancer",
         lambda: not web_problems(lab),
         _WEB_SECONDS,
@@ -238,19 +275,21 @@ def _publish(engine: DockerClient, lab: Topology) -> None:
     )
 
 
-def problems(server: docker.models.containers.Container) -> list[str]:
+def cluster_problems(server: docker.models.containers.Container) -> list[str]:
     """Query the cluster, and return the problems of the workload's objects."""
-    status, output = inside.run_in(server, "k3s", "kubectl", "get", health.KINDS, "-A", "-o", "json")
-    return health.problems(json.loads(output)["items"], datetime.now(UTC)) if status == 0 else [process.tail(output)]
+    status, output = docker_engine.exec_in(server, "k3s", "kubectl", "get", KINDS, "-A", "-o", "json")
+    return object_problems(json.loads(output)["items"], datetime.now(UTC)) if status == 0 else [process.tail(output)]
 
 
-def web_problems(lab: Topology) -> list[str]:
+def web_problems(lab: LabTopology) -> list[str]:
     """Return a message for each site whose health check fails through the load balancer."""
-    address = lab.the(Role.BALANCER).address
+    address = lab.first(ContainerRole.BALANCER).address
     failures = []
-    for site in manifests.SITES:
+    for site in templates.SITES:
         host = site.host(lab.zone)
-        connection = http.client.HTTPConnection(address, balancer.INGRESS[0].listen, timeout=_ANSWER_SECONDS)
+        connection = http.client.HTTPConnection(
+            address, haproxy_config.INGRESS[0].listen, timeout=_HTTP_TIMEOUT_SECONDS
+        )
         try:
             connection.request("GET", "/health", headers={"Host": host})
             response = connection.getresponse()
@@ -263,27 +302,44 @@ def web_problems(lab: Topology) -> list[str]:
     return failures
 
 
-def status(engine: DockerClient, lab: Topology) -> dict[str, Any] | None:
+def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | None:
     """Return the workload section of ``drkit lab status``, or None if no workload is found."""
-    for node in lab.by_role(Role.SERVER):
+    for node in lab.by_role(ContainerRole.SERVER):
         server = containers.get(engine, node.name)
         if server is None or server.status != "running":
             continue
         arguments = (
             "get",
             "namespace",
-            manifests.SITES[0].name,
+            templates.SITES[0].name,
             "-o",
             "name",
             "--ignore-not-found",
             "--request-timeout=5s",
         )
-        code, output = inside.run_in(server, "k3s", "kubectl", *arguments)
+        code, output = docker_engine.exec_in(server, "k3s", "kubectl", *arguments)
         if code != 0:
             continue
         if not output.strip():
             return None
-        failures = [*problems(server), *web_problems(lab)]
-        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in manifests.SITES}
+        failures = [*cluster_problems(server), *web_problems(lab)]
+        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in templates.SITES}
         return {"healthy": not failures, "problems": failures, "sites": sites}
     return None
+
+
+def object_problems(items: Iterable[Object], now: datetime) -> list[str]:
+    """Return what is missing or unhealthy, given all objects of ``KINDS``. Drills use the same criteria."""
+    by_key = {(fields.text(item, "kind"), fields.namespace(item), fields.name(item)): item for item in items}
+    operators = [key for key in by_key if key[:2] == (DEPLOYMENT, OPERATOR_NAMESPACE)]
+    ingress = TRAEFIK_INGRESS if TRAEFIK_INGRESS in by_key else STAND_IN_INGRESS
+    expected = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, ingress, (CLUSTER, "postgres", "main-db")]
+    messages = [] if operators else ["the PostgreSQL operator is missing"]
+    messages += [f"{key[0]} {key[1]}/{key[2]} is missing" for key in expected if key not in by_key]
+    if ingress in by_key and not fields.integer(by_key[ingress], "status", "desiredNumberScheduled"):
+        messages.append("the ingress is not scheduled on any node yet")
+    present = {
+        kind: [by_key[key] for key in expected if key[0] == kind and key in by_key]
+        for kind in cluster_health.HEALTH_KINDS
+    }
+    return [*messages, *map(str, cluster_health.find_problems(present, now))]

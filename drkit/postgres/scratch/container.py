@@ -18,24 +18,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit import process
-from drkit.errors import DrkitError, PreflightFailed
-from drkit.postgres.scratch.server import Scratch, initdb, postgres
-from drkit.postgres.starting import wait_until_ready
-from drkit.workspace import alive, workspace
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.state import pid_exists, workspace
+from drkit.postgres.programs import wait_until_ready
+from drkit.postgres.scratch.server import ScratchServer, initdb_command, postgres_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.observe.progress import Reporter
+    from drkit.common.progress import Reporter
+
 
 LABEL = "dev.drkit.scratch"
 """The label of scratch containers. Its value identifies the owning process."""
 
-_ANSWER_SECONDS = 30.0
+_COMMAND_SECONDS = 30.0
 _PULL_SECONDS = 3600.0
-_END_SECONDS = 15.0
-_LONGEST_PLACE = 107 - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
+_STOP_SECONDS = 15.0
+_MAX_PARENT_LENGTH = 107 - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
 
 # An anonymous volume. This directory is world-writable in every image, and a new volume inherits its mode.
 _VOLUME = "/var/tmp"  # noqa: S108 - see above
@@ -51,16 +52,26 @@ exec {postgres} 3<&-
 """
 
 # Set by libpq_environment. `docker exec --env NAME` reads the value from the environment, not from arguments.
-_PASSED_ON = ("PGHOST", "PGPORT", "PGUSER", "PGDATABASE", "PGOPTIONS", "PGTZ", "PGCONNECT_TIMEOUT", "LANG", "LC_ALL")
+_FORWARDED_VARIABLES = (
+    "PGHOST",
+    "PGPORT",
+    "PGUSER",
+    "PGDATABASE",
+    "PGOPTIONS",
+    "PGTZ",
+    "PGCONNECT_TIMEOUT",
+    "LANG",
+    "LC_ALL",
+)
 
 
 @dataclass(frozen=True)
-class Engine:
+class DockerCli:
     """The ``docker`` command for the user's engine."""
 
     command: tuple[str, ...]
 
-    def run(self, *arguments: str, deadline: float = _ANSWER_SECONDS) -> process.Completed:
+    def run(self, *arguments: str, deadline: float = _COMMAND_SECONDS) -> process.Completed:
         """Run a docker subcommand.
 
         Raises:
@@ -73,15 +84,15 @@ class Engine:
             raise PreflightFailed(f"the Docker engine is not responding: {error}", "restart Docker") from error
 
 
-def engine(environment: Mapping[str, str]) -> Engine:
+def docker_cli(environment: Mapping[str, str]) -> DockerCli:
     """Turn ``DOCKER_*`` variables into options, because child processes get a clean environment."""
     options = {"DOCKER_CONFIG": "--config", "DOCKER_CONTEXT": "--context", "DOCKER_HOST": "--host"}
     pairs = [(option, environment[name]) for name, option in options.items() if environment.get(name)]
-    return Engine(("docker", *(part for pair in pairs for part in pair)))
+    return DockerCli(("docker", *(part for pair in pairs for part in pair)))
 
 
 @contextmanager
-def server(major: int, image: str, parent: Path | None, reporter: Reporter) -> Iterator[Scratch]:
+def start_container_server(major: int, image: str, parent: Path | None, reporter: Reporter) -> Iterator[ScratchServer]:
     """Start a scratch server in a container. Leaving the block deletes the container and its data.
 
     Args:
@@ -91,11 +102,11 @@ def server(major: int, image: str, parent: Path | None, reporter: Reporter) -> I
     Raises:
         PreflightFailed: the engine or image is unavailable, or the image has another version.
     """
-    docker = engine(os.environ)
-    _see_engine(docker, major)
+    docker = docker_cli(os.environ)
+    _require_engine(docker, major)
     _remove_orphans(docker)
-    _see_image(docker, major, image, reporter)
-    with workspace(_place(parent)) as root:
+    _require_image(docker, major, image, reporter)
+    with workspace(_workspace_parent(parent)) as root:
         # The workspace is private. Its contents are open, because the engine may map the server's user to any UID.
         directory = root / "server"
         directory.mkdir()
@@ -113,17 +124,19 @@ def server(major: int, image: str, parent: Path | None, reporter: Reporter) -> I
                 stderr=output,
             )
         try:
-            scratch = Scratch(major, directory, dumps, lambda program: _client(docker, root.name, program))
-            _see_server(scratch, image, running, log)
+            scratch = ScratchServer(
+                major, directory, dumps, lambda program: _client_command(docker, root.name, program)
+            )
+            _require_server(scratch, image, running, log)
             reporter.note(f"the scratch PostgreSQL {major} runs in a container of {image}")
             yield scratch.move_socket(dumps)
         finally:
-            _end(docker, root.name, running)
+            _stop_container(docker, root.name, running)
 
 
-def _place(parent: Path | None) -> Path:
+def _workspace_parent(parent: Path | None) -> Path:
     """Return ``parent``, unless the socket path would exceed the 107 bytes of unix(7)."""
-    if parent is not None and len(os.fsencode(parent.absolute())) <= _LONGEST_PLACE:
+    if parent is not None and len(os.fsencode(parent.absolute())) <= _MAX_PARENT_LENGTH:
         return parent.absolute()
     return Path(tempfile.gettempdir()).absolute()
 
@@ -134,96 +147,101 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path) -> list[s
     ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
     """
     path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
-    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", f"{LABEL}={_owner()}"]
+    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", f"{LABEL}={_owner_id()}"]
     options += ["--network", "none", "--log-driver", "none", "--user", "postgres", "--read-only", "--cap-drop", "ALL"]
     options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
     options += ["--mount", f'type=bind,"source={path}","target={path}"']
     options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
     script = _SCRIPT.format(
-        initdb=shlex.join(initdb("initdb", _DATA)), postgres=shlex.join(postgres("postgres", _DATA, directory))
+        initdb=shlex.join(initdb_command("initdb", _DATA)),
+        postgres=shlex.join(postgres_command("postgres", _DATA, directory)),
     )
     return [*options, image, "-c", script]
 
 
-def _owner() -> str:
+def _owner_id() -> str:
     """Identify this process, even among containers that share the engine and reuse PIDs."""
-    return f"{_namespace()}.{os.getpid()}"
+    return f"{_pid_namespace()}.{os.getpid()}"
 
 
-def _namespace() -> int:
+def _pid_namespace() -> int:
     return Path("/proc/self/ns/pid").stat().st_ino
 
 
-def _client(docker: Engine, name: str, program: str) -> list[str]:
+def _client_command(docker: DockerCli, name: str, program: str) -> list[str]:
     """Return the image's own client: clients read the untrusted dump and talk to the untrusted server."""
-    env_options = [argument for variable in _PASSED_ON for argument in ("--env", variable)]
+    env_options = [argument for variable in _FORWARDED_VARIABLES for argument in ("--env", variable)]
     return [*docker.command, "exec", "--interactive", *env_options, name, program]
 
 
 def engine_version() -> str:
     """Return the version of the user's Docker engine, or an empty string if none responds."""
     try:
-        result = engine(os.environ).run("version", "--format", "{{.Server.Version}}")
+        result = docker_cli(os.environ).run("version", "--format", "{{.Server.Version}}")
     except (FileNotFoundError, PreflightFailed):
         return ""
     return result.stdout.decode(errors="replace").strip() if result.status == 0 else ""
 
 
-def _see_engine(docker: Engine, major: int) -> None:
+def _require_engine(docker: DockerCli, major: int) -> None:
     try:
         result = docker.run("version", "--format", "{{.Server.Version}}")
     except FileNotFoundError as error:
-        raise _lacking(major, "the docker command was not found", "install Docker") from error
+        raise _unavailable_error(major, "the docker command was not found", "install Docker") from error
     if result.status != 0:
-        raise _lacking(
+        raise _unavailable_error(
             major,
             f"the Docker engine is unreachable\n{process.tail(result.stderr)}",
             "start a Docker engine that this user may use",
         )
 
 
-def _see_image(docker: Engine, major: int, image: str, reporter: Reporter) -> None:
+def _require_image(docker: DockerCli, major: int, image: str, reporter: Reporter) -> None:
     if docker.run("image", "inspect", "--format", "{{.Id}}", image).status == 0:
         return
     with reporter.task(f"pulling {image}"):
         result = docker.run("pull", "--quiet", image, deadline=_PULL_SECONDS)
         if result.status != 0:
-            reason = f"the image {image} is not in the Docker engine and cannot be pulled\n{process.tail(result.stderr)}"
-            raise _lacking(major, reason, "set an image in postgresql.scratch_image")
+            reason = (
+                f"the image {image} is not in the Docker engine and cannot be pulled\n{process.tail(result.stderr)}"
+            )
+            raise _unavailable_error(major, reason, "set an image in postgresql.scratch_image")
 
 
-def _see_server(scratch: Scratch, image: str, running: subprocess.Popen[bytes], log: Path) -> None:
+def _require_server(scratch: ScratchServer, image: str, running: subprocess.Popen[bytes], log: Path) -> None:
     remedy = "set another image in postgresql.scratch_image"
     try:
         wait_until_ready(scratch.dsn("postgres"), running, log)
     except DrkitError as error:
-        raise _lacking(scratch.major, f"a container of {image} failed to start it: {error.message}", remedy) from error
+        raise _unavailable_error(
+            scratch.major, f"a container of {image} failed to start it: {error.message}", remedy
+        ) from error
     with scratch.dsn("postgres").connect() as connection:
         actual_major = connection.info.server_version // 10000
     if actual_major != scratch.major:
-        raise _lacking(scratch.major, f"the image {image} has PostgreSQL {actual_major}", remedy)
+        raise _unavailable_error(scratch.major, f"the image {image} has PostgreSQL {actual_major}", remedy)
 
 
-def _lacking(major: int, why: str, remedy: str) -> PreflightFailed:
+def _unavailable_error(major: int, reason: str, remedy: str) -> PreflightFailed:
     return PreflightFailed(
-        f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {why}",
+        f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}",
         f"install them (Debian: postgresql-{major}), add their directory to postgresql.bin_dirs, or {remedy}",
     )
 
 
-def _end(docker: Engine, name: str, running: subprocess.Popen[bytes]) -> None:
+def _stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes]) -> None:
     assert running.stdin is not None  # noqa: S101 - spawned with a pipe
     try:
         running.stdin.close()
         with suppress(subprocess.TimeoutExpired):
-            running.wait(_END_SECONDS)
+            running.wait(_STOP_SECONDS)
     finally:
         process.stop(running)
         with suppress(PreflightFailed):
             docker.run("rm", "--force", "--volumes", name)
 
 
-def _remove_orphans(docker: Engine) -> None:
+def _remove_orphans(docker: DockerCli) -> None:
     """Remove the containers whose drkit process has exited."""
     result = docker.run(
         "ps", "--all", "--no-trunc", "--filter", f"label={LABEL}", "--format", f'{{{{.ID}}}} {{{{.Label "{LABEL}"}}}}'
@@ -231,5 +249,5 @@ def _remove_orphans(docker: Engine) -> None:
     for line in result.stdout.decode().splitlines():
         container, _, owner = line.partition(" ")
         namespace, _, pid = owner.partition(".")
-        if namespace == str(_namespace()) and pid.isdecimal() and not alive(int(pid)):
+        if namespace == str(_pid_namespace()) and pid.isdecimal() and not pid_exists(int(pid)):
             docker.run("rm", "--force", "--volumes", container)

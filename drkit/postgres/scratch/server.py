@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+
 _USER = "drkit"
 _SOCKET = ".s.PGSQL.5432"
 _SETTINGS = {
@@ -32,7 +33,7 @@ _SETTINGS = {
 
 
 @dataclass(frozen=True)
-class Scratch:
+class ScratchServer:
     """A running scratch server."""
 
     major: int
@@ -48,7 +49,7 @@ class Scratch:
         # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
         return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=True)
 
-    def move_socket(self, directory: Path) -> Scratch:
+    def move_socket(self, directory: Path) -> ScratchServer:
         """Move the socket to a directory that the server cannot write to, before the server runs untrusted code.
 
         That code could replace the socket with a symbolic link and lead drkit to another server.
@@ -57,13 +58,13 @@ class Scratch:
         return replace(self, directory=directory)
 
 
-def initdb(program: str, data: str) -> list[str]:
+def initdb_command(program: str, data: str) -> list[str]:
     """Return the initdb command. Trust authentication is safe because the socket directory is private."""
     # The C locale and UTF-8 are in every build; each database gets the encoding of its original.
     return [program, "-D", data, "-U", _USER, "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"]
 
 
-def postgres(program: str, data: str, directory: Path) -> list[str]:
+def postgres_command(program: str, data: str, directory: Path) -> list[str]:
     """Return the command that starts the server with its socket in ``directory``."""
     settings = [argument for name, value in _SETTINGS.items() for argument in ("-c", f"{name}={value}")]
     return [program, "-D", data, "-k", str(directory), *settings]

@@ -13,16 +13,17 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit import state
-from drkit.clock import to_text_with_milliseconds
-from drkit.masking import mask
-from drkit.points.names import time_of
+from drkit.common import state
+from drkit.common.clock import format_timestamp_ms
+from drkit.common.redaction import mask
+from drkit.points.archive_names import point_time
 
 if TYPE_CHECKING:
     from datetime import datetime
     from pathlib import Path
 
-    from drkit.clock import Clock
+    from drkit.common.clock import Clock
+
 
 STARTED = "started"
 DONE = "done"
@@ -34,15 +35,15 @@ DESTROYED = "destroyed"
 REMOVED = "removed"
 """Deletion of the restore's provider resources is complete."""
 
-_LOOKED_AT = 50
-_PLAIN = frozenset({"plan", "step", "status", "copies"})
+_SCANNED_JOURNALS = 50
+_UNMASKED_KEYS = frozenset({"plan", "step", "status", "copies"})
 """Resuming depends on these values. Masking could corrupt them: a database name may equal a password."""
-_NAMES = frozenset({"provider_name", "stands_for"})
+_UNMASKED_RESULT_KEYS = frozenset({"provider_name", "stands_for"})
 """Resuming needs these values to find a server again."""
 
 
 @dataclass(frozen=True)
-class History:
+class RestoreHistory:
     """The contents of a journal: the plan and all later records, in order."""
 
     plan: dict[str, Any]
@@ -84,7 +85,7 @@ class History:
         return any(record.get("status") == REMOVED for record in self.records)
 
     @property
-    def draws_on(self) -> frozenset[str]:
+    def point_ids(self) -> frozenset[str]:
         """The ids of the recovery points that the restore reads."""
         return frozenset(str(source["point"]) for source in self.plan.get("draws_on") or ())
 
@@ -114,7 +115,9 @@ class Journal:
 
     def write(self, **record: Any) -> None:
         """Append one record and fsync the file."""
-        line = json.dumps({key: value if key in _PLAIN else _masked(value) for key, value in record.items()})
+        line = json.dumps(
+            {key: value if key in _UNMASKED_KEYS else _mask_secrets(value) for key, value in record.items()}
+        )
         with self._lock:
             handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
             try:
@@ -127,11 +130,13 @@ class Journal:
                 os.close(handle)
 
 
-def _masked(value: Any) -> Any:
+def _mask_secrets(value: Any) -> Any:
     if isinstance(value, dict):
-        return {mask(str(key)): item if key in _NAMES else _masked(item) for key, item in value.items()}
+        return {
+            mask(str(key)): item if key in _UNMASKED_RESULT_KEYS else _mask_secrets(item) for key, item in value.items()
+        }
     if isinstance(value, list | tuple):
-        return [_masked(item) for item in value]
+        return [_mask_secrets(item) for item in value]
     return mask(value) if isinstance(value, str) else value
 
 
@@ -147,59 +152,63 @@ class Attempt:
     def __init__(self, journal: Journal, clock: Clock, number: int, started: datetime, start: float) -> None:
         self.journal = journal
         self._clock, self._start = clock, start
-        journal.write(attempt=number, at=to_text_with_milliseconds(started))
+        journal.write(attempt=number, at=format_timestamp_ms(started))
 
     def write(self, **record: Any) -> None:
         """Append one record with the time."""
         since = round(self._clock.monotonic() - self._start, 3)
-        self.journal.write(**record, at=to_text_with_milliseconds(self._clock.now()), since=since)
+        self.journal.write(**record, at=format_timestamp_ms(self._clock.now()), since=since)
 
 
-def directory(target: str) -> Path:
+def journal_directory(target: str) -> Path:
     """Return the directory of a target's journals, creating it if necessary."""
     path = state.state_dir() / "restores" / target
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
 
 
-def begin(target: str, name: str, plan: dict[str, Any]) -> Journal:
+def create_journal(target: str, name: str, plan: dict[str, Any]) -> Journal:
     """Create a journal whose first record is the plan."""
-    journal = Journal(directory(target) / f"{name}.jsonl")
+    journal = Journal(journal_directory(target) / f"{name}.jsonl")
     journal.write(plan=plan)
     state.sync_directory(journal.path.parent)
     return journal
 
 
-def newest(target: str) -> Journal | None:
+def latest_journal(target: str) -> Journal | None:
     """Return the journal of the latest restore to the target, if any."""
-    journals = every(target)
+    journals = list_journals(target)
     return journals[-1] if journals else None
 
 
-def every(target: str) -> list[Journal]:
+def list_journals(target: str) -> list[Journal]:
     """Return all journals of a target, oldest first."""
-    return [Journal(path) for path in sorted(directory(target).glob("*.jsonl"))]
+    return [Journal(path) for path in sorted(journal_directory(target).glob("*.jsonl"))]
 
 
-def of(restore: str) -> Journal | None:
+def find_journal(restore_id: str) -> Journal | None:
     """Return the journal of a restore to any target, or None if it was not started on this machine."""
-    path = next((state.state_dir() / "restores").glob(f"*/{restore}.jsonl"), None)
+    path = next((state.state_dir() / "restores").glob(f"*/{restore_id}.jsonl"), None)
     return Journal(path) if path else None
 
 
-def recent(count: int) -> list[Journal]:
+def recent_journals(count: int) -> list[Journal]:
     """Return the latest journals across all targets, newest first."""
     paths = sorted((state.state_dir() / "restores").glob("*/*.jsonl"), key=lambda path: path.stem, reverse=True)
     return [Journal(path) for path in paths[:count]]
 
 
-def drawn_on(since: datetime) -> frozenset[str]:
+def points_in_use(since: datetime) -> frozenset[str]:
     """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
-    histories = (read(journal) for journal in recent(_LOOKED_AT) if (started := time_of(journal.restore.upper())) and started > since)
-    return frozenset(point for history in histories if history and not history.finished for point in history.draws_on)
+    histories = (
+        read_journal(journal)
+        for journal in recent_journals(_SCANNED_JOURNALS)
+        if (started := point_time(journal.restore.upper())) and started > since
+    )
+    return frozenset(point for history in histories if history and not history.finished for point in history.point_ids)
 
 
-def read(journal: Journal) -> History | None:
+def read_journal(journal: Journal) -> RestoreHistory | None:
     """Read a journal, or return None if not even the plan was written.
 
     A line that a crash truncated is ignored. That is safe because steps are idempotent.
@@ -214,4 +223,4 @@ def read(journal: Journal) -> History | None:
         if isinstance(record, dict):
             plan = record.get("plan", plan)
             records.append({key: value for key, value in record.items() if key != "plan"})
-    return None if plan is None else History(plan, tuple(record for record in records if record))
+    return None if plan is None else RestoreHistory(plan, tuple(record for record in records if record))

@@ -14,14 +14,15 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.masking import register
+from drkit.common.redaction import register_secret
 from drkit.restore.images.reference import HUB
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
     from drkit.restore.images.reference import Reference
+
 
 _FIELDS: Final = {"kubernetes.io/dockerconfigjson": ".dockerconfigjson", "kubernetes.io/dockercfg": ".dockercfg"}
 _HUB_NAMES: Final = frozenset({"index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"})
@@ -74,7 +75,7 @@ def _login(place: str, entry: Mapping[str, Any]) -> Login | None:
             user, _, password = base64.b64decode(auth).decode().partition(":")
         except (binascii.Error, ValueError):
             return None
-        register(auth)
+        register_secret(auth)
     if not isinstance(user, str) or not isinstance(password, str) or not user:
         return None
     # Written as a URL of one of the registry's two versions, as Docker's own client does.
@@ -82,7 +83,7 @@ def _login(place: str, entry: Mapping[str, Any]) -> Login | None:
     bare = bare.rstrip("/")
     for version in ("/v1", "/v2"):
         bare = bare.removesuffix(version)
-    return Login(bare, user, register(password))
+    return Login(bare, user, register_secret(password))
 
 
 def _same_host(pattern: str, host: str) -> bool:

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 from ruamel.yaml import YAML
 
 from drkit.cluster import k3s
-from drkit.errors import ConfigurationError, SourceFailed
-from drkit.masking import register
+from drkit.common.errors import ConfigurationError, SourceFailed
+from drkit.common.redaction import register_secret
 from drkit.restore.images.keyring import Login
 from drkit.restore.images.reference import HUB
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from drkit.restore.images.reference import Reference
+
 
 PATH: Final = "/etc/rancher/k3s/registries.yaml"
 _HUB_ENDPOINT: Final = "https://registry-1.docker.io/v2"
@@ -93,7 +94,7 @@ def parse(text: bytes) -> Mirrors:
         ConfigurationError: k3s could not read it either.
     """
     try:
-        document = k3s.document(PATH, text, YAML(typ="safe", pure=True))
+        document = k3s.load_config_file(PATH, text, YAML(typ="safe", pure=True))
         return Mirrors(
             {str(name): _mirror(each) for name, each in _mapping(document.get("mirrors")).items()},
             {str(host): _of_host(str(host), each) for host, each in _mapping(document.get("configs")).items()},
@@ -125,7 +126,7 @@ def _of_host(host: str, each: Any) -> _Settings:
     told = _mapping(each)
     auth, tls = _mapping(told.get("auth")), _mapping(told.get("tls"))
     user, password = auth.get("username"), auth.get("password")
-    login = Login(host, str(user), register(str(password))) if user and password is not None else None
+    login = Login(host, str(user), register_secret(str(password))) if user and password is not None else None
     return _Settings(login, bool(tls.get("insecure_skip_verify")))
 
 

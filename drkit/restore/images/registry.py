@@ -18,15 +18,17 @@ from urllib.parse import urlencode, urljoin, urlsplit
 import urllib3
 from urllib3.exceptions import HTTPError, SSLError
 
-from drkit import __version__, process
-from drkit.cluster.transport import wait_before
-from drkit.masking import register
+from drkit import __version__
+from drkit.cluster.kube.transport import retry_delay
+from drkit.common import process
+from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from drkit.restore.images.keyring import Login
     from drkit.restore.images.mirrors import Endpoint
+
 
 _KINDS: Final = ("oci.image.index.v1", "docker.distribution.manifest.list.v2", "oci.image.manifest.v1")
 _ACCEPT: Final = ", ".join(f"application/vnd.{kind}+json" for kind in (*_KINDS, "docker.distribution.manifest.v2"))
@@ -155,7 +157,7 @@ class Registries:
                 if last or not passing:
                     return reply
                 retry_after = reply.headers.get("Retry-After", "")
-            process.pause(wait_before(attempt, retry_after))
+            process.pause(retry_delay(attempt, retry_after))
         raise AssertionError  # the last attempt returns or raises
 
 
@@ -220,7 +222,7 @@ class _Session:
             return ""
         document = _json(reply.body)
         token = document.get("token") or document.get("access_token")
-        return f"Bearer {register(token)}" if isinstance(token, str) else ""
+        return f"Bearer {register_secret(token)}" if isinstance(token, str) else ""
 
     def _basic(self, url: str) -> str:
         """The user's name and password, for a place where they can be sent."""
@@ -229,7 +231,7 @@ class _Session:
         if self._login is None or not (parts.scheme == "https" or in_clear_already):
             return ""
         pair = base64.b64encode(f"{self._login.user}:{self._login.password}".encode()).decode()
-        return f"Basic {register(pair)}"
+        return f"Basic {register_secret(pair)}"
 
 
 def _once(pool: urllib3.PoolManager, url: str, headers: Mapping[str, str]) -> _Reply:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from drkit.restore.images.reference import Reference
     from drkit.restore.images.wanted import Wanted
 
+
 THREADS: Final = 8
 _SETTLED: Final = frozenset({State.RESOLVED, State.OTHER_ARCHITECTURE})
 """An endpoint that has the image is the one that a node takes it from."""

@@ -14,9 +14,10 @@ from drkit.restore.images import keyring
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from drkit.cluster.kube import Object, Resource
-    from drkit.manifests.order import Found
+    from drkit.cluster.kube.api import Object, Resource
+    from drkit.cluster.manifests.apply_order import TypedObject
     from drkit.restore.images.keyring import Login
+
 
 NEVER: Final = "Never"
 _CONTAINERS: Final = ("containers", "initContainers", "ephemeralContainers")
@@ -64,7 +65,7 @@ class _Pod:
     account: str
 
 
-def wanted(found: Iterable[Found]) -> tuple[Wanted, ...]:
+def wanted(found: Iterable[TypedObject]) -> tuple[Wanted, ...]:
     """The images of all workloads, each once for each workload.
 
     Args:

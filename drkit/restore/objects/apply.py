@@ -6,36 +6,49 @@ others; all failures are reported at the end.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final
 
-from drkit.manifests.order import Phase
-from drkit.restore.objects import awaited, outcome
-from drkit.restore.objects.put import Putting
-from drkit.restore.objects.rounds import settle
-from drkit.restore.objects.there import There
+from drkit.cluster.manifests.apply_order import ApplyPhase
+from drkit.common.errors import KubeUnreachable, RestoreFailed
+from drkit.restore.objects import readiness
+from drkit.restore.objects.apply_object import ApplyAction, ApplyRejected, LiveObjectIndex, ObjectApplier
+from drkit.restore.objects.readiness import PollBackoff
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from drkit.restore.objects.apply_object import ApplyResult
+    from drkit.restore.objects.object_selection import ObjectEntry
+
+
+STALL_SECONDS: Final = 60.0
+
+WEBHOOKS_DEFERRED: Final = "applied only after all other objects are restored"
+
+THREADS: Final = 8
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from drkit.cluster.kube import Api, Object
-    from drkit.restore.objects.gather import Entry, Gathered
-    from drkit.restore.objects.outcome import Applied
-    from drkit.restore.objects.put import Put
+    from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.restore.objects.apply_object import ApplyResult
+    from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
 
     Transform = Callable[[Object], Object | None]
     Progress = Callable[[int, int], None]
 
-PATIENCE: Final = 60.0
-
 
 def apply(
-    api: Api,
-    gathered: Gathered,
+    api: KubeApi,
+    objects: SpooledObjects,
     transform: Transform = lambda obj: obj,
     *,
-    patience: float = PATIENCE,
+    stall_seconds: float = STALL_SECONDS,
     progress: Progress = lambda _done, _total: None,
-) -> Applied:
+) -> ApplySummary:
     """Apply all objects. Safe to repeat.
 
     Args:
@@ -49,69 +62,229 @@ def apply(
         KubeUnreachable: the API server stayed unreachable.
         KubeRefused: the live objects cannot be read.
     """
-    run = _Applying(api, gathered, transform, patience, progress)
-    for phase in Phase:
+    run = _ApplyRun(api, objects, transform, stall_seconds, progress)
+    for phase in ApplyPhase:
         run.apply(phase)
-        if phase is Phase.DEFINITIONS:
+        if phase is ApplyPhase.DEFINITIONS:
             run.await_definitions()
-        elif phase is Phase.NAMESPACES:
-            run.see_namespaces()
+        elif phase is ApplyPhase.NAMESPACES:
+            run.check_namespaces()
     return run.outcome()
 
 
-class _Applying:
-    def __init__(self, api: Api, gathered: Gathered, transform: Transform, patience: float, progress: Progress) -> None:
-        self._api, self._gathered, self._transform = api, gathered, transform
-        self._patience, self._progress = patience, progress
-        self._there = There(api)
-        self._putting = Putting(api, self._there, awaited.own(api))
-        self._put: dict[Entry, Put | None] = {}
-        """``None`` for objects that the transform excluded."""
-        self._failed: dict[Entry, str] = {}
-        self._over = 0
+@dataclass(frozen=True)
+class ApplySummary:
+    """The summary of a successful run.
 
-    def apply(self, phase: Phase) -> None:
+    Attributes:
+        equal: objects that already matched.
+        left_out: objects that the transform excluded.
+        left: cluster-managed objects that differ from the backup.
+        replaced: recreated objects, with their immutable fields.
+        taken_over: objects with forced conflicts, with the previous managers and their fields.
+    """
+
+    applied: int
+    equal: int
+    left_out: int
+    left: tuple[ObjectNote, ...]
+    replaced: tuple[ObjectNote, ...]
+    taken_over: tuple[ObjectNote, ...]
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+class _ApplyRun:
+    def __init__(
+        self, api: KubeApi, objects: SpooledObjects, transform: Transform, stall_seconds: float, progress: Progress
+    ) -> None:
+        self._api, self._objects, self._transform = api, objects, transform
+        self._stall_seconds, self._progress = stall_seconds, progress
+        self._live = LiveObjectIndex(api)
+        self._applier = ObjectApplier(api, self._live, readiness.read_k3s_components(api))
+        self._results: dict[ObjectEntry, ApplyResult | None] = {}
+        """``None`` for objects that the transform excluded."""
+        self._failed: dict[ObjectEntry, str] = {}
+        self._finished = 0
+
+    def apply(self, phase: ApplyPhase) -> None:
         """Apply the objects of a phase. Webhooks are applied only if nothing has failed."""
-        entries = [entry for entry in self._gathered.entries if entry.phase is phase and entry not in self._failed]
-        if phase is Phase.ADMISSION and self._failed:
-            self._fail(dict.fromkeys(entries, outcome.WEBHOOKS_WAIT))
+        entries = [entry for entry in self._objects.entries if entry.phase is phase and entry not in self._failed]
+        if phase is ApplyPhase.ADMISSION and self._failed:
+            self._fail(dict.fromkeys(entries, WEBHOOKS_DEFERRED))
             return
         for has_node_port in (True, False):
-            self._settle([entry for entry in entries if entry.claims is has_node_port])
+            self._apply_batch([entry for entry in entries if entry.has_node_port is has_node_port])
 
     def await_definitions(self) -> None:
         """Wait for the CRDs, and fail the objects whose kind is not served."""
-        self._fail(awaited.definitions(self._api, self._taken(Phase.DEFINITIONS), self._patience))
-        self._fail(awaited.unserved(self._api, self._waiting()))
+        self._fail(
+            readiness.wait_for_definitions(self._api, self._accepted(ApplyPhase.DEFINITIONS), self._stall_seconds)
+        )
+        self._fail(readiness.find_unserved(self._api, self._pending()))
 
-    def see_namespaces(self) -> None:
+    def check_namespaces(self) -> None:
         """Fail the objects whose namespace is missing."""
-        self._fail(awaited.homeless(self._api, self._waiting()))
+        self._fail(readiness.find_without_namespace(self._api, self._pending()))
 
-    def outcome(self) -> Applied:
+    def outcome(self) -> ApplySummary:
         if self._failed:
-            raise outcome.failed(self._failed, len(self._gathered.entries))
-        return outcome.of(self._put)
+            raise rejection_error(self._failed, len(self._objects.entries))
+        return summarize_results(self._results)
 
-    def _settle(self, entries: Sequence[Entry]) -> None:
-        self._there.look(entries)
-        batch = settle(entries, self._one, self._patience, self._tell)
-        self._put |= batch.done
+    def _apply_batch(self, entries: Sequence[ObjectEntry]) -> None:
+        self._live.refresh(entries)
+        batch = apply_with_retries(entries, self._apply_entry, self._stall_seconds, self._report_progress)
+        self._results |= batch.done
         self._failed |= batch.failed
 
-    def _one(self, entry: Entry) -> Put | None:
-        desired = self._transform(self._gathered.load(entry))
-        return None if desired is None else self._putting.put(entry, desired)
+    def _apply_entry(self, entry: ObjectEntry) -> ApplyResult | None:
+        desired = self._transform(self._objects.load(entry))
+        return None if desired is None else self._applier.reconcile(entry, desired)
 
-    def _tell(self) -> None:
-        self._over += 1
-        self._progress(self._over, len(self._gathered.entries))
+    def _report_progress(self) -> None:
+        self._finished += 1
+        self._progress(self._finished, len(self._objects.entries))
 
-    def _fail(self, failed: Mapping[Entry, str]) -> None:
+    def _fail(self, failed: Mapping[ObjectEntry, str]) -> None:
         self._failed |= failed
 
-    def _taken(self, phase: Phase) -> list[Entry]:
-        return [entry for entry, result in self._put.items() if result is not None and entry.phase is phase]
+    def _accepted(self, phase: ApplyPhase) -> list[ObjectEntry]:
+        return [entry for entry, result in self._results.items() if result is not None and entry.phase is phase]
 
-    def _waiting(self) -> list[Entry]:
-        return [entry for entry in self._gathered.entries if entry not in self._put and entry not in self._failed]
+    def _pending(self) -> list[ObjectEntry]:
+        return [entry for entry in self._objects.entries if entry not in self._results and entry not in self._failed]
+
+
+@dataclass(frozen=True)
+class ObjectNote:
+    """A remark about an object such as ``Deployment docfast/web``."""
+
+    name: str
+    why: str
+
+
+def summarize_results(results: Mapping[ObjectEntry, ApplyResult | None]) -> ApplySummary:
+    """Summarize the results, in which ``None`` stands for an excluded object."""
+    included = [(str(entry), result) for entry, result in results.items() if result is not None]
+
+    def notes(action: ApplyAction) -> tuple[ObjectNote, ...]:
+        return tuple(ObjectNote(name, result.reason) for name, result in included if result.action is action)
+
+    return ApplySummary(
+        applied=sum(result.action in {ApplyAction.APPLIED, ApplyAction.REPLACED} for _, result in included),
+        equal=sum(result.action is ApplyAction.UNCHANGED for _, result in included),
+        left_out=len(results) - len(included),
+        left=notes(ApplyAction.SKIPPED),
+        replaced=notes(ApplyAction.REPLACED),
+        taken_over=tuple(ObjectNote(name, result.taken_over) for name, result in included if result.taken_over),
+    )
+
+
+def rejection_error(failures: Mapping[ObjectEntry, str], total: int) -> RestoreFailed:
+    """Return an error that lists all rejected objects, grouped by reason."""
+    by_reason: dict[str, list[str]] = {}
+    for entry, reason in failures.items():
+        by_reason.setdefault(reason, []).append(str(entry))
+    lines = [f"  {', '.join(sorted(names))}: {reason}" for reason, names in by_reason.items()]
+    return RestoreFailed(
+        "\n".join([f"{len(failures)} of {total} objects could not be applied to the new cluster", *lines]),
+        "fix these errors and continue with --resume, which skips the restored objects",
+    )
+
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from drkit.restore.objects.apply_object import ApplyResult
+    from drkit.restore.objects.object_selection import ObjectEntry
+
+    ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
+
+
+class ApplyRound:
+    """One concurrent attempt for each object in a batch.
+
+    Args:
+        apply_entry: may raise ``ApplyRejected`` or ``KubeUnreachable``.
+        on_finished: called for each object that succeeded or failed permanently.
+    """
+
+    def __init__(self, apply_entry: ApplyEntry, on_finished: Callable[[], None]) -> None:
+        self._apply_entry, self._on_finished = apply_entry, on_finished
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
+        self.done: dict[ObjectEntry, ApplyResult | None] = {}
+        self.failed: dict[ObjectEntry, str] = {}
+        self.retryable: dict[ObjectEntry, str] = {}
+        self.outage: KubeUnreachable | None = None
+        """Set if the round stopped early because the API server was unreachable."""
+
+    def run(self, entries: Sequence[ObjectEntry]) -> list[ObjectEntry]:
+        """Attempt all entries and return those that need a retry."""
+        pending = iter(entries)
+        with ThreadPoolExecutor(THREADS, "objects") as pool:
+            futures = [pool.submit(self._work, pending) for _ in range(min(THREADS, len(entries)))]
+            try:
+                for future in futures:
+                    future.result()
+            finally:
+                self._stop.set()
+        return [entry for entry in entries if entry not in self.done and entry not in self.failed]
+
+    def _work(self, pending: Iterator[ObjectEntry]) -> None:
+        try:
+            while not self._stop.is_set():
+                with self._lock:
+                    entry = next(pending, None)
+                if entry is None:
+                    return
+                self._attempt(entry)
+        except BaseException:
+            self._stop.set()
+            raise
+
+    def _attempt(self, entry: ObjectEntry) -> None:
+        try:
+            result = self._apply_entry(entry)
+        except ApplyRejected as error:
+            with self._lock:
+                (self.retryable if error.transient else self.failed)[entry] = error.reason
+                if not error.transient:
+                    self._on_finished()
+        except KubeUnreachable as error:
+            self.outage = error
+            self._stop.set()
+        else:
+            with self._lock:
+                self.done[entry] = result
+                self._on_finished()
+
+
+def apply_with_retries(
+    entries: Sequence[ObjectEntry], apply_entry: ApplyEntry, stall_seconds: float, on_finished: Callable[[], None]
+) -> ApplyRound:
+    """Run rounds until all entries are finished or progress stalls. Remaining entries count as failed.
+
+    Raises:
+        KubeUnreachable: the API server stayed unreachable.
+    """
+    total = ApplyRound(apply_entry, on_finished)
+    backoff = PollBackoff(stall_seconds)
+    while entries:
+        current = ApplyRound(apply_entry, on_finished)
+        remaining = current.run(entries)
+        total.done |= current.done
+        total.failed |= current.failed
+        if len(remaining) < len(entries):
+            backoff.reset()
+        elif backoff.has_expired():
+            if current.outage is not None:
+                raise current.outage
+            total.failed |= current.retryable
+            return total
+        entries = remaining
+        if entries:
+            backoff.wait()
+    return total

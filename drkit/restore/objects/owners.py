@@ -13,16 +13,16 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from drkit import process
-from drkit.cluster import fields
-from drkit.cluster.kube import get_if_there
-from drkit.errors import KubeRefused
-from drkit.restore.objects import refusal
+from drkit.cluster.kube import api_errors, fields
+from drkit.cluster.kube.api import get_if_exists
+from drkit.common import process
+from drkit.common.errors import KubeRefused
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from drkit.cluster.kube import Api, Object, Resource
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+
 
 FORMER_OWNERS: Final = "drkit.dev/former-owners"
 """Annotation with the references that a restore removed from a live object, as JSON, while it recreates the owner."""
@@ -57,7 +57,7 @@ class _Problem:
     transient: bool
 
 
-def annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
+def find_annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
     """Return the objects that carry ``FORMER_OWNERS``."""
     dependents = []
     for obj in objects:
@@ -71,7 +71,7 @@ def annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
     return dependents
 
 
-def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> list[str]:
+def restore_owner_references(api: KubeApi, dependents: Sequence[Dependent], *, seconds: float) -> list[str]:
     """Add the missing references, and return the objects that are left without one, each with the reason.
 
     Safe to repeat. References that an object has already are kept.
@@ -94,7 +94,7 @@ def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> lis
             try:
                 problem = _restore_one(api, kinds, dependent)
             except KubeRefused as error:
-                problem = _Problem(reason=refusal.text(error), transient=refusal.passes(error))
+                problem = _Problem(reason=api_errors.describe_error(error), transient=api_errors.is_transient(error))
             except ValueError:
                 problem = _Problem(reason="invalid name", transient=False)
             if problem and problem.transient and time.monotonic() < deadline:
@@ -107,9 +107,9 @@ def restore(api: Api, dependents: Sequence[Dependent], *, seconds: float) -> lis
     return unresolved
 
 
-def _restore_one(api: Api, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
+def _restore_one(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
     path = dependent.kind.object_path(dependent.namespace, dependent.name)
-    live = get_if_there(api, path)
+    live = get_if_exists(api, path)
     if live is None:
         return None
     current = fields.items(live, "metadata", "ownerReferences")
@@ -133,8 +133,8 @@ def _restore_one(api: Api, kinds: Mapping[tuple[str, str], Resource], dependent:
     return problem
 
 
-def _uid(api: Api, kind: Resource, namespace: str, name: str) -> str:
-    owner = get_if_there(api, kind.object_path(namespace if kind.namespaced else "", name))
+def _uid(api: KubeApi, kind: Resource, namespace: str, name: str) -> str:
+    owner = get_if_exists(api, kind.object_path(namespace if kind.namespaced else "", name))
     return "" if fields.at(owner, "metadata", "deletionTimestamp") else fields.text(owner, "metadata", "uid")
 
 

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.drill.faults.means import Means
-from drkit.lab.nodes import ensure_node
-from drkit.observe.progress import PlainReporter
+from drkit.common.progress import PlainReporter
+from drkit.drill.faults.fault import FaultContext
+from drkit.lab.image_build import ensure_node
 from tests.contract.faults import machine as machines
 
 if TYPE_CHECKING:
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
     from tests.contract.faults.machine import Machine
+
 
 RUN = "20261122T024500Z-of-the-test"
 
@@ -39,12 +40,12 @@ def booted(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture
 def machine(booted: Machine) -> Iterator[Machine]:
     """Yield the machine when it is healthy, and revert leftover faults afterwards."""
-    booted.wait_until_whole()
+    booted.wait_until_healthy()
     yield booted
     booted.sh("for each in /run/drkit-drill/*/undo; do [ -e $each ] && sh $each; done")
 
 
 @pytest.fixture
-def means(machine: Machine) -> Means:
+def means(machine: Machine) -> FaultContext:
     """Return the context for faults on the machine."""
-    return Means(RUN, "of-the-test", {machines.NAME: machine.node}, servers=(machines.NAME,))
+    return FaultContext(RUN, "of-the-test", {machines.NAME: machine.node}, servers=(machines.NAME,))

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit.cluster.ssh import SshNode
-from drkit.config.model import Ssh
-from drkit.lab import containers, machines
-from drkit.lab.placed import Placed
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig
+from drkit.lab import containers, extra_nodes
+from drkit.lab.container_files import ContainerFile
 from drkit.lab.topology import CAPABILITIES
 from tests.lab.waiting import until
 
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from docker import DockerClient
     from docker.models.containers import Container
 
-    from drkit.cluster.node import Node
+    from drkit.cluster.nodes.node import Node
+
 
 LABEL = "drkit-tests.faults"
 NAME = "server-1"
@@ -63,7 +64,7 @@ class Machine:
     container: Container
     node: Node
     address: str
-    ssh: Ssh
+    ssh: SshConfig
     gateway: str
 
     def sh(self, script: str) -> subprocess.CompletedProcess[str]:
@@ -71,13 +72,13 @@ class Machine:
         argv = ["docker", "exec", str(self.container.name), "sh", "-c", script]
         return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
 
-    def holds(self, script: str) -> bool:
+    def succeeds(self, script: str) -> bool:
         return self.sh(script).returncode == 0
 
     def reaches_peer(self) -> bool:
-        return self.holds(f"timeout 1 bash -c '</dev/tcp/{PEER}/{PEER_PORT}'")
+        return self.succeeds(f"timeout 1 bash -c '</dev/tcp/{PEER}/{PEER_PORT}'")
 
-    def remains(self) -> str:
+    def list_leftovers(self) -> str:
         """Return the files, units, tables and devices that drills left behind."""
         return self.sh(
             "ls /run/drkit-drill /var/lib/drkit-drill /mnt/small 2>/dev/null | grep drkit-drill-;"
@@ -86,23 +87,23 @@ class Machine:
             "ip link show | grep drkit-; tc qdisc show | grep -e clsact -e d217"
         ).stdout.strip()
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """Wait until k3s and its pods are running."""
-        until(lambda: self.holds(_READY), seconds=240, every=1.0)
+        until(lambda: self.succeeds(_READY), seconds=240, every=1.0)
 
 
 @contextmanager
 def machine(engine: DockerClient, image: str, directory: Path) -> Iterator[Machine]:
     """Run the machine for the duration of the block, after removing those of killed sessions."""
-    for owner in containers.labs(engine, LABEL):
+    for owner in containers.list_labs(engine, LABEL):
         if not Path("/proc", owner).exists():
-            containers.remove(engine, owner, LABEL)
+            containers.remove_all(engine, owner, LABEL)
     pid = str(os.getpid())
     try:
         subnet = containers.create_network(engine, f"drkit-test-faults-{pid}", {LABEL: pid})
         yield _boot(engine, image, directory, subnet)
     finally:
-        containers.remove(engine, pid, LABEL)
+        containers.remove_all(engine, pid, LABEL)
 
 
 def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network) -> Machine:
@@ -129,14 +130,15 @@ def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network
     )
     key = (directory / "key.pub").read_text()
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
-    containers.place(
-        container, [Placed(machines.AUTHORIZED_KEYS, key, 0o600), Placed("/etc/rancher/k3s/config.yaml", config)]
+    containers.write_files(
+        container,
+        [ContainerFile(extra_nodes.AUTHORIZED_KEYS, key, 0o600), ContainerFile("/etc/rancher/k3s/config.yaml", config)],
     )
     container.start()
-    (directory / "known_hosts").write_text(f"{address} {machines.booted(container, address)}\n")
-    ssh = Ssh(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
+    (directory / "known_hosts").write_text(f"{address} {extra_nodes.wait_for_ssh(container, address)}\n")
+    ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
     done = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")
     assert done.returncode == 0, done.stderr
-    booted.wait_until_whole()
+    booted.wait_until_healthy()
     return booted

@@ -6,37 +6,37 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.hcloud.memory import MemoryMachines
-from drkit.lab.hcloud.serve import serving
-from tests.contract.hetzner.steps import TOKEN, hetzner
-from tests.old_cluster import Heard
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from tests.contract.hetzner.restore_steps import TOKEN, hetzner
+from tests.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.providers.hetzner import HetznerProvider
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 
 
 @pytest.fixture
-def machines() -> MemoryMachines:
+def machines() -> MemoryBackend:
     """Return the stand-in's server backend."""
-    return MemoryMachines()
+    return MemoryBackend()
 
 
 @pytest.fixture
-def api(machines: MemoryMachines) -> Iterator[StandIn]:
+def api(machines: MemoryBackend) -> Iterator[HetznerStandIn]:
     """Run a stand-in with an empty project."""
-    with serving(machines, TOKEN) as running:
+    with serve_api(machines, TOKEN) as running:
         yield running
 
 
 @pytest.fixture
-def heard() -> Heard:
+def heard() -> RecordingReporter:
     """Return a reporter that records the provider's messages."""
-    return Heard()
+    return RecordingReporter()
 
 
 @pytest.fixture
-def provider(api: StandIn, heard: Heard) -> HetznerProvider:
+def provider(api: HetznerStandIn, heard: RecordingReporter) -> HetznerProvider:
     return hetzner(api, heard)

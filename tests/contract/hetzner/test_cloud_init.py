@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from ruamel.yaml import YAML
 
-from tests.contract.hetzner.test_api_rules import first_server, named
-from tests.old_cluster import asked, build
+from tests.contract.hetzner.test_api_rules import create_first_server, find_resource
+from tests.old_cluster import create_old_cluster, requested_resources
 
 if TYPE_CHECKING:
-    from drkit.lab.hcloud.memory import MemoryMachines
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.providers.hetzner import HetznerProvider
+    from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+
 
 # A server with an empty /etc, whose private address arrives after the service has started, and without default route.
 _BOOT = """
@@ -35,27 +36,29 @@ cat /etc/resolv.conf
 _ISOLATED = ["unshare", "--net", "--mount", "--pid", "--kill-child"]
 
 
-def user_data(machines: MemoryMachines) -> Any:
+def user_data(machines: MemoryBackend) -> Any:
     """Return the cloud-config of the newest server."""
     return YAML(typ="safe").load(machines.specs[max(machines.specs)].user_data)
 
 
-def without_ipv4(api: StandIn) -> dict[str, Any]:
+def without_ipv4(api: HetznerStandIn) -> dict[str, Any]:
     """Return the topology of a cluster whose first server has no public IPv4 address."""
-    document = build(api)
+    document = create_old_cluster(api)
     document["hetzner"]["servers"][0]["public_net"]["ipv4"] = None
     return document
 
 
-def test_default_route_without_public_ipv4(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:
+def test_default_route_without_public_ipv4(
+    api: HetznerStandIn, provider: HetznerProvider, machines: MemoryBackend
+) -> None:
     """A server behind a NAT gateway gets route and resolvers once its address is there; other servers get neither."""
-    desired = asked(without_ipv4(api))
-    gateway = named(api, "servers", "k3s-w1")["private_net"][0]["ip"]
-    named(api, "networks", "k3s-net")["routes"] = [{"destination": "0.0.0.0/0", "gateway": gateway}]
+    desired = requested_resources(without_ipv4(api))
+    gateway = find_resource(api, "servers", "k3s-w1")["private_net"][0]["ip"]
+    find_resource(api, "networks", "k3s-net")["routes"] = [{"destination": "0.0.0.0/0", "gateway": gateway}]
     assert "no public IPv4" not in " ".join(provider.check(desired))
-    first_server(provider, desired)
+    create_first_server(provider, desired)
     (script,) = user_data(machines)["bootcmd"]
-    provider.server(desired, desired.servers[1].name)
+    provider.ensure_server(desired, desired.servers[1].name)
     assert "bootcmd" not in user_data(machines)
     if subprocess.run([*_ISOLATED, "true"], check=False).returncode:
         pytest.skip("cannot create namespaces")
@@ -66,27 +69,27 @@ def test_default_route_without_public_ipv4(api: StandIn, provider: HetznerProvid
 
 
 @pytest.mark.parametrize("routes", [[], [{"destination": "0.0.0.0/0", "gateway": "10.0.0.250"}]])
-def test_missing_nat_gateway_is_reported(api: StandIn, provider: HetznerProvider, routes: list[Any]) -> None:
+def test_missing_nat_gateway_is_reported(api: HetznerStandIn, provider: HetznerProvider, routes: list[Any]) -> None:
     """The preflight warns if there is no default route, or no server behind it."""
-    desired = asked(without_ipv4(api))
-    named(api, "networks", "k3s-net")["routes"] = routes
+    desired = requested_resources(without_ipv4(api))
+    find_resource(api, "networks", "k3s-net")["routes"] = routes
     assert "k3s-mgr has no public IPv4" in " ".join(provider.check(desired))
 
 
-def test_kube_hetzner_settings(api: StandIn, provider: HetznerProvider, machines: MemoryMachines) -> None:
+def test_kube_hetzner_settings(api: HetznerStandIn, provider: HetznerProvider, machines: MemoryBackend) -> None:
     """/var grows, swap is as large as before, and sshd listens on the port that drkit connects to."""
-    document = build(api)
+    document = create_old_cluster(api)
     document["hosts"] = {"k3s-mgr": {"swap": 2 << 30}}
-    first_server(provider, asked(document, ssh={"port": 2222}))
+    create_first_server(provider, requested_resources(document, ssh={"port": 2222}))
     config = user_data(machines)
     assert config["growpart"]["devices"] == ["/", "/var"]
     assert config["swap"]["size"] == 2 << 30
     assert config["write_files"][0]["content"] == "Port 2222\n"
 
 
-def test_blocked_ssh_port_is_reported(api: StandIn, provider: HetznerProvider) -> None:
+def test_blocked_ssh_port_is_reported(api: HetznerStandIn, provider: HetznerProvider) -> None:
     """The preflight warns if the firewall of the new servers would lock drkit out."""
-    document = build(api)
-    named(api, "firewalls", "k3s-fw")["rules"][0]["port"] = "2220-2229"
-    assert "blocks SSH port 22" in " ".join(provider.check(asked(document)))
-    assert "blocks" not in " ".join(provider.check(asked(document, ssh={"port": 2222})))
+    document = create_old_cluster(api)
+    find_resource(api, "firewalls", "k3s-fw")["rules"][0]["port"] = "2220-2229"
+    assert "blocks SSH port 22" in " ".join(provider.check(requested_resources(document)))
+    assert "blocks" not in " ".join(provider.check(requested_resources(document, ssh={"port": 2222})))

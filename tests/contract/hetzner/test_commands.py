@@ -10,33 +10,34 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.checks import hetzner
-from drkit.checks.together import tried
+from drkit.cli.checks import hetzner_checks
+from drkit.cli.checks.runner import run_check
 from drkit.cli.main import app
-from drkit.clock import to_text
-from drkit.config.model import Config
-from drkit.cronjobs.jobs import jobs
-from drkit.cronjobs.rights import egress
-from drkit.cronjobs.settings import settings
-from drkit.errors import PreflightFailed
-from drkit.lab.hcloud import storage_boxes
-from drkit.lab.hcloud.trouble import FailedAction
+from drkit.cli.setup.create_storage_box import create_account
+from drkit.common.clock import format_timestamp
+from drkit.common.config.model import Config
+from drkit.common.errors import PreflightFailed
+from drkit.lab.hetzner_api.error_responses import FailedAction
+from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
 from drkit.points import signing
-from drkit.providers.hcloud import snapshots, storage_box
-from drkit.setup.storage_box import create_account
+from drkit.providers.hetzner import storage_box
+from drkit.schedule.cronjobs.permissions import egress_rules
+from drkit.schedule.cronjobs.plan_cronjobs import plan_cronjobs
+from drkit.schedule.cronjobs.pod_config import pod_configs
 from drkit.vault.borg import BorgVault
 from tests.contract.api_server import memory_api, resource
-from tests.contract.hetzner.test_api_rules import FUTURE, named
+from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
 from tests.contract.kubeconfigs import kubeconfig
-from tests.old_cluster import Heard, build
-from tests.unit import cronjobs_tree
-from tests.unit.posture_cluster import node
+from tests.old_cluster import RecordingReporter, create_old_cluster
+from tests.unit.audit.reference_cluster import node
+from tests.unit.schedule import cronjobs_tree
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.lab.box import LabBox
-    from drkit.lab.hcloud.serve import StandIn
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.lab.storage_box_server import BorgServer
+
 
 READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
 TOKENS = {"token": READER, "prune_token": WRITER}
@@ -44,7 +45,7 @@ URL = "ssh://u1@127.0.0.1:23/./k3s"
 
 
 @pytest.fixture(autouse=True)
-def _environment(api: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _environment(api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     variables = {"HCLOUD_ENDPOINT": api.endpoint, "READER": api.read_only_token, "WRITER": api.token}
     variables |= {
@@ -56,17 +57,17 @@ def _environment(api: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setenv(name, value)
 
 
-def drkit(*words: str, expect: int = 0) -> str:
+def drkit(*arguments: str, expect: int = 0) -> str:
     """Run a command and return its output."""
-    result = CliRunner().invoke(app, [*words, "--config", "drkit.yaml"], catch_exceptions=False)
+    result = CliRunner().invoke(app, [*arguments, "--config", "drkit.yaml"], catch_exceptions=False)
     assert result.exit_code == expect, result.output
-    return result.stdout if "--json" in words else result.output
+    return result.stdout if "--json" in arguments else result.output
 
 
-def back_up(api: StandIn, directory: Path, **vault: Any) -> None:
+def back_up(api: HetznerStandIn, directory: Path, **vault: Any) -> None:
     """Back up a cluster with one Hetzner server, which is this machine."""
-    build(api)
-    named(api, "servers", "k3s-w1")["private_net"][0]["ip"] = "127.0.0.1"
+    create_old_cluster(api)
+    find_resource(api, "servers", "k3s-w1")["private_net"][0]["ip"] = "127.0.0.1"
     with memory_api() as cluster:
         nodes = resource("nodes", "Node", namespaced=False)
         cluster.resources.append(nodes)
@@ -86,15 +87,15 @@ def config(url: str = URL, tokens: Any = TOKENS, **more: Any) -> Config:
     return Config.model_validate({"vaults": {"cluster": vault, "databases": vault}, **more})
 
 
-def test_daily_check_uses_the_newest_topology(api: StandIn, tmp_path: Path) -> None:
+def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Path) -> None:
     """Type and image come from the backup; an announced removal fails the scheduled job, and nothing is written."""
     back_up(api, tmp_path)
-    api.asked.clear()
+    api.requests.clear()
     assert "can be ordered: cax11 with debian-13 in nbg1" in drkit("check", "--targets")
-    api.project.trouble.removals = {"cax11": FUTURE}
+    api.project.injected.removals = {"cax11": FUTURE}
     drkit("schedule", "once", "check", expect=16)
     assert "cax11 in nbg1 cannot be ordered after 2099-03-01" in drkit("status", "--json")
-    assert {method for method, _ in api.asked} == {"GET"}
+    assert {method for method, _ in api.requests} == {"GET"}
 
 
 @pytest.mark.parametrize(
@@ -111,51 +112,57 @@ def test_daily_check_uses_the_newest_topology(api: StandIn, tmp_path: Path) -> N
 def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str, message: str) -> None:
     """The settings of the target are checked even without a topology."""
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
-    (check,) = hetzner.offers(config(str(tmp_path / "vault"), clusters={"new": target | change}))
-    result = tried(check)
+    (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), clusters={"new": target | change}))
+    result = run_check(check)
     assert (result.status, message in result.said) == (status, True), result.said
 
 
-def test_storage_box_check(api: StandIn) -> None:
+def test_storage_box_check(api: HetznerStandIn) -> None:
     """A Storage Box from ``init`` passes; each weakness is named. The cluster's token is enough in the same project."""
     url = create_account(storage_box.connect(api.token), "backups", "k3s", "nbg1").url
-    assert tried(hetzner.storage_boxes(config(url, {}))[0]).status == "skipped"
-    check = hetzner.storage_boxes(config(url, {}, cluster={"token": READER}))[0]
-    assert tried(check).status == "ok"
-    raw = named(api, "storage_boxes", "backups")
+    assert run_check(hetzner_checks.storage_box_checks(config(url, {}))[0]).status == "skipped"
+    check = hetzner_checks.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
+    assert run_check(check).status == "ok"
+    raw = find_resource(api, "storage_boxes", "backups")
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
     account["access_settings"].update(ssh_enabled=False, reachable_externally=False)
-    result = tried(check)
+    result = run_check(check)
     assert result.status == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
         assert message in result.said
-    assert "has no Storage Box" in tried(hetzner.storage_boxes(config())[0]).said
+    assert "has no Storage Box" in run_check(hetzner_checks.storage_box_checks(config())[0]).said
 
 
-def test_prune_token_on_the_backup_machine(api: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prune_token_on_the_backup_machine(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check warns only where both the signing key and the write token can be read."""
-    storage_boxes.add(api.project, username="u1")
-    check = hetzner.storage_boxes(config())[0]
-    assert "prune_token" not in tried(check).said
-    signing.signer(config(), may_create=True)
-    assert "prune_token" in tried(check).said
+    add_storage_box(api.project, username="u1")
+    check = hetzner_checks.storage_box_checks(config())[0]
+    assert "prune_token" not in run_check(check).said
+    signing.load_or_create_signer(config(), may_create=True)
+    assert "prune_token" in run_check(check).said
     monkeypatch.delenv("WRITER")
-    assert "prune_token" not in tried(check).said
+    assert "prune_token" not in run_check(check).said
 
 
 def test_only_the_prune_job_gets_the_prune_token() -> None:
     """No other CronJob's Secret contains a token that can delete snapshots."""
-    vaults = {name: vault | {"storage_box": TOKENS} for name, vault in cronjobs_tree.written()["vaults"].items()}
+    vaults = {
+        name: vault | {"storage_box": TOKENS} for name, vault in cronjobs_tree.config_document()["vaults"].items()
+    }
     pods = cronjobs_tree.config(vaults=vaults)
-    assert [job.kind for job in jobs(pods, {}, {}) if "prune_token" in str(settings(pods, job))] == ["prune"]
-    (prune,) = (job for job in jobs(pods, {}, {}) if job.kind == "prune")
-    assert {"ports": [{"protocol": "TCP", "port": 443}]} in egress(pods, prune, [23])
+    assert [job.kind for job in plan_cronjobs(pods, {}, {}) if "prune_token" in str(pod_configs(pods, job))] == [
+        "prune"
+    ]
+    (prune,) = (job for job in plan_cronjobs(pods, {}, {}) if job.kind == "prune")
+    assert {"ports": [{"protocol": "TCP", "port": 443}]} in egress_rules(pods, prune, [23])
 
 
-def test_status_and_prune(api: StandIn, box: LabBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_and_prune(
+    api: HetznerStandIn, box: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Status shows the fill level. Prune compacts only after a snapshot has succeeded."""
-    raw = storage_boxes.add(api.project, username=getpass.getuser())
+    raw = add_storage_box(api.project, username=getpass.getuser())
     raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
     ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
     back_up(api, tmp_path, url=box.url("k3s"), ssh=ssh, storage_box=TOKENS)
@@ -174,23 +181,25 @@ def test_status_and_prune(api: StandIn, box: LabBox, tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(BorgVault, "compact", observed)
     drkit("prune", "--plan")
-    api.project.trouble.failing = [FailedAction("create_snapshot", "action_failed")]
+    api.project.injected.failing = [FailedAction("create_snapshot", "action_failed")]
     assert "nothing was pruned" in drkit("prune", expect=16)
-    api.project.trouble.seconds = 0.2
+    api.project.injected.seconds = 0.2
     drkit("prune")
     assert snapshots_at_compaction == [1]
 
 
-def test_snapshot_rotation(api: StandIn) -> None:
+def test_snapshot_rotation(api: HetznerStandIn) -> None:
     """One snapshot per run, kept for a week. At the limit, neither foreign nor earlier snapshots are pushed out."""
-    raw = storage_boxes.add(api.project, username="u1")
+    raw = add_storage_box(api.project, username="u1")
     raw["storage_box_type"]["snapshot_limit"] = 4
     existing, now = api.project.snapshots[raw["id"]], datetime.now(UTC)
 
     def prune(days_ago: int = 0, cluster: str = "k3s") -> int:
         moment = now - timedelta(days=days_ago)
-        snapshots.before_pruning(config(cluster={"name": cluster}), ["cluster", "databases"], moment, Heard())
-        existing[max(existing)]["created"] = to_text(moment)
+        storage_box.snapshot_before_pruning(
+            config(cluster={"name": cluster}), ["cluster", "databases"], moment, RecordingReporter()
+        )
+        existing[max(existing)]["created"] = format_timestamp(moment)
         return max(existing)
 
     foreign, expired, earlier = prune(30, "other"), prune(8), prune(3)

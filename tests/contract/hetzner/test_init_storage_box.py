@@ -9,49 +9,48 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit import process
-from drkit.config.load import load
-from drkit.errors import ProviderFailed
-from drkit.lab.hcloud import storage_boxes
-from drkit.lab.hcloud.trouble import Fault
-from drkit.providers.hcloud.storage_box import connect
-from drkit.setup import storage_box
-from drkit.vault import hostkeys
-from tests.contract.hetzner.test_api_rules import named
-from tests.contract.test_init import init
+from drkit.cli.setup import create_storage_box
+from drkit.common import host_keys, process
+from drkit.common.config.loader import load_config
+from drkit.common.errors import ProviderFailed
+from drkit.lab.hetzner_api.error_responses import RequestFault
+from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
+from drkit.providers.hetzner.storage_box import connect
+from tests.contract.cli.test_init_command import init
+from tests.contract.hetzner.test_api_rules import find_resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.box import LabBox
-    from drkit.lab.hcloud.serve import StandIn
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.lab.storage_box_server import BorgServer
 
 
 @pytest.fixture(autouse=True)
-def _environment(api: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+def _environment(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("STORAGE_BOX_TOKEN", api.token)
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
 
 
 @pytest.fixture
-def home(api: StandIn, box: LabBox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def home(api: HetznerStandIn, box: BorgServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Serve the sub-account over SFTP on loopback, with the password that the API was given; yield its directory."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
         pytest.skip("sshd needs a mount namespace for a password file of its own")
-    shadow, create = box.directory / "shadow", storage_box.create_account
+    shadow, create = box.directory / "shadow", create_storage_box.create_account
     shadow.touch()
 
-    def on_loopback(*arguments: Any) -> storage_box.Account:
+    def on_loopback(*arguments: Any) -> create_storage_box.SubAccount:
         account = create(*arguments)
         password = api.project.passwords[account.user]
         hashed = subprocess.check_output(["openssl", "passwd", "-6", "-stdin"], input=password, text=True)
         shadow.write_text(f"root:{hashed.strip()}:::::::\n")
         return replace(account, user="root", host="127.0.0.1")
 
-    monkeypatch.setattr(storage_box, "create_account", on_loopback)
-    monkeypatch.setattr(storage_box, "PORT", box.port)
+    monkeypatch.setattr(create_storage_box, "create_account", on_loopback)
+    monkeypatch.setattr(create_storage_box, "PORT", box.port)
     box.stop()
     options = ["UsePAM no", "PasswordAuthentication yes", "PermitRootLogin yes", "Subsystem sftp internal-sftp"]
     options.append(f"ForceCommand internal-sftp -d {box.storage}")
@@ -63,7 +62,7 @@ def home(api: StandIn, box: LabBox, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 
 def test_init_sets_up_a_storage_box(
-    api: StandIn, box: LabBox, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api: HetznerStandIn, box: BorgServer, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only Hetzner's host gets the password; append-only keys are added once, and no password or token is stored."""
     directory, keys = tmp_path / "config", home / ".ssh/authorized_keys"
@@ -73,13 +72,15 @@ def test_init_sets_up_a_storage_box(
     assert "does not offer SHA256:" in output
     assert not keys.exists()
 
-    monkeypatch.setattr(storage_box, "HOST_KEY", hostkeys.parse(box.known_hosts.read_text())[0].fingerprint)
+    monkeypatch.setattr(
+        create_storage_box, "HOST_KEY", host_keys.parse_host_keys(box.known_hosts.read_text())[0].fingerprint
+    )
     status, output = init(directory, *arguments)
     assert status == 0, output
     assert ["--append-only" in line for line in keys.read_text().splitlines()] == [True, True]
-    vault = load(directory / "drkit.yaml").vaults["cluster"]
+    vault = load_config(directory / "drkit.yaml").vaults["cluster"]
     assert vault.url == f"ssh://root@127.0.0.1:{box.port}/./drkit/cluster"
-    assert hostkeys.pinned(vault.url, vault.ssh)
+    assert host_keys.known_host_keys(vault.url, vault.ssh)
     (password,) = api.project.passwords.values()
     for text in (output, *(path.read_text() for path in directory.iterdir())):
         assert password not in text
@@ -92,30 +93,30 @@ def test_init_sets_up_a_storage_box(
 
 
 @pytest.mark.parametrize("completed", range(4))
-def test_interrupted_setup_continues(api: StandIn, completed: int) -> None:
+def test_interrupted_setup_continues(api: HetznerStandIn, completed: int) -> None:
     """After any failed request there is one protected Storage Box, away from the cluster, with one sub-account."""
-    api.project.trouble.faults = [Fault(".*", "POST", cut=True, after=True, passes=completed)]
+    api.project.injected.faults = [RequestFault(".*", "POST", cut=True, after=True, passes=completed)]
     with pytest.raises(ProviderFailed):
-        storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
-    account = storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
-    raw = named(api, "storage_boxes", "backups")
+        create_storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
+    account = create_storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
+    raw = find_resource(api, "storage_boxes", "backups")
     assert (raw["location"]["name"], raw["protection"]["delete"], bool(raw["snapshot_plan"])) == ("fsn1", True, True)
     assert api.project.passwords == {account.user: account.password}
 
 
-def test_existing_storage_box_keeps_its_settings(api: StandIn) -> None:
+def test_existing_storage_box_keeps_its_settings(api: HetznerStandIn) -> None:
     """Each cluster gets a sub-account of its own, and nothing else changes."""
-    raw = storage_boxes.add(api.project)
+    raw = add_storage_box(api.project)
     before = dict(raw)
     for cluster in ("first", "second"):
-        storage_box.create_account(connect(api.token), "backups", cluster, "")
+        create_storage_box.create_account(connect(api.token), "backups", cluster, "")
     assert raw == before
     assert len({account["home_directory"] for account in api.project.subaccounts[raw["id"]].values()}) == 2
 
 
-def test_usage_errors_order_nothing(api: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_usage_errors_order_nothing(api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The options and the token are checked before the first request."""
     assert init(tmp_path, "--storage-box", "backups", "--vault", "/srv/vault")[0] == 2
     monkeypatch.delenv("STORAGE_BOX_TOKEN")
     assert "STORAGE_BOX_TOKEN" in init(tmp_path, "--storage-box", "backups")[1]
-    assert not api.asked
+    assert not api.requests

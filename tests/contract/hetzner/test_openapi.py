@@ -6,25 +6,26 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.hetzner.steps import all_of_it
+from tests.contract.hetzner.restore_steps import run_restore_steps
 from tests.hetzner_openapi import DOCUMENT, Exchange, recorded, violations
-from tests.old_cluster import RESTORE, asked, build, lose
+from tests.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources
 
 if TYPE_CHECKING:
-    from drkit.lab.hcloud.serve import StandIn
-    from drkit.providers.hetzner import HetznerProvider
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+
 
 pytestmark = pytest.mark.skipif(
     not DOCUMENT.exists(), reason=f"{DOCUMENT} is missing: no test validates requests to Hetzner's API"
 )
 
 
-def test_restore_conforms(api: StandIn, provider: HetznerProvider) -> None:
+def test_restore_conforms(api: HetznerStandIn, provider: HetznerProvider) -> None:
     """The requests of a restore are recorded as drkit's, and are valid."""
-    desired = asked(build(api))
-    lose(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+    desired = requested_resources(create_old_cluster(api))
+    delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
     with recorded() as exchanges:
-        all_of_it(provider, desired)
+        run_restore_steps(provider, desired)
         provider.destroy(RESTORE)
     assert {exchange.method for exchange in exchanges if exchange.from_drkit} == {"GET", "POST", "PUT", "DELETE"}
 

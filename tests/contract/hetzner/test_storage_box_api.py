@@ -10,19 +10,20 @@ from hcloud.locations import Location
 from hcloud.storage_box_types import StorageBoxType
 from hcloud.storage_boxes import StorageBoxSnapshotPlan
 
-from drkit.lab.hcloud import storage_boxes
-from drkit.providers.hcloud import storage_box
+from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
+from drkit.providers.hetzner import storage_box
 
 if TYPE_CHECKING:
     from hcloud.storage_boxes import BoundStorageBox
 
-    from drkit.lab.hcloud.serve import StandIn
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+
 
 PASSWORD = "Long-enough-1"
 
 
 @pytest.fixture
-def box(api: StandIn) -> BoundStorageBox:
+def box(api: HetznerStandIn) -> BoundStorageBox:
     """Create a Storage Box through the library."""
     client = hcloud.Client(api.token, api.endpoint, api_endpoint_hetzner=api.endpoint)
     created = client.storage_boxes.create(
@@ -32,7 +33,7 @@ def box(api: StandIn) -> BoundStorageBox:
     return created.storage_box
 
 
-def test_write_token_lifts_delete_protection(api: StandIn, box: BoundStorageBox) -> None:
+def test_write_token_lifts_delete_protection(api: HetznerStandIn, box: BoundStorageBox) -> None:
     """Delete protection stops a mistake, but not the holder of a write token."""
     box.change_protection(delete=True)
     with pytest.raises(hcloud.APIException, match="protected"):
@@ -41,7 +42,7 @@ def test_write_token_lifts_delete_protection(api: StandIn, box: BoundStorageBox)
         hcloud.Client(api.read_only_token, api_endpoint_hetzner=api.endpoint).storage_boxes.delete(box)
     box.change_protection(delete=False)
     box.delete()
-    assert not api.project.things["storage_boxes"]
+    assert not api.project.resources["storage_boxes"]
 
 
 def test_snapshots_are_limited(box: BoundStorageBox) -> None:
@@ -78,10 +79,12 @@ def test_subaccount_has_its_own_host(box: BoundStorageBox) -> None:
         ("/srv/u1", None),
     ],
 )
-def test_storage_box_of_a_vault(api: StandIn, monkeypatch: pytest.MonkeyPatch, url: str, name: str | None) -> None:
+def test_storage_box_of_a_vault(
+    api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, url: str, name: str | None
+) -> None:
     """A read-only token finds the Storage Box by the account in the vault's address."""
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
-    storage_boxes.add(api.project, "first", username="u1")
-    storage_boxes.add(api.project, "second", username="u12")
-    found = storage_box.find(storage_box.connect(api.read_only_token), url)
+    add_storage_box(api.project, "first", username="u1")
+    add_storage_box(api.project, "second", username="u12")
+    found = storage_box.find_storage_box(storage_box.connect(api.read_only_token), url)
     assert (found.name if found else None) == name

@@ -10,6 +10,7 @@ from tests.contract.k3s.machines import PROBE
 if TYPE_CHECKING:
     from tests.contract.k3s.nodes import Node
 
+
 SECRET = "a-token-for-tests"
 TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 
@@ -60,15 +61,17 @@ def pods_running(server: Node) -> set[str]:
     }
 
 
-def ask(server: Node, source: str, url: str) -> str:
+def fetch_from_pod(server: Node, source: str, url: str) -> str:
     """Request ``url`` from the pod ``source`` and return the response."""
     return server.kubectl("exec", source, "--", "/probe", "ask", url).output.strip()
 
 
-def everyone_reaches_everyone(server: Node) -> bool:
+def all_services_reachable(server: Node) -> bool:
     """Return whether every pod reaches every Service. A bare name would resolve to the pod itself."""
     names = ("on-srv1", "on-w1", "on-w2")
-    return all(ask(server, source, f"http://{target}.default/") == target for source in names for target in names)
+    return all(
+        fetch_from_pod(server, source, f"http://{target}.default/") == target for source in names for target in names
+    )
 
 
 def heartbeat(server: Node, name: str) -> str:

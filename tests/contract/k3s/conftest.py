@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab import nodes as node_images
-from drkit.lab.build import ensure_base
-from drkit.lab.k3s import build, images
-from drkit.lab.k3s.given import BINARY_VARIABLE, IMAGES_VARIABLE, given
-from drkit.lab.k3s.recipe import Module
-from drkit.observe.progress import PlainReporter
+from drkit.common.progress import PlainReporter
+from drkit.lab import image_build, image_recipes
+from drkit.lab.image_build import ensure_base
+from drkit.lab.k3s import standin_build
+from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
+from drkit.lab.k3s.standin_build import GoModule
 from tests.contract.k3s import machines as suite
 
 if TYPE_CHECKING:
@@ -32,14 +32,16 @@ def machines(
     """Build the node and probe images, and yield a machine factory with an empty network."""
     reporter = PlainReporter()
     named = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
-    k3s = given(*(Path(name) if name else None for name in named))
+    k3s = load_custom_k3s(*(Path(name) if name else None for name in named))
     directory = Path(__file__).parent
     # The tests in shared/ run on etcd, and do not wait for kine to be compiled.
     kine = any(item.path.parent == directory for item in request.session.items)
-    image = node_images.ensure_node(docker_engine, k3s, reporter, kine=kine)
-    probe = Module("probe", (), place=directory)
-    program = build.build(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
+    image = image_build.ensure_node(docker_engine, k3s, reporter, kine=kine)
+    probe = GoModule("probe", (), parent_directory=directory)
+    program = standin_build.compile_module(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
     archive = tmp_path_factory.mktemp("probe") / "probe.tar"
-    images.write(images.Image(suite.PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine())
+    image_recipes.write_image_archive(
+        image_recipes.StaticImage(suite.PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine()
+    )
     with suite.network(docker_engine) as subnet:
-        yield suite.Machines(docker_engine, subnet, image, node_images.more_capabilities(k3s), archive)
+        yield suite.Machines(docker_engine, subnet, image, image_build.k3s_capabilities(k3s), archive)

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from drkit.common.state import exclusive_lock
 from drkit.lab import containers
-from drkit.lab.k3s.given import BINARY_VARIABLE
-from drkit.lab.placed import Placed
+from drkit.lab.container_files import ContainerFile
+from drkit.lab.k3s.real_k3s import BINARY_VARIABLE
 from drkit.lab.topology import CAPABILITIES
-from drkit.state import exclusive
-from tests.contract.k3s.nodes import Node, at_once, docker
+from tests.contract.k3s.nodes import Node, docker, run_in_parallel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
     from docker.models.containers import Container
+
 
 PROBE = "localhost/drkit-tests/probe:1"
 """The image of the test pods, which serves the pod's name and can query other pods."""
@@ -54,14 +55,14 @@ class Machines:
     def add(self, *names: str) -> list[Node]:
         """Boot one machine per name, in parallel."""
         nodes = [self._next(name) for name in names]
-        at_once(self._boot, nodes)
+        run_in_parallel(self._boot, nodes)
         return nodes
 
     def add_database(self, image: str, password: str) -> str:
         """Start the lab's PostgreSQL, and return its address."""
         database = self._next("database")
         container = self._create(database, image, {"data": "/var/lib/postgresql"})
-        containers.place(container, [Placed("/etc/lab/password", password + "\n")])
+        containers.write_files(container, [ContainerFile("/etc/lab/password", password + "\n")])
         container.start()
         return database.address
 
@@ -118,11 +119,11 @@ def network_name() -> str:
 @contextmanager
 def network(engine: DockerClient) -> Iterator[IPv4Network]:
     """Clean up after killed sessions, create the network, and remove all containers on exit."""
-    with exclusive("k3s-suite-left-over", "removing what is left over", _REMOVAL_SECONDS, RuntimeError, print):
-        for owner in containers.labs(engine, _LABEL):
+    with exclusive_lock("k3s-suite-left-over", "removing what is left over", _REMOVAL_SECONDS, RuntimeError, print):
+        for owner in containers.list_labs(engine, _LABEL):
             if not Path("/proc", owner).exists():
-                containers.remove(engine, owner, _LABEL)
+                containers.remove_all(engine, owner, _LABEL)
     try:
         yield containers.create_network(engine, network_name(), {_LABEL: str(os.getpid())})
     finally:
-        containers.remove(engine, str(os.getpid()), _LABEL)
+        containers.remove_all(engine, str(os.getpid()), _LABEL)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+
 CONFIG = "/etc/rancher/k3s/config.yaml"
 _SECONDS = 240.0
 
@@ -139,13 +140,13 @@ class Node:
         self.start("k3s-agent")
 
 
-def at_once(action: Callable[[Node], object], nodes: Sequence[Node]) -> None:
+def run_in_parallel(action: Callable[[Node], object], nodes: Sequence[Node]) -> None:
     with ThreadPoolExecutor(len(nodes)) as pool:
         list(pool.map(action, nodes))
 
 
 @contextmanager
-def standing_still(*nodes: Node) -> Iterator[None]:
+def paused_nodes(*nodes: Node) -> Iterator[None]:
     """Pause machines to simulate their loss, and resume them on exit."""
     containers = [node.container for node in nodes]
 
@@ -166,4 +167,4 @@ def power_on(*nodes: Node) -> None:
     """Start machines and wait until they have booted."""
     for node in nodes:
         docker("start", node.container)
-    at_once(Node.wait_for_boot, nodes)
+    run_in_parallel(Node.wait_for_boot, nodes)

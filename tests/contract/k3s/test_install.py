@@ -8,19 +8,20 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.cluster.k3s import BINARY
-from drkit.config.model import K3sInstallation
-from drkit.errors import PreflightFailed
-from drkit.restore.etcd import program
+from drkit.common.config.sections import K3sInstallation
+from drkit.common.errors import PreflightFailed
+from drkit.restore.nodes import install_k3s
 from tests.contract.k3s.nodes import docker, until
-from tests.contract.k3s.rebuild import INSTALLER, Login
+from tests.contract.k3s.stepped_restore import INSTALLER, Login
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.cluster.ssh import SshNode
+    from drkit.cluster.nodes.ssh import SshNode
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node
+
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
@@ -69,7 +70,7 @@ def test_k3s_is_installed_from_a_mirror(empty: Server) -> None:
     """k3s is neither enabled nor started, and a second call downloads nothing."""
     for installer in ("install.sh", "missing"):
         source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/good/")
-        program.install(empty.host, "server", empty.version, source)
+        install_k3s.ensure_k3s(empty.host, "server", empty.version, source)
     assert empty.version in empty.node.ok("k3s", "--version")
     assert empty.node.sh("systemctl is-enabled k3s; systemctl is-active k3s; true") == "disabled\ninactive"
 
@@ -79,8 +80,10 @@ def test_the_users_own_files_are_uploaded(empty: Server, tmp_path: Path) -> None
     foreign = tmp_path / "foreign"
     foreign.write_bytes(b"\x7fELF" + bytes(60))
     with pytest.raises(PreflightFailed, match="Exec format error"):
-        program.install(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=foreign))
-    program.install(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=empty.binary))
+        install_k3s.ensure_k3s(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=foreign))
+    install_k3s.ensure_k3s(
+        empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=empty.binary)
+    )
     assert empty.version in empty.node.ok("k3s", "--version")
     assert empty.node.run("systemctl", "cat", "k3s-agent").good
 
@@ -97,4 +100,4 @@ def test_a_failed_installation_gives_the_reason(empty: Server, installer: str, m
     """The message shows which download failed."""
     source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/{mirror}")
     with pytest.raises(PreflightFailed, match=reason):
-        program.install(empty.host, "server", empty.version, source)
+        install_k3s.ensure_k3s(empty.host, "server", empty.version, source)

@@ -9,15 +9,16 @@ import pytest
 
 from drkit.cluster.k3s import BINARY
 from tests.contract.k3s.cluster import SECRET, container
-from tests.contract.k3s.nodes import Node, at_once, docker, until
-from tests.contract.k3s.rebuild import Login, back_up
-from tests.contract.k3s.test_rebuild import booted, planned, running
+from tests.contract.k3s.nodes import Node, docker, run_in_parallel, until
+from tests.contract.k3s.stepped_restore import Login, back_up
+from tests.contract.k3s.test_cluster_restore import boot_machines, count_ready_pods, plan_restore
 from tests.installations import INSTALLATIONS, Host, Installation
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.contract.k3s.machines import Machines
+
 
 pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
@@ -51,7 +52,7 @@ def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Pa
     """Under the old names, a pod runs on each node; in mode etcd the token and a Secret are the old ones."""
     row, login = INSTALLATIONS[name], Login(tmp_path)
     fresh = row.booted[1] == "manifests"
-    nodes = booted(machines, login, "srv1", "w1", "srv1", "w1")
+    nodes = boot_machines(machines, login, "srv1", "w1", "srv1", "w1")
     old, new = nodes[:2], nodes[2:]
     try:
         token = install(row, *old)
@@ -61,13 +62,13 @@ def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Pa
         encrypted = b"in-plain-text" not in (tmp_path / "backup/datastore").read_bytes()
         assert encrypted == ("secrets-encryption" in row.settings)
         docker("cp", f"{old[0].container}:{BINARY}", str(tmp_path / "k3s"))
-        at_once(Node.power_off, old)
-        at_once(Node.uninstall, new)
-        work = replace(planned(tmp_path, old, new, 1), binary=str(tmp_path / "k3s"), fresh_token="fresh" * fresh)
+        run_in_parallel(Node.power_off, old)
+        run_in_parallel(Node.uninstall, new)
+        work = replace(plan_restore(tmp_path, old, new, 1), binary=str(tmp_path / "k3s"), fresh_token="fresh" * fresh)
         for step in work.steps:
             work.run(step)
         new[0].apply(DAEMON_SET)
-        until(lambda: running(new[0], "everywhere") == 2, what="a pod on each node")
+        until(lambda: count_ready_pods(new[0], "everywhere") == 2, what="a pod on each node")
         assert (new[0].ok("cat", TOKEN) == token) == new[0].kubectl("get", "secret/old").good == (not fresh)
     finally:
         machines.remove(*nodes)

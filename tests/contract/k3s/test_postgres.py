@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.build import ensure
-from drkit.lab.recipes import read
+from drkit.common.progress import PlainReporter
+from drkit.lab.image_build import ensure_image
+from drkit.lab.image_recipes import read_recipe
 from drkit.lab.topology import DATABASE_PORT
-from drkit.observe.progress import PlainReporter
 from tests.contract.k3s.cluster import SECRET
 from tests.contract.k3s.nodes import until
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node
 
+
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
@@ -31,7 +32,7 @@ DATABASE = "/var/lib/rancher/k3s/server/db"
 @pytest.fixture(scope="module")
 def database(machines: Machines, docker_engine: DockerClient) -> str:
     """Start an empty PostgreSQL server and return its datastore endpoint."""
-    address = machines.add_database(ensure(docker_engine, read("database"), PlainReporter()), PASSWORD)
+    address = machines.add_database(ensure_image(docker_engine, read_recipe("database"), PlainReporter()), PASSWORD)
     return f"postgres://postgres:{PASSWORD}@{address}:{DATABASE_PORT}/k3s"
 
 
@@ -63,13 +64,13 @@ def test_the_state_is_in_the_database(pair: list[Node], database: str) -> None:
     assert "node-role.kubernetes.io/etcd" not in server.get("node", "srv1")["metadata"]["labels"]
 
 
-def test_there_are_no_snapshots(pair: list[Node]) -> None:
+def test_etcd_snapshot_is_refused(pair: list[Node]) -> None:
     refused = pair[0].run("k3s", "etcd-snapshot", "save")
     assert not refused.good
     assert "etcd datastore disabled" in refused.output
 
 
-def test_another_token_does_not_open_it(pair: list[Node], database: str) -> None:
+def test_server_does_not_start_with_a_wrong_token(pair: list[Node], database: str) -> None:
     """The bootstrap data in the database is encrypted with the token."""
     second = pair[1]
     second.configure(datastore_endpoint=database, token="another-token")
@@ -79,7 +80,7 @@ def test_another_token_does_not_open_it(pair: list[Node], database: str) -> None
     second.configure(datastore_endpoint=database, token=SECRET)
 
 
-def test_objects_survive_the_server(pair: list[Node]) -> None:
+def test_objects_and_ca_survive_restart_and_replacement_of_the_server(pair: list[Node]) -> None:
     first, second = pair
     first.stop()
     first.start()

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.contract.k3s.cluster import SECRET, heartbeat
-from tests.contract.k3s.nodes import Node, at_once, power_on, until
+from tests.contract.k3s.nodes import Node, power_on, run_in_parallel, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tests.contract.k3s.machines import Machines
+
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
@@ -34,7 +35,7 @@ def members(machines: Machines) -> Iterator[list[Node]]:
     for node in nodes:
         node.start()
     agent.join(first, SECRET)
-    all_ready(nodes)
+    wait_all_ready(nodes)
     yield [*nodes, agent]
     machines.remove(*nodes, agent)
 
@@ -44,7 +45,7 @@ def servers(members: list[Node]) -> list[Node]:
     return members[:3]
 
 
-def all_ready(servers: list[Node]) -> None:
+def wait_all_ready(servers: list[Node]) -> None:
     """Wait until every server sees all nodes as ready, and all servers have the etcd role."""
     until(
         lambda: all(node.ready_nodes() == {*NAMES, AGENT} for node in servers),
@@ -58,53 +59,53 @@ def etcd_nodes(server: Node) -> set[str]:
     return {item["metadata"]["name"] for item in found["items"]}
 
 
-def remember(server: Node, name: str) -> bool:
+def write_marker(server: Node, name: str) -> bool:
     """Create a ConfigMap and return whether the write was acknowledged."""
     return server.kubectl("create", "configmap", name).good
 
 
-def knows(server: Node, name: str) -> bool:
+def has_marker(server: Node, name: str) -> bool:
     return server.kubectl("get", f"configmap/{name}").good
 
 
-def test_two_of_three_go_on(servers: list[Node]) -> None:
+def test_writes_continue_with_one_server_down(servers: list[Node]) -> None:
     first, second, third = servers
-    assert remember(first, "before")
+    assert write_marker(first, "before")
     third.power_off()
-    until(lambda: remember(first, "while-one-is-off"), what="a write with one server off")
-    until(lambda: remember(second, "by-the-second"), what="a write through the second server")
+    until(lambda: write_marker(first, "while-one-is-off"), what="a write with one server off")
+    until(lambda: write_marker(second, "by-the-second"), what="a write through the second server")
     power_on(third)
-    until(lambda: knows(third, "by-the-second"), what="the third server's catching up")
-    all_ready(servers)
+    until(lambda: has_marker(third, "by-the-second"), what="the third server's catching up")
+    wait_all_ready(servers)
 
 
-def test_the_first_server_is_not_special(members: list[Node]) -> None:
+def test_nodes_can_restart_while_the_server_they_joined_is_down(members: list[Node]) -> None:
     first, second, third, agent = members
     until(lambda: second.address in agent.sh(KNOWN_SERVERS), what="the agent's knowing of the other servers")
     first.power_off()
-    until(lambda: remember(second, "without-the-first"), what="a write without the first server")
+    until(lambda: write_marker(second, "without-the-first"), what="a write without the first server")
     agent.ok("systemctl", "restart", "--no-block", "k3s-agent")
     third.ok("systemctl", "restart", "k3s")
     before = heartbeat(second, AGENT)
     until(lambda: heartbeat(second, AGENT) > before, what="the agent's heartbeat without the first server")
-    until(lambda: knows(third, "without-the-first"), what="a restart without the first server")
+    until(lambda: has_marker(third, "without-the-first"), what="a restart without the first server")
     power_on(first)
-    until(lambda: knows(first, "without-the-first"), what="the first server's catching up")
-    all_ready(members[:3])
+    until(lambda: has_marker(first, "without-the-first"), what="the first server's catching up")
+    wait_all_ready(members[:3])
 
 
-def test_others_drop_their_database_after_a_reset(servers: list[Node]) -> None:
+def test_servers_rejoin_after_a_reset_only_with_an_empty_database(servers: list[Node]) -> None:
     first, second, third = servers
-    assert remember(first, "in-the-snapshot")
+    assert write_marker(first, "in-the-snapshot")
     first.ok("k3s", "etcd-snapshot", "save", "--name", "point")
-    assert remember(first, "after-the-snapshot")
-    at_once(Node.stop, servers)
+    assert write_marker(first, "after-the-snapshot")
+    run_in_parallel(Node.stop, servers)
     snapshot = first.sh("ls /var/lib/rancher/k3s/server/db/snapshots/point-*")
     done = first.ok("k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}")
     assert "Managed etcd cluster membership has been reset" in done
     first.start()
-    until(lambda: knows(first, "in-the-snapshot"), what="the restored objects")
-    assert not knows(first, "after-the-snapshot")
+    until(lambda: has_marker(first, "in-the-snapshot"), what="the restored objects")
+    assert not has_marker(first, "after-the-snapshot")
     second.start()
     until(lambda: "not a member of the etcd cluster" in second.log(), what="the second server's refusal")
     for node in (second, third):
@@ -112,19 +113,19 @@ def test_others_drop_their_database_after_a_reset(servers: list[Node]) -> None:
         node.sh("rm -rf /var/lib/rancher/k3s/server/db")
         node.start()
     for node in (second, third):
-        until(partial(knows, node, "in-the-snapshot"), what=f"{node.name} joining again")
-    all_ready(servers)
-    assert not knows(second, "after-the-snapshot")
+        until(partial(has_marker, node, "in-the-snapshot"), what=f"{node.name} joining again")
+    wait_all_ready(servers)
+    assert not has_marker(second, "after-the-snapshot")
 
 
-def test_a_server_that_joined_is_not_reset_as_it_is(servers: list[Node]) -> None:
+def test_reset_is_refused_while_a_server_url_is_set(servers: list[Node]) -> None:
     second = servers[1]
     second.stop()
     refused = second.run("k3s", "server", "--cluster-reset")
     assert not refused.good
     assert "cannot perform cluster-reset while server URL is set" in refused.output
     second.start()
-    all_ready(servers)
+    wait_all_ready(servers)
 
 
 def test_deleting_a_server_removes_its_member(servers: list[Node]) -> None:
@@ -137,5 +138,5 @@ def test_deleting_a_server_removes_its_member(servers: list[Node]) -> None:
     third.stop()
     first.ok("k3s", "kubectl", "delete", "node/srv3")
     third.start()
-    all_ready(servers)
-    assert remember(second, "with-the-third-again")
+    wait_all_ready(servers)
+    assert write_marker(second, "with-the-third-again")

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tests.contract.k3s.machines import Machines
     from tests.contract.k3s.nodes import Node
 
+
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
@@ -33,19 +34,19 @@ def single(machines: Machines) -> Iterator[Node]:
     machines.remove(server)
 
 
-def test_the_state_is_in_sqlite(single: Node) -> None:
+def test_default_datastore_is_sqlite(single: Node) -> None:
     assert single.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
     assert not single.run("test", "-e", "/var/lib/rancher/k3s/server/db/etcd").good
     assert "node-role.kubernetes.io/etcd" not in single.get("node", "srv1")["metadata"]["labels"]
 
 
-def test_there_are_no_snapshots(single: Node) -> None:
+def test_etcd_snapshot_is_refused(single: Node) -> None:
     refused = single.run("k3s", "etcd-snapshot", "save")
     assert not refused.good
     assert "etcd datastore disabled" in refused.output
 
 
-def test_a_copy_is_worth_nothing_without_its_token(single: Node) -> None:
+def test_server_starts_only_with_its_original_token(single: Node) -> None:
     single.ok("k3s", "kubectl", "create", "configmap", "kept")
     single.stop()
     single.configure(token="another-token")
@@ -57,7 +58,7 @@ def test_a_copy_is_worth_nothing_without_its_token(single: Node) -> None:
     until(lambda: single.kubectl("get", "configmap/kept").good, what="the server's return")
 
 
-def test_a_disabled_part_is_removed(single: Node) -> None:
+def test_disabled_addon_is_removed_with_its_manifest(single: Node) -> None:
 
     def has(kind: str) -> bool:
         return single.kubectl("get", "--namespace=kube-system", kind).good
@@ -73,7 +74,7 @@ def test_a_disabled_part_is_removed(single: Node) -> None:
     assert has("deployment/coredns")
 
 
-def test_an_api_alone(single: Node) -> None:
+def test_server_can_run_the_api_without_controllers_or_kubelet(single: Node) -> None:
     single.stop()
     single.configure(disable_scheduler=True, disable_controller_manager=True, disable_agent=True)
     single.ok("systemctl", "start", "k3s")
@@ -83,7 +84,7 @@ def test_an_api_alone(single: Node) -> None:
     single.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "later"}, "spec": spec})
     single.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "alone"}, "spec": template["spec"]})
     # By then a kubelet would have renewed its lease, and a controller or scheduler would have acted.
-    until(lambda: seconds_since(single) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
+    until(lambda: k3s_uptime(single) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
     assert heartbeat(single, "srv1") == before
     assert not single.get("replicasets")["items"]
     assert "nodeName" not in single.get("pod", "alone")["spec"]
@@ -94,7 +95,7 @@ def test_an_api_alone(single: Node) -> None:
     until(lambda: {"alone"} < pods_running(single), what="both pods")
 
 
-def seconds_since(server: Node) -> float:
+def k3s_uptime(server: Node) -> float:
     """Return the seconds since k3s started."""
     started = server.sh("systemctl show --property=ActiveEnterTimestampMonotonic --value k3s")
     return float(server.sh("cut -d ' ' -f 1 /proc/uptime")) - int(started) / 1e6

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.clock import SystemClock
+from drkit.common.clock import SystemClock
+from drkit.common.state import write_durably
 from drkit.drill import history
-from drkit.drill.history import Past
-from drkit.state import write_durably
+from drkit.drill.history import PastRun
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,7 +23,7 @@ def _state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
 
-def _judged(scenario: str, hour: int, outcome: str) -> Path:
+def _write_verdict(scenario: str, hour: int, outcome: str) -> Path:
     started = datetime(2026, 11, 22, hour, 45, tzinfo=UTC)
     run = history.run_name(scenario, started)
     path = history.record_path(run).with_name(f"{run}.verdict.json")
@@ -31,53 +31,53 @@ def _judged(scenario: str, hour: int, outcome: str) -> Path:
     return path
 
 
-def test_drills_that_begin_at_once_have_names_of_their_own() -> None:
+def test_concurrent_drills_get_unique_run_names() -> None:
     """Cron jobs for two clusters must not share a record or revert notes."""
     with ThreadPoolExecutor(3) as pool:
-        names = set(pool.map(lambda _: history.new_run("worker-down", SystemClock()), range(3)))
+        names = set(pool.map(lambda _: history.reserve_run_name("worker-down", SystemClock()), range(3)))
     assert len(names) == 3
     assert all(name.endswith("Z-worker-down") for name in names)
 
 
-def test_records_of_old_runs_make_room() -> None:
-    _judged("worker-down", 2, "kept")
-    for day in range(1, history.KEPT + 3):
+def test_old_records_are_pruned_but_verdicts_remain() -> None:
+    _write_verdict("worker-down", 2, "kept")
+    for day in range(1, history.RETAINED_RUNS + 3):
         path = history.record_path(history.run_name("worker-down", datetime(2026, 1, 1, tzinfo=UTC) + timedelta(day)))
         path.touch()
         path.with_suffix(".html").touch()
     other = history.record_path("20250101T000000Z-coredns-gone")
     other.touch()
-    history.new_run("worker-down", SystemClock())
-    names = sorted(file.name for file in history.directory().glob("2026*"))
-    assert len([name for name in names if name.endswith(".jsonl")]) == history.KEPT - 1
-    assert len([name for name in names if name.endswith(".html")]) == history.KEPT - 1
+    history.reserve_run_name("worker-down", SystemClock())
+    names = sorted(file.name for file in history.drills_dir().glob("2026*"))
+    assert len([name for name in names if name.endswith(".jsonl")]) == history.RETAINED_RUNS - 1
+    assert len([name for name in names if name.endswith(".html")]) == history.RETAINED_RUNS - 1
     assert names[-1] == "20261122T024500Z-worker-down.verdict.json"
     assert other.exists()
 
 
-def test_the_newest_verdict_counts() -> None:
-    _judged("worker-down", 4, "exceeded")
-    _judged("worker-down", 2, "kept")
-    _judged("coredns-gone", 3, "lost")
+def test_newest_verdict_is_returned_per_scenario() -> None:
+    _write_verdict("worker-down", 4, "exceeded")
+    _write_verdict("worker-down", 2, "kept")
+    _write_verdict("coredns-gone", 3, "lost")
     began = "2026-11-22T04:45:00+00:00"
-    latest = history.newest()
-    assert latest["worker-down"] == Past("20261122T044500Z-worker-down", "docfast", began, "exceeded", proves=True)
+    latest = history.newest_runs()
+    assert latest["worker-down"] == PastRun("20261122T044500Z-worker-down", "docfast", began, "exceeded", is_valid=True)
     assert {name: run.outcome for name, run in latest.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
 
 
-def test_what_proves_nothing_hides_no_run_that_does() -> None:
-    _judged("worker-down", 2, "exceeded")
-    _judged("worker-down", 3, "invalid")
-    unsound = _judged("worker-down", 4, "lost")
+def test_invalid_run_does_not_hide_earlier_valid_run() -> None:
+    _write_verdict("worker-down", 2, "exceeded")
+    _write_verdict("worker-down", 3, "invalid")
+    unsound = _write_verdict("worker-down", 4, "lost")
     unsound.write_text(json.dumps({**json.loads(unsound.read_text()), "unsound": True}))
-    assert history.newest()["worker-down"].outcome == "lost"
-    assert [verdict["outcome"] for verdict in history.proving_verdicts("docfast")] == ["exceeded"]
+    assert history.newest_runs()["worker-down"].outcome == "lost"
+    assert [verdict["outcome"] for verdict in history.valid_verdicts("docfast")] == ["exceeded"]
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "5", '{"outcome": 5}', "\udcff", "[" * 100_000])
-def test_what_is_no_verdict_is_passed_over(text: str) -> None:
-    broken = _judged("worker-down", 4, "kept")
+def test_malformed_verdict_file_is_skipped(text: str) -> None:
+    broken = _write_verdict("worker-down", 4, "kept")
     broken.write_text(text, encoding="utf-8", errors="surrogateescape")
     (broken.parent / "notes.verdict.json").write_text('{"outcome": "kept"}', encoding="utf-8")
-    _judged("worker-down", 2, "kept")
-    assert [past.run for past in history.newest().values()] == ["20261122T024500Z-worker-down"]
+    _write_verdict("worker-down", 2, "kept")
+    assert [past.run for past in history.newest_runs().values()] == ["20261122T024500Z-worker-down"]

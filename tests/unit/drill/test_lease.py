@@ -10,22 +10,23 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.checks import rights
-from drkit.cluster.api import connect
-from drkit.cluster.transport import PROMPT
-from drkit.drill import lease
-from drkit.drill.lease import Timing, hold, look
-from drkit.errors import ClusterBusy, KubeRefused, KubeUnreachable
+from drkit.cli.checks import cluster_checks
+from drkit.cluster import lease
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
+from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
 from tests.contract.api_server import MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
+
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
-QUICK = Timing(lasts=1, renewed=0.1, look=0.02)
-PATIENCE = 20.0
+QUICK = LeaseTiming(duration=1, renew_interval=0.1, poll_interval=0.02)
+WAIT_SECONDS = 20.0
 
 
 @pytest.fixture
@@ -33,11 +34,11 @@ def memory() -> Iterator[MemoryApi]:
     """Serve a cluster without a Lease. Grant only the permissions for drills."""
     with memory_api() as server:
         server.resources = [LEASES]
-        server.granted = rights.read(rights.DRILLS)
+        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
         yield server
 
 
-def left(memory: MemoryApi, **spec: Any) -> Object:
+def put_foreign_lease(memory: MemoryApi, **spec: Any) -> Object:
     """Store a Lease that another process holds."""
     manifest: Object = {
         "metadata": {"namespace": lease.NAMESPACE, "name": lease.NAME, "annotations": {"drkit/work": "drill other"}},
@@ -54,52 +55,55 @@ def left(memory: MemoryApi, **spec: Any) -> Object:
     return manifest
 
 
-def now(memory: MemoryApi) -> dict[str, Any]:
+def lease_spec(memory: MemoryApi) -> dict[str, Any]:
     spec: dict[str, Any] = memory.objects[LEASES.path][0]["spec"]
     return spec
 
 
 def wait_until(condition: Any) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_SECONDS
     while not condition():
         assert time.monotonic() < deadline
         threading.Event().wait(0.01)
 
 
-def test_it_is_held_renewed_and_released(memory: MemoryApi) -> None:
-    api = connect(memory.access, PROMPT)
-    assert look(api) is None
-    with hold(api, "drill worker-down", timing=QUICK) as held:
-        first = look(api)
+def test_lease_is_acquired_renewed_and_released(memory: MemoryApi) -> None:
+    api = connect(memory.access, FAIL_FAST_LIMITS)
+    assert read_holder(api) is None
+    with acquire_lease(api, "drill worker-down", timing=QUICK) as held:
+        first = read_holder(api)
         assert first is not None
-        assert (first.holder, first.work, held.lost) == (held.identity, "drill worker-down", "")
-        wait_until(lambda: now(memory)["renewTime"] != first.renewed)
-        assert now(memory)["acquireTime"] == first.since
-    assert look(api) is None
-    with hold(api, "drill again", timing=QUICK) as held:
-        assert now(memory)["holderIdentity"] == held.identity
-        assert now(memory)["leaseTransitions"] == 1
+        assert (first.holder, first.operation, held.lost) == (held.identity, "drill worker-down", "")
+        wait_until(lambda: lease_spec(memory)["renewTime"] != first.renewed)
+        assert lease_spec(memory)["acquireTime"] == first.since
+    assert read_holder(api) is None
+    with acquire_lease(api, "drill again", timing=QUICK) as held:
+        assert lease_spec(memory)["holderIdentity"] == held.identity
+        assert lease_spec(memory)["leaseTransitions"] == 1
 
 
-def test_of_two_at_once_one_is_refused(memory: MemoryApi) -> None:
-    api = connect(memory.access, PROMPT)
-    with hold(api, "drill worker-down", timing=QUICK) as held:
+def test_second_process_is_refused_with_holder_details(memory: MemoryApi) -> None:
+    api = connect(memory.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill worker-down", timing=QUICK) as held:
         messages: list[str] = []
-        with pytest.raises(ClusterBusy) as caught, hold(api, "drill other", timing=QUICK, say=messages.append):
+        with (
+            pytest.raises(ClusterBusy) as caught,
+            acquire_lease(api, "drill other", timing=QUICK, on_wait=messages.append),
+        ):
             raise AssertionError
         assert caught.value.exit_code == 16
         assert "drill worker-down" in caught.value.message
         assert held.identity in caught.value.message
-        assert now(memory)["acquireTime"] in caught.value.message
+        assert lease_spec(memory)["acquireTime"] in caught.value.message
         assert len(messages) == 1
         assert not held.lost
 
 
 @pytest.mark.parametrize("there", [False, True])
-def test_of_many_at_once_one_wins(memory: MemoryApi, *, there: bool) -> None:
+def test_exactly_one_concurrent_attempt_wins(memory: MemoryApi, *, there: bool) -> None:
     if there:
-        left(memory)
-    api = connect(memory.access, PROMPT)
+        put_foreign_lease(memory)
+    api = connect(memory.access, FAIL_FAST_LIMITS)
     barrier = threading.Barrier(6)
     stop, holders, max_holders = threading.Event(), [0], [0]
     lock = threading.Lock()
@@ -107,11 +111,11 @@ def test_of_many_at_once_one_wins(memory: MemoryApi, *, there: bool) -> None:
     def attempt() -> str:
         barrier.wait()
         try:
-            with hold(api, "drill", timing=QUICK) as held:
+            with acquire_lease(api, "drill", timing=QUICK) as held:
                 with lock:
                     holders[0] += 1
                     max_holders[0] = max(max_holders[0], holders[0])
-                stop.wait(PATIENCE)
+                stop.wait(WAIT_SECONDS)
                 holders[0] -= 1
                 return held.lost or "held"
         except ClusterBusy:
@@ -126,93 +130,93 @@ def test_of_many_at_once_one_wins(memory: MemoryApi, *, there: bool) -> None:
 
 
 @pytest.mark.parametrize("renewed", ["2020-01-01T00:00:00.000000Z", "2099-01-01T00:00:00.000000Z", None])
-def test_a_dead_ones_is_taken_over(memory: MemoryApi, renewed: str | None) -> None:
-    left(memory, renewTime=renewed)
+def test_stale_lease_is_taken_over_regardless_of_its_timestamp(memory: MemoryApi, renewed: str | None) -> None:
+    put_foreign_lease(memory, renewTime=renewed)
     began = time.monotonic()
-    with hold(connect(memory.access, PROMPT), "drill", timing=QUICK) as held:
+    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
         assert time.monotonic() - began >= 1.0
-        assert (now(memory)["holderIdentity"], now(memory)["leaseTransitions"]) == (held.identity, 5)
+        assert (lease_spec(memory)["holderIdentity"], lease_spec(memory)["leaseTransitions"]) == (held.identity, 5)
 
 
-def test_who_renews_with_a_wrong_clock_lives(memory: MemoryApi) -> None:
-    left(memory, renewTime="2001-01-01T00:00:00.000000Z")
+def test_holder_with_wrong_clock_keeps_lease(memory: MemoryApi) -> None:
+    put_foreign_lease(memory, renewTime="2001-01-01T00:00:00.000000Z")
     stop = threading.Event()
 
     def renew() -> None:
         for second in range(60):
-            left(memory, renewTime=f"2001-01-01T00:00:{second:02}.000000Z")
+            put_foreign_lease(memory, renewTime=f"2001-01-01T00:00:{second:02}.000000Z")
             if stop.wait(0.2):
                 return
 
     with ThreadPoolExecutor() as pool:
         renewing = pool.submit(renew)
-        with pytest.raises(ClusterBusy), hold(connect(memory.access, PROMPT), "drill", timing=QUICK):
+        with pytest.raises(ClusterBusy), acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
             raise AssertionError
         stop.set()
         renewing.result()
-    assert now(memory)["holderIdentity"] == "other"
+    assert lease_spec(memory)["holderIdentity"] == "other"
 
 
-def test_an_answer_that_was_lost_is_no_other_holder(memory: MemoryApi) -> None:
+def test_acquisition_survives_lost_response(memory: MemoryApi) -> None:
     memory.fail("leases", times=2, cut_after=0)
-    with hold(connect(memory.access), "drill", timing=QUICK) as held:
-        assert now(memory)["holderIdentity"] == held.identity
+    with acquire_lease(connect(memory.access), "drill", timing=QUICK) as held:
+        assert lease_spec(memory)["holderIdentity"] == held.identity
     memory.fail("leases/drkit[?]", times=1, cut_after=0)
-    with hold(connect(memory.access), "drill", timing=QUICK) as held:
-        assert now(memory)["holderIdentity"] == held.identity
+    with acquire_lease(connect(memory.access), "drill", timing=QUICK) as held:
+        assert lease_spec(memory)["holderIdentity"] == held.identity
 
 
-def test_a_holder_learns_that_it_was_taken(memory: MemoryApi) -> None:
-    with hold(connect(memory.access, PROMPT), "drill", timing=QUICK) as held:
-        left(memory)
+def test_holder_detects_takeover_and_does_not_reclaim(memory: MemoryApi) -> None:
+    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
+        put_foreign_lease(memory)
         wait_until(lambda: held.lost)
         assert "other" in held.lost
-    assert now(memory)["holderIdentity"] == "other"
+    assert lease_spec(memory)["holderIdentity"] == "other"
 
 
-def test_a_lease_that_somebody_deleted_is_lost(memory: MemoryApi) -> None:
-    with hold(connect(memory.access, PROMPT), "drill", timing=QUICK) as held:
-        memory.remove(LEASES, left(memory, holderIdentity=held.identity))
+def test_holder_detects_deleted_lease(memory: MemoryApi) -> None:
+    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
+        memory.remove(LEASES, put_foreign_lease(memory, holderIdentity=held.identity))
         wait_until(lambda: held.lost)
 
 
-def test_what_others_change_of_it_does_not_lose_it(memory: MemoryApi) -> None:
-    api = connect(memory.access, PROMPT)
-    with hold(api, "drill", timing=QUICK) as held:
-        before = now(memory)["renewTime"]
+def test_unrelated_update_does_not_lose_lease(memory: MemoryApi) -> None:
+    api = connect(memory.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill", timing=QUICK) as held:
+        before = lease_spec(memory)["renewTime"]
         api.patch(
             f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases/{lease.NAME}",
             {"metadata": {"labels": {"seen": "yes"}}},
         )
-        wait_until(lambda: now(memory)["renewTime"] > before)
+        wait_until(lambda: lease_spec(memory)["renewTime"] > before)
         assert not held.lost
-    assert look(api) is None
+    assert read_holder(api) is None
 
 
-def test_an_api_that_is_away_costs_nothing_but_time(memory: MemoryApi) -> None:
-    with hold(connect(memory.access, PROMPT), "drill", timing=QUICK) as held:
+def test_lease_survives_api_outage(memory: MemoryApi) -> None:
+    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
         memory.fail("leases", times=5, status=503)
         wait_until(lambda: memory.faults[-1].seen == 5)
-        before = now(memory)["renewTime"]
-        wait_until(lambda: now(memory)["renewTime"] > before)
+        before = lease_spec(memory)["renewTime"]
+        wait_until(lambda: lease_spec(memory)["renewTime"] > before)
         assert not held.lost
 
 
-def test_it_runs_out_where_it_cannot_be_released(memory: MemoryApi) -> None:
+def test_lease_expires_if_release_fails(memory: MemoryApi) -> None:
     with ExitStack() as stack:
-        stack.enter_context(hold(connect(memory.access, PROMPT), "drill", timing=QUICK))
+        stack.enter_context(acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK))
         memory.fail("leases", times=10_000, status=503)
     memory.faults.clear()
-    assert now(memory)["holderIdentity"]
-    with hold(connect(memory.access, PROMPT), "drill", timing=QUICK):
+    assert lease_spec(memory)["holderIdentity"]
+    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
         pass
 
 
-def test_trouble_is_said(memory: MemoryApi) -> None:
+def test_forbidden_or_unreachable_api_raises(memory: MemoryApi) -> None:
     memory.fail("leases", times=1, status=403)
-    with pytest.raises(KubeRefused), hold(connect(memory.access, PROMPT), "drill"):
+    with pytest.raises(KubeRefused), acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill"):
         raise AssertionError
     with memory_api() as stopped:
         access = stopped.access
-    with pytest.raises(KubeUnreachable), hold(connect(access, PROMPT), "drill"):
+    with pytest.raises(KubeUnreachable), acquire_lease(connect(access, FAIL_FAST_LIMITS), "drill"):
         raise AssertionError

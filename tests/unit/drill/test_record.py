@@ -4,39 +4,52 @@ from __future__ import annotations
 
 import pytest
 
-import pytest
-
-from drkit import masking
+from drkit.common import redaction
 from drkit.drill import record
-from drkit.drill.record import Asked, Begin, End, Entry, Event, NotAsked, Phase, Rows, Steady, Used, from_line, to_line
+from drkit.drill.record import (
+    BeginEntry,
+    ClusterEvent,
+    EndEntry,
+    FaultPhase,
+    InstanceRows,
+    ProbeResult,
+    ProberUsage,
+    RecordEntry,
+    SkippedRequest,
+    SteadyStateCheck,
+    from_line,
+    to_line,
+)
 
-ENTRIES: tuple[Entry, ...] = (
-    Begin(0.0, "run", "", {"scenario": "x"}, "0", "", stand_ins=("operator",)),
-    Asked(0.0, "page", 0, 0.0, 0.0, "ok"),
-    Asked(1.5, "write", 3, 1.0, 1.1, "unknown", session=True, said="timeout", row=0, server="10.0.0.1", timeline=2),
-    NotAsked(1.6, "write", 4, 1.6, 3),
-    Phase(2.0, 0, "sent"),
-    Event(2.0, "promoted", "postgres/main-db", {"to": "main-db-2"}, "2026-01-01T00:00:00Z"),
-    Steady(3.0, "before", holds=False, said="w1"),
-    Rows(4.0, "write", "main-db-1", "primary", ((0, 5), (7, 9)), {"4": 2}),
-    Used(5.0, 0.0, 1.0),
-    End(6.0, "done"),
+ENTRIES: tuple[RecordEntry, ...] = (
+    BeginEntry(0.0, "run", "", {"scenario": "x"}, "0", "", stand_ins=("operator",)),
+    ProbeResult(0.0, "page", 0, 0.0, 0.0, "ok"),
+    ProbeResult(
+        1.5, "write", 3, 1.0, 1.1, "unknown", session=True, said="timeout", row=0, server="10.0.0.1", timeline=2
+    ),
+    SkippedRequest(1.6, "write", 4, 1.6, 3),
+    FaultPhase(2.0, 0, "sent"),
+    ClusterEvent(2.0, "promoted", "postgres/main-db", {"to": "main-db-2"}, "2026-01-01T00:00:00Z"),
+    SteadyStateCheck(3.0, "before", holds=False, said="w1"),
+    InstanceRows(4.0, "write", "main-db-1", "primary", ((0, 5), (7, 9)), {"4": 2}),
+    ProberUsage(5.0, 0.0, 1.0),
+    EndEntry(6.0, "done"),
 )
 
 
 @pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: type(entry).__name__)
-def test_a_line_gives_its_entry_back(entry: Entry) -> None:
+def test_entry_round_trips_through_line(entry: RecordEntry) -> None:
     assert from_line(to_line(entry)) == entry
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b"[]", b"null", b'{"entry":"new"}', b'{"entry":"asked"}', b"\xff\n"])
-def test_what_is_no_entry_is_none(line: bytes) -> None:
+def test_truncated_or_unknown_line_parses_as_none(line: bytes) -> None:
     assert from_line(line) is None
 
 
 @pytest.mark.parametrize("secret", ["second", "1234", "event", "more"])
 def test_secret_that_resembles_the_format_does_not_corrupt_the_record(secret: str) -> None:
     """Only the values are masked."""
-    masking.register(secret)
-    line = record.to_line(record.Event(1234.5, "wait", f"user {secret}", {"seconds": "2"}))
-    assert record.from_line(line) == record.Event(1234.5, "wait", "user ***", {"seconds": "2"})
+    redaction.register_secret(secret)
+    line = record.to_line(record.ClusterEvent(1234.5, "wait", f"user {secret}", {"seconds": "2"}))
+    assert record.from_line(line) == record.ClusterEvent(1234.5, "wait", "user ***", {"seconds": "2"})

@@ -14,14 +14,25 @@ from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 from ruamel.yaml import YAML
 
-from drkit.drill.scenario import schema
-from drkit.drill.scenario.kinds import KINDS, KillProcess, SlowNetwork
-from drkit.drill.scenario.listing import listed, loaded, named, shipped, suite
-from drkit.drill.scenario.load import load
-from drkit.drill.scenario.model import FAULTS, Scenario, SqlWriteProbe
-from drkit.drill.scenario.quantities import seconds, whole_bytes
-from drkit.drill.values import EXPECTATIONS, HOLDS, PROBE_KINDS
-from drkit.errors import ConfigurationError, UsageError
+from drkit.common.errors import ConfigurationError, UsageError
+from drkit.drill.resolved_scenario import EXPECTATIONS, INVARIANTS, PROBE_KINDS
+from drkit.drill.scenario import scenario_files
+from drkit.drill.scenario.fault_kinds import (
+    FAULT_KINDS,
+    KillProcessOptions,
+    SlowNetworkOptions,
+    parse_bytes,
+    parse_seconds,
+)
+from drkit.drill.scenario.model import FAULTS, Scenario, SqlWriteProbeSpec
+from drkit.drill.scenario.scenario_files import (
+    bundled_dir,
+    find_scenario,
+    find_scenarios,
+    load_scenario,
+    load_scenarios,
+    load_suite,
+)
 
 PROBES = "title: t\nprobes:\n  - {kind: sql-write, window: 15s}\n"
 FAULT = "faults: [{fault: reset, on: {node: worker}}]\n"
@@ -34,17 +45,17 @@ def _write(directory: Path, text: str, name: str = "mine.yaml") -> Path:
     return file
 
 
-def _complaint(directory: Path, text: str) -> str:
+def _load_error(directory: Path, text: str) -> str:
     with pytest.raises(ConfigurationError) as refused:
-        load(_write(directory, text))
+        load_scenario(_write(directory, text))
     assert refused.value.exit_code == 4
     return refused.value.message.replace(f"{directory}/", "")
 
 
-def test_what_is_left_out_has_a_default(tmp_path: Path) -> None:
-    scenario = load(_write(tmp_path, MINIMAL))
+def test_omitted_keys_have_defaults(tmp_path: Path) -> None:
+    scenario = load_scenario(_write(tmp_path, MINIMAL))
     (probe,), (fault,) = scenario.probes, scenario.faults
-    assert isinstance(probe, SqlWriteProbe)
+    assert isinstance(probe, SqlWriteProbeSpec)
     assert (probe.every, probe.timeout, probe.window, probe.session) == (0.2, 2.0, 15.0, True)
     assert probe.through is None
     assert (fault.after, fault.lasts) == (0.0, 60.0)
@@ -52,18 +63,18 @@ def test_what_is_left_out_has_a_default(tmp_path: Path) -> None:
     assert (scenario.during, scenario.lab_only, scenario.suite) == (None, False, ())
 
 
-def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
+def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path) -> None:
     text = PROBES + (
         "faults:\n"
         "  - {fault: slow-network, on: {node: worker}, options: {delay: 200ms, jitter: 0.05}}\n"
         "  - {fault: fill-disk, on: {node: with-primary}, after: 1m, options: {leave_bytes: 1Mi}}\n"
         "  - {fault: kill-process, on: {node: etcd}, options: {process: etcd}}\n"
     )
-    slow, full, killed = load(_write(tmp_path, text)).faults
-    assert slow.options == SlowNetwork(delay=0.2, jitter=0.05)
+    slow, full, killed = load_scenario(_write(tmp_path, text)).faults
+    assert slow.options == SlowNetworkOptions(delay=0.2, jitter=0.05)
     assert full.after == 60.0
     assert full.options.model_dump() == {"path": "/var/lib/rancher", "leave_bytes": 1024 * 1024}
-    assert killed.options == KillProcess(process="etcd", signal="KILL")
+    assert killed.options == KillProcessOptions(process="etcd", signal="KILL")
 
 
 @pytest.mark.parametrize(
@@ -112,52 +123,52 @@ def test_the_options_of_a_fault_are_those_of_its_kind(tmp_path: Path) -> None:
         (MINIMAL + "title: u\n", "5:1: title", "duplicated key"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_place(tmp_path: Path, text: str, place: str, says: str) -> None:
-    message = _complaint(tmp_path, text)
+def test_error_is_reported_with_line_and_column(tmp_path: Path, text: str, place: str, says: str) -> None:
+    message = _load_error(tmp_path, text)
     assert message.startswith(f"mine.yaml:{place}")
     assert says in message
 
 
-def test_everything_wrong_is_told_at_once(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     text = (
         "titel: t\nprobes: [{kind: http, windw: 3}]\nhold: [one primary]\n"
         "faults: [{fault: delete-pod, on: {pod: primary}, options: {grace: -1}}]\n"
     )
-    positions = [line.split(" ")[0] for line in _complaint(tmp_path, text).splitlines()]
+    positions = [line.split(" ")[0] for line in _load_error(tmp_path, text).splitlines()]
     assert positions == [f"mine.yaml:{position}:" for position in ("2:23", "1:1", "1:1", "4:60")]
 
 
 @pytest.mark.parametrize("name", ["Mine.yaml", "my_own.yaml", "-x.yaml", f"{'a' * 64}.yaml", "a b.yaml"])
-def test_a_name_that_is_none_is_refused(tmp_path: Path, name: str) -> None:
+def test_invalid_scenario_name_is_rejected(tmp_path: Path, name: str) -> None:
     """The name is used in commands, file names and Kubernetes objects."""
     with pytest.raises(ConfigurationError, match="lowercase letters"):
-        load(_write(tmp_path, MINIMAL, name))
+        load_scenario(_write(tmp_path, MINIMAL, name))
 
 
 @pytest.mark.parametrize(
     ("written", "meant"), [(15, 15.0), (0.2, 0.2), ("15s", 15.0), ("200ms", 0.2), ("1.5 m", 90.0), ("24h", 86400.0)]
 )
-def test_times_are_seconds_or_text(written: Any, meant: float) -> None:
-    assert seconds(written) == meant
+def test_duration_accepts_seconds_or_unit(written: Any, meant: float) -> None:
+    assert parse_seconds(written) == meant
 
 
 @pytest.mark.parametrize(
     "written", ["", "s", "-1s", "2d", "25h", -1, math.inf, math.nan, True, None, [1], "1e3s", "\u0661s"]
 )
-def test_what_is_no_time_is_refused(written: Any) -> None:
+def test_invalid_duration_is_rejected(written: Any) -> None:
     with pytest.raises(ValueError, match="expected a time"):
-        seconds(written)
+        parse_seconds(written)
 
 
 @pytest.mark.parametrize(("written", "meant"), [(5, 5), ("5", 5), ("64Mi", 64 * 2**20), ("1 Gi", 2**30)])
-def test_sizes_are_bytes_or_text(written: Any, meant: int) -> None:
-    assert whole_bytes(written) == meant
+def test_size_accepts_bytes_or_unit(written: Any, meant: int) -> None:
+    assert parse_bytes(written) == meant
 
 
 @pytest.mark.parametrize("written", ["", "Mi", "-1", "1MB", 1.5, True, None, 2**51])
-def test_what_is_no_size_is_refused(written: Any) -> None:
+def test_invalid_size_is_rejected(written: Any) -> None:
     with pytest.raises(ValueError, match="expected a number of bytes"):
-        whole_bytes(written)
+        parse_bytes(written)
 
 
 _KEYS = ["title", "probes", "faults", "kind", "http", "fault", "reset", "on", "node", "worker", "options", "hold"]
@@ -169,92 +180,97 @@ _VALUES: st.SearchStrategy[Any] = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(_KEYS), _VALUES, max_size=5))
-def test_no_file_is_a_surprise(written: dict[str, Any]) -> None:
+def test_arbitrary_content_gives_configuration_error_with_position(written: dict[str, Any]) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
         pytest.raises(ConfigurationError, match=r"mine\.yaml:\d+:\d+: "),
     ):
-        load(_write(Path(directory), json.dumps(written)))
+        load_scenario(_write(Path(directory), json.dumps(written)))
 
 
-def test_the_words_are_those_of_a_drill() -> None:
+def test_schema_covers_all_probes_faults_expectations_and_invariants() -> None:
     fields = Scenario.model_fields
     assert get_args(get_args(fields["expect"].annotation)[0]) == EXPECTATIONS
-    assert get_args(get_args(fields["hold"].annotation)[0]) == HOLDS
-    shape = schema.schema()
+    assert get_args(get_args(fields["hold"].annotation)[0]) == INVARIANTS
+    shape = scenario_files.json_schema()
     assert set(shape["properties"]["probes"]["items"]["discriminator"]["mapping"]) == set(PROBE_KINDS)
-    assert set(shape["properties"]["faults"]["items"]["discriminator"]["mapping"]) == set(KINDS) == set(FAULTS)
+    assert set(shape["properties"]["faults"]["items"]["discriminator"]["mapping"]) == set(FAULT_KINDS) == set(FAULTS)
 
 
-def test_the_schema_that_is_kept_is_the_models() -> None:
-    assert (shipped() / schema.FILE_NAME).read_text(encoding="utf-8") == schema.text()
+def test_shipped_schema_is_up_to_date() -> None:
+    assert (bundled_dir() / scenario_files.SCHEMA_FILE).read_text(encoding="utf-8") == scenario_files.schema_text()
 
 
-def _at_fault(written: object) -> list[str]:
-    checker = Draft202012Validator(schema.schema())
-    return sorted(".".join(map(str, error.absolute_path)) for error in checker.iter_errors(written))
+def _schema_error_paths(document: object) -> list[str]:
+    checker = Draft202012Validator(scenario_files.json_schema())
+    return sorted(".".join(map(str, error.absolute_path)) for error in checker.iter_errors(document))
 
 
-def test_an_editor_accepts_what_ships_and_marks_what_is_wrong() -> None:
-    Draft202012Validator.check_schema(schema.schema())
-    for entry in listed(None):
+def test_schema_accepts_shipped_scenarios_and_locates_errors() -> None:
+    Draft202012Validator.check_schema(scenario_files.json_schema())
+    for entry in find_scenarios(None):
         document = YAML(typ="safe").load(entry.file.read_text(encoding="utf-8"))
-        assert _at_fault(json.loads(json.dumps(document))) == [], entry.name
-        assert _at_fault({**document, "titel": "x"}) == [""], entry.name
-        assert _at_fault({**document, "probes": []}) == ["probes"], entry.name
-        assert _at_fault({**document, "hold": ["luck"]}) == ["hold.0"], entry.name
-        assert _at_fault({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]}), entry.name
+        assert _schema_error_paths(json.loads(json.dumps(document))) == [], entry.name
+        assert _schema_error_paths({**document, "titel": "x"}) == [""], entry.name
+        assert _schema_error_paths({**document, "probes": []}) == ["probes"], entry.name
+        assert _schema_error_paths({**document, "hold": ["luck"]}) == ["hold.0"], entry.name
+        assert _schema_error_paths({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]}), (
+            entry.name
+        )
 
 
-@pytest.mark.parametrize("name", [entry.name for entry in listed(None)])
-def test_each_shipped_scenario_loads(name: str) -> None:
-    entry = named(name, None)
-    scenario = load(entry.file)
+@pytest.mark.parametrize("name", [entry.name for entry in find_scenarios(None)])
+def test_shipped_scenario_has_rationale_suite_window_and_schema(name: str) -> None:
+    entry = find_scenario(name, None)
+    scenario = load_scenario(entry.file)
     assert scenario.why
     assert scenario.suite
     assert any(probe.window is not None for probe in scenario.probes)
     first = entry.file.read_text(encoding="utf-8").partition("\n")[0]
-    assert first == f"# yaml-language-server: $schema={schema.FILE_NAME}"
+    assert first == f"# yaml-language-server: $schema={scenario_files.SCHEMA_FILE}"
 
 
-def test_every_kind_of_fault_and_probe_has_a_scenario() -> None:
+def test_shipped_scenarios_cover_fault_and_probe_kinds() -> None:
     """The three exceptions are useful only in custom scenarios."""
-    scenarios = [scenario for _, scenario in loaded(listed(None))]
-    assert {fault.fault for scenario in scenarios for fault in scenario.faults} == set(KINDS) - {"cordon", "reset"}
+    scenarios = [scenario for _, scenario in load_scenarios(find_scenarios(None))]
+    assert {fault.fault for scenario in scenarios for fault in scenario.faults} == set(FAULT_KINDS) - {
+        "cordon",
+        "reset",
+    }
     assert {probe.kind for scenario in scenarios for probe in scenario.probes} == set(PROBE_KINDS) - {"tcp"}
 
 
-def test_own_scenarios_come_on_top(tmp_path: Path) -> None:
+def test_custom_scenarios_extend_and_override_shipped_ones(tmp_path: Path) -> None:
     own = tmp_path / "chaos"
     own.mkdir()
     for name in ("worker-down", "mine", ".hidden"):
         _write(own, MINIMAL + "suite: [own]\n", f"{name}.yaml")
-    by_name = {entry.name: entry for entry in listed(tmp_path / "drkit.yaml")}
+    by_name = {entry.name: entry for entry in find_scenarios(tmp_path / "drkit.yaml")}
     assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (own / "worker-down.yaml", True)
     assert (by_name["mine"].file, by_name["mine"].replaces) == (own / "mine.yaml", False)
-    assert by_name["control-plane-down"].file == shipped() / "control-plane-down.yaml"
+    assert by_name["control-plane-down"].file == bundled_dir() / "control-plane-down.yaml"
     assert ".hidden" not in by_name
-    assert [entry.name for entry, _ in suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
+    assert [entry.name for entry, _ in load_suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
 
 
-def test_drkits_own_directory_replaces_nothing() -> None:
-    assert not any(entry.replaces for entry in listed(shipped().parent / "drkit.yaml"))
+def test_shipped_directory_does_not_override_itself() -> None:
+    assert not any(entry.replaces for entry in find_scenarios(bundled_dir().parent / "drkit.yaml"))
 
 
-def test_what_there_is_not_is_told_with_what_there_is() -> None:
+def test_unknown_scenario_or_suite_lists_alternatives() -> None:
     with pytest.raises(UsageError) as refused:
-        named("worker-dwn", None)
+        find_scenario("worker-dwn", None)
     assert "worker-down" in refused.value.hint
     with pytest.raises(UsageError) as refused:
-        suite("nihgtly", None)
+        load_suite("nihgtly", None)
     assert "nightly" in refused.value.hint
 
 
-def test_all_broken_files_are_told(tmp_path: Path) -> None:
+def test_all_invalid_files_are_reported_together(tmp_path: Path) -> None:
     own = tmp_path / "chaos"
     own.mkdir()
     for name in ("a", "b"):
         _write(own, MINIMAL + "x: 1\n", f"{name}.yaml")
     with pytest.raises(ConfigurationError) as refused:
-        loaded(listed(tmp_path / "drkit.yaml"))
+        load_scenarios(find_scenarios(tmp_path / "drkit.yaml"))
     assert [Path(line.split(":")[0]).name for line in refused.value.message.splitlines()] == ["a.yaml", "b.yaml"]

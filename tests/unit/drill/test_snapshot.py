@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.drill.snapshot import Node, Pod, Pooler, Postgres, Service, from_objects
+from drkit.drill.snapshot import NodeInfo, PodInfo, PoolerInfo, PostgresInfo, ServiceInfo, from_objects
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 
@@ -35,20 +35,20 @@ def _pod(name: str, node: str, labels: dict[str, str], **metadata: Any) -> dict[
     }
 
 
-def test_nodes_are_seen_with_roles_and_addresses() -> None:
+def test_nodes_have_roles_status_and_internal_address_first() -> None:
     worker = _node("w1", "10.0.0.3", unschedulable=True, podCIDR="10.42.1.0/24")
     worker["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
     server = _node("mgr", "10.0.0.2", "control-plane", "etcd", podCIDRs=["10.42.0.0/24"])
     snapshot = from_objects([worker, server], [])
     assert snapshot.nodes == (
-        Node("mgr", ("control-plane", "etcd"), ("10.0.0.2", "198.51.100.7"), pod_ranges=("10.42.0.0/24",)),
-        Node("w1", (), ("10.0.0.3", "198.51.100.7"), ready=False, schedulable=False, pod_ranges=("10.42.1.0/24",)),
+        NodeInfo("mgr", ("control-plane", "etcd"), ("10.0.0.2", "198.51.100.7"), pod_ranges=("10.42.0.0/24",)),
+        NodeInfo("w1", (), ("10.0.0.3", "198.51.100.7"), ready=False, schedulable=False, pod_ranges=("10.42.1.0/24",)),
     )
     assert [node.is_server for node in snapshot.nodes] == [True, False]
     assert snapshot.api == ("10.0.0.2:6443",)
 
 
-def test_postgresql_is_seen_with_its_primary_and_pooler() -> None:
+def test_postgres_instances_exclude_pooler_job_and_terminating_pods() -> None:
     labels = {"cnpg.io/cluster": "main-db"}
     pods = [
         _pod("main-db-2", "w2", labels),
@@ -71,21 +71,21 @@ def test_postgresql_is_seen_with_its_primary_and_pooler() -> None:
     }
     headless = {"metadata": {"namespace": "postgres", "name": "headless"}, "spec": {"clusterIP": "None"}}
     snapshot = from_objects([], pods, [cluster], [pooler], [service, headless])
-    expected = Postgres("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
+    expected = PostgresInfo("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
     assert snapshot.postgres == (expected,)
-    assert snapshot.poolers == (Pooler("postgres", "main-db-pooler", "main-db", "rw"),)
-    assert snapshot.services == (Service("postgres", "main-db-rw", "10.43.0.9", (5432,)),)
+    assert snapshot.poolers == (PoolerInfo("postgres", "main-db-pooler", "main-db", "rw"),)
+    assert snapshot.services == (ServiceInfo("postgres", "main-db-rw", "10.43.0.9", (5432,)),)
     assert [pod.name for pod in snapshot.pods_of_pooler(snapshot.poolers_of(expected)[0])] == ["main-db-pooler-a"]
-    assert snapshot.pod("postgres", "main-db-1") == Pod("postgres", "main-db-1", "w1", labels=labels)
+    assert snapshot.pod("postgres", "main-db-1") == PodInfo("postgres", "main-db-1", "w1", labels=labels)
 
 
-def test_a_cluster_that_is_failing_over_has_no_primary() -> None:
+def test_cluster_in_failover_has_no_primary() -> None:
     status = {"currentPrimary": "main-db-1", "targetPrimary": "pending"}
     cluster = {"metadata": {"namespace": "postgres", "name": "main-db"}, "status": status}
     assert from_objects([], [], [cluster]).postgres[0].primary == ""
 
 
-def test_the_api_is_where_its_service_leads_to() -> None:
+def test_api_addresses_come_from_endpoint_slices() -> None:
     slices = [
         {
             "metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "kubernetes"}},
@@ -118,6 +118,6 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "status", "ports", "endpoints"]), _JSON))
-def test_no_object_is_a_surprise(strange: dict[str, Any]) -> None:
+def test_malformed_objects_are_tolerated(strange: dict[str, Any]) -> None:
     objects = [strange]
     from_objects(objects, objects, objects, objects, objects, objects)

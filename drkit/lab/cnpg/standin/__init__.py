@@ -1,3 +1,3 @@
 """A stand-in for the CloudNativePG operator. It runs in the lab's pods and does not import drkit."""
 
-SAID = "drkit's stand-in for the CloudNativePG operator: not the real one"
+BANNER = "drkit's stand-in for the CloudNativePG operator: not the real one"

@@ -41,22 +41,22 @@ select to_regproc('public.user_search') is not null;
 """How CloudNativePG 1.30 lets PgBouncer look up its clients' passwords (``reconcilePgbouncerAuthUser``)."""
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Write a line to the pod's log."""
     print(f"cnpg-stand-in: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a pod's log is its standard error
 
 
-def identifier(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """Quote a name for SQL."""
     return '"' + name.replace('"', '""') + '"'
 
 
-def literal(value: str) -> str:
+def quote_literal(value: str) -> str:
     """Quote a string for SQL."""
     return "'" + value.replace("'", "''") + "'"
 
 
-def matches(verifier: str, password: str) -> bool:
+def verifier_matches(verifier: str, password: str) -> bool:
     """Return whether a stored SCRAM verifier matches ``password`` (RFC 5803, RFC 7677)."""
     if not verifier.startswith("SCRAM-SHA-256$"):
         return False
@@ -71,13 +71,15 @@ def psql(script: str, database: str = "postgres") -> str | None:
     """Run a script and return psql's output, or None on failure. Errors go to the pod's log."""
     argv = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-h", str(SOCKETS), "-U", "postgres", "-d", database]
     try:
-        result = subprocess.run(argv, input=script, text=True, stdout=subprocess.PIPE, timeout=_PSQL_SECONDS, check=False)
+        result = subprocess.run(
+            argv, input=script, text=True, stdout=subprocess.PIPE, timeout=_PSQL_SECONDS, check=False
+        )
     except subprocess.TimeoutExpired:
         return None
     return result.stdout.strip() if result.returncode == 0 else None
 
 
-def credentials(purpose: str) -> tuple[str, str] | None:
+def read_credentials(purpose: str) -> tuple[str, str] | None:
     """Return the user and password of a Secret, or None if it is not mounted."""
     directory = SECRETS / purpose
     try:
@@ -86,22 +88,22 @@ def credentials(purpose: str) -> tuple[str, str] | None:
         return None
 
 
-def keep_passwords(known: dict[str, str]) -> None:
+def sync_passwords(applied: dict[str, str]) -> None:
     """Set the passwords that differ from the Secrets, on the primary only. Record them in ``applied``."""
-    logins = [pair for purpose in ("app", "superuser") if (pair := credentials(purpose))]
-    if all(known.get(user) == password for user, password in logins):
+    logins = [pair for purpose in ("app", "superuser") if (pair := read_credentials(purpose))]
+    if all(applied.get(user) == password for user, password in logins):
         return
     if not any(SOCKETS.glob(".s.PGSQL.*")) or psql("select pg_is_in_recovery()") != "f":
         return
     for user, password in logins:
-        query = f"select rolpassword from pg_authid where rolname = {literal(user)}"  # noqa: S608 - quoted
+        query = f"select rolpassword from pg_authid where rolname = {quote_literal(user)}"  # noqa: S608 - quoted
         verifier = psql(query)
         if verifier is None:
             return
         # Unchanged passwords keep their salt: PgBouncer's clients then need not log in again.
-        if not matches(verifier, password):
-            psql(f"alter role {identifier(user)} password {literal(password)};")
-        known[user] = password
+        if not verifier_matches(verifier, password):
+            psql(f"alter role {quote_identifier(user)} password {quote_literal(password)};")
+        applied[user] = password
 
 
 def has_integrated_pooler() -> bool:
@@ -117,23 +119,23 @@ def has_integrated_pooler() -> bool:
         return False
 
 
-def keep() -> int:
+def sync_forever() -> int:
     """Sync passwords in a loop, and set up the pooler's login once the operator requests it."""
     applied: dict[str, str] = {}
     integrated = False
     while True:
-        keep_passwords(applied)
+        sync_passwords(applied)
         if not integrated and any(SOCKETS.glob(".s.PGSQL.*")) and has_integrated_pooler():
             integrated = psql(POOLER_LOGIN) == "t"
         time.sleep(CHECK_SECONDS)
 
 
-def run() -> int:
+def run_patroni() -> int:
     """Run Patroni until it exits, reaping orphaned processes as PID 1 of the container.
 
     Patroni considers a dead postmaster to be running until it has been reaped.
     """
-    say("starting Patroni for drkit's stand-in for CloudNativePG")
+    log("starting Patroni for drkit's stand-in for CloudNativePG")
     SOCKETS.mkdir(exist_ok=True)
     for old in SOCKETS.glob(".s.PGSQL.*"):
         old.unlink()  # left by a killed container; the PID in the lock file may have been reused
@@ -153,13 +155,13 @@ def run() -> int:
 def bootstrap() -> int:
     """Apply ``bootstrap.initdb`` in CloudNativePG's order. Patroni retries if this fails."""
     initdb = json.loads((SETTINGS / "bootstrap.json").read_text())
-    app = credentials("app")
+    app = read_credentials("app")
     if app is None:
-        say("the cluster's secrets are not mounted")
+        log("the cluster's secrets are not mounted")
         return 1
-    owner, database = identifier(initdb["owner"]), identifier(initdb["database"])
+    owner, database = quote_identifier(initdb["owner"]), quote_identifier(initdb["database"])
     steps = [
-        (f"create role {owner} login password {literal(app[1])};", "postgres"),
+        (f"create role {owner} login password {quote_literal(app[1])};", "postgres"),
         *((statement, "postgres") for statement in initdb["post_init"]),
         (f"create database {database} owner {owner};", "postgres"),
         *((statement, initdb["database"]) for statement in initdb["post_init_application"]),
@@ -168,4 +170,4 @@ def bootstrap() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit({"run": run, "keep": keep, "bootstrap": bootstrap}[sys.argv[1]]())
+    sys.exit({"run": run_patroni, "keep": sync_forever, "bootstrap": bootstrap}[sys.argv[1]]())

@@ -6,8 +6,7 @@ import hashlib
 import json
 from typing import Any
 
-from .patroni import POOLER_USER, PORT
-from .spec import API_VERSION, CLUSTER_LABEL, POD_ROLE_LABEL, Object
+from .cluster_spec import API_VERSION, CLUSTER_LABEL, POD_ROLE_LABEL, POOLER_USER, PORT, Object
 
 POOLER_LABEL = "cnpg.io/poolerName"
 _CONFIG = "/etc/pgbouncer-lab"
@@ -30,7 +29,7 @@ def is_integrated(cluster: str, poolers: list[Object], secret: Object | None) ->
     return secret is None or any(expected <= owner.items() for owner in secret["metadata"].get("ownerReferences", []))
 
 
-def configuration(pooler: Object) -> str:
+def render_pgbouncer_config(pooler: Object) -> str:
     """Return the content of ``pgbouncer.ini``."""
     spec = pooler["spec"]
     bouncer = spec.get("pgbouncer", {})
@@ -55,7 +54,7 @@ def configuration(pooler: Object) -> str:
     return "\n".join([*lines, "[pgbouncer]", *(f"{key} = {value}" for key, value in settings.items()), ""])
 
 
-def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[str, Object]:
+def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[str, Object]:
     """Return the objects of a pooler, by API path.
 
     Args:
@@ -63,7 +62,7 @@ def objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[st
         certificates: ``ca.crt``, and ``tls.crt`` and ``tls.key`` of the role that looks up the clients' passwords.
     """
     name, namespace = pooler["metadata"]["name"], pooler["metadata"]["namespace"]
-    files = {"pgbouncer.ini": configuration(pooler), **certificates}
+    files = {"pgbouncer.ini": render_pgbouncer_config(pooler), **certificates}
     settings = {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -119,7 +118,7 @@ def _deployment(pooler: Object, image: str, digest: str) -> Object:
         "selector": {"matchLabels": {POOLER_LABEL: name}},
         "template": {
             "metadata": {"labels": labels, "annotations": annotations},
-            "spec": _pod(template.get("spec", {}), f"{name}-stand-in", image),
+            "spec": _pod_spec(template.get("spec", {}), f"{name}-stand-in", image),
         },
     }
     if "deploymentStrategy" in spec:
@@ -127,7 +126,7 @@ def _deployment(pooler: Object, image: str, digest: str) -> Object:
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": _metadata(pooler, name), "spec": deployment}
 
 
-def _pod(template: dict[str, Any], settings: str, image: str) -> Object:
+def _pod_spec(template: dict[str, Any], settings: str, image: str) -> Object:
     containers = {container["name"]: container for container in template.get("containers", [])}
     bouncer: Object = {
         "name": "pgbouncer",

@@ -15,8 +15,8 @@ the rest of drkit. It identifies itself in ``k3s --version`` and in its log. Dif
 
 import os
 
-RELEASE = "K3S_STANDIN_RELEASE"
+RELEASE_VARIABLE = "K3S_STANDIN_RELEASE"
 """Set by the ``k3s`` launcher."""
 KUBERNETES_VERSION = "v1.34.3"
-VERSION = f"{KUBERNETES_VERSION}+standin{os.environ.get(RELEASE, '')}"
+VERSION = f"{KUBERNETES_VERSION}+standin{os.environ.get(RELEASE_VARIABLE, '')}"
 """The real k3s has the suffix ``+k3s1``."""

@@ -11,14 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from . import components, identity, join, log, memory, network, nodepassword, paths, pki, runtime
-from .kube import Kube
-from .problem import Fatal
+from . import api_clients, components, log, networking, node_state, paths, pki
+from .api_clients import NodeApiClient
+from .log import FatalError
 from .processes import run, wait_for
 
 if TYPE_CHECKING:
-    from .processes import Children
-    from .settings import Settings
+    from .processes import ComponentProcesses
+    from .settings import StandInSettings
+
 
 PAUSE_IMAGE = "localhost/drkit-lab/pause:1"
 
@@ -28,35 +29,35 @@ _KUBECONFIGS = (
     ("kubeproxy", "client-kube-proxy"),
     ("k3scontroller", "client-k3s-controller"),
 )
-_RETRY = 2.0
+_RETRY_SECONDS = 2.0
 _MOUNTS = Path("/proc/mounts")
 _MAIN_RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 @dataclass(frozen=True)
-class Node:
+class AgentNode:
     """This node's name and address."""
 
     name: str
     address: str
 
 
-def node_of(settings: Settings) -> Node:
+def detect_node(settings: StandInSettings) -> AgentNode:
     """Return the configured name and address, defaulting to the hostname and the default route's source."""
     name = settings.node_name or socket.gethostname()
     if settings.with_node_id:
-        name += f"-{nodepassword.own()[:8]}"
+        name += f"-{node_state.local_password()[:8]}"
     if settings.node_ip:
-        return Node(name.lower(), settings.node_ip[0])
+        return AgentNode(name.lower(), settings.node_ip[0])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))  # sends nothing: it only asks the kernel for the source address
         except OSError as error:
-            raise Fatal("unable to select an IP from the default route; set node-ip") from error
-        return Node(name.lower(), str(probe.getsockname()[0]))
+            raise FatalError("unable to select an IP from the default route; set node-ip") from error
+        return AgentNode(name.lower(), str(probe.getsockname()[0]))
 
 
-def fetch_certificates(client: join.Client, node: Node) -> None:
+def fetch_certificates(client: api_clients.SupervisorClient, node: AgentNode) -> None:
     """Get this node's certificates from a server.
 
     Raises:
@@ -65,19 +66,21 @@ def fetch_certificates(client: join.Client, node: Node) -> None:
     """
     paths.AGENT.mkdir(mode=0o755, parents=True, exist_ok=True)
     pki.write_private(paths.AGENT / "server-ca.crt", client.authority)
-    pki.write_private(paths.AGENT / "client-ca.crt", client.ask("GET", "/v1-k3s/client-ca.crt"))
+    pki.write_private(paths.AGENT / "client-ca.crt", client.request("GET", "/v1-k3s/client-ca.crt"))
     headers = {
         "k3s-node-name": node.name,
-        "k3s-node-password": nodepassword.own(),
+        "k3s-node-password": node_state.local_password(),
         "k3s-node-ip": node.address,
     }
     for stem in _CERTIFICATES:
-        request = pki.make_request(paths.AGENT / stem, node.name)
-        certificate = client.ask("POST", f"/v1-k3s/certificates/{stem}.crt", request, headers)
+        request = pki.create_csr(paths.AGENT / stem, node.name)
+        certificate = client.request("POST", f"/v1-k3s/certificates/{stem}.crt", request, headers)
         pki.write_private(paths.AGENT / f"{stem}.crt", certificate)
 
 
-def fetch_patiently(client_of: list[tuple[str, str, str]], node: Node, children: Children) -> join.Client:
+def fetch_certificates_with_retry(
+    servers: list[tuple[str, str, str]], node: AgentNode, children: ComponentProcesses
+) -> api_clients.SupervisorClient:
     """Try the servers in turn until one issues this node's certificates.
 
     Args:
@@ -88,85 +91,87 @@ def fetch_patiently(client_of: list[tuple[str, str, str]], node: Node, children:
     """
     last_error = ""
     while True:
-        for server, token, user in client_of:
+        for server, token, user in servers:
             try:
-                client = join.connect(server, token, user)
+                client = api_clients.connect_supervisor(server, token, user)
                 fetch_certificates(client, node)
-            except (join.Unreachable, join.Rejected) as error:
+            except (api_clients.SupervisorUnavailable, api_clients.SupervisorRejected) as error:
                 if str(error) != last_error:
                     last_error = str(error)
                     log.error(f"Waiting to retrieve agent configuration; server is not ready: {last_error}")
             else:
                 return client
         children.check()
-        time.sleep(_RETRY)
+        time.sleep(_RETRY_SECONDS)
 
 
-def resolvers(text: str) -> list[str]:
+def parse_nameservers(text: str) -> list[str]:
     """Return the name servers in a resolv.conf, except loopback addresses, which pods cannot reach."""
     addresses = [line.split()[1] for line in text.splitlines() if line.startswith("nameserver ")]
     return [address for address in addresses if not address.startswith("127.") and address != "::1"]
 
 
-def write_resolv_conf(settings: Settings) -> tuple[str, list[str]]:
+def write_resolv_conf(settings: StandInSettings) -> tuple[str, list[str]]:
     """Write the resolv.conf that pods get, and return its path and name servers, which may be none."""
     if settings.resolv_conf:
-        return settings.resolv_conf, resolvers(Path(settings.resolv_conf).read_text())
-    nameservers = resolvers(_MAIN_RESOLV_CONF.read_text()) if _MAIN_RESOLV_CONF.exists() else []
+        return settings.resolv_conf, parse_nameservers(Path(settings.resolv_conf).read_text())
+    nameservers = parse_nameservers(_MAIN_RESOLV_CONF.read_text()) if _MAIN_RESOLV_CONF.exists() else []
     path = paths.AGENT_ETC / "resolv.conf"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(f"nameserver {address}\n" for address in nameservers))
     return str(path), nameservers
 
 
-def start(settings: Settings, node: Node, api: str, children: Children) -> network.Network:
+def start_agent(
+    settings: StandInSettings, node: AgentNode, api: str, children: ComponentProcesses
+) -> networking.PodNetwork:
     """Start containerd, the kubelet, kube-proxy and kube-router, and return the pod network.
 
     Raises:
         FatalError: a component did not start.
     """
-    network.remove_stale_cni()
-    driver = runtime.cgroup_driver(_MOUNTS.read_text())
+    networking.remove_stale_cni()
+    driver = components.cgroup_driver(_MOUNTS.read_text())
     start_containerd(children, driver)
     authority = paths.AGENT / "server-ca.crt"
     for name, stem in _KUBECONFIGS:
-        identity.write_kubeconfig(paths.AGENT / f"{name}.kubeconfig", api, authority, paths.AGENT / stem)
+        pki.write_kubeconfig(paths.AGENT / f"{name}.kubeconfig", api, authority, paths.AGENT / stem)
     (paths.AGENT / "pod-manifests").mkdir(exist_ok=True)
-    configuration = runtime.kubelet_configuration(settings, write_resolv_conf(settings)[0], driver)
+    configuration = components.kubelet_configuration(settings, write_resolv_conf(settings)[0], driver)
     (paths.AGENT_ETC / "kubelet.json").write_text(json.dumps(configuration, indent=1))
-    children.start("kubelet", components.kubelet(settings, node.name, node.address))
-    kube = Kube(api, authority, paths.AGENT / "client-k3s-controller")
-    pods = network.Network(kube, node.name, settings.cluster_cidr)
+    children.start("kubelet", components.kubelet_args(settings, node.name, node.address))
+    kube = NodeApiClient(api, authority, paths.AGENT / "client-k3s-controller")
+    pods = networking.PodNetwork(kube, node.name, settings.cluster_cidr)
     pods.prepare()
     # Without the Node object, kube-router exits and kube-proxy backs off exponentially.
-    wait_for("this node's registration", pods.is_known, children)
-    children.start("kube-proxy", components.proxy(settings, node.name))
+    wait_for("this node's registration", pods.is_node_registered, children)
+    children.start("kube-proxy", components.kube_proxy_args(settings, node.name))
     if not settings.disable_network_policy:
         # kube-router rewrites entire tables and would remove chains that kube-proxy creates at the same time.
         # kube-proxy then fails its first sync and retries only when a Service changes.
-        wait_for("kube-proxy's first sync", network.services_are_routed, children)
-        children.start("kube-router", components.policies(settings, node.name))
+        wait_for("kube-proxy's first sync", networking.services_are_routed, children)
+        children.start("kube-router", components.kube_router_args(settings, node.name))
     return pods
 
 
-def start_containerd(children: Children, driver: str) -> None:
+def start_containerd(children: ComponentProcesses, cgroups: str) -> None:
     """Start containerd with the given cgroup driver unless it is running, and import local images.
 
     Raises:
         FatalError: containerd did not start.
     """
-    if not _containerd_answers():
+    if not _is_containerd_ready():
         path = paths.AGENT_ETC / "containerd/config.toml"
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(runtime.containerd_configuration(str(paths.CONTAINERD_SOCKET), PAUSE_IMAGE, driver))
+        path.write_text(components.containerd_configuration(str(paths.CONTAINERD_SOCKET), PAUSE_IMAGE, cgroups))
         paths.CONTAINERD_SOCKET.parent.mkdir(parents=True, exist_ok=True)
         containerd = shutil.which("containerd") or "/usr/bin/containerd"
         children.start_program("containerd", [containerd, "--log-level", "warn", "--config", str(path)])
-        wait_for("containerd", _containerd_answers, children, 60.0)
+        wait_for("containerd", _is_containerd_ready, children, 60.0)
     _import_images()
 
 
-def _containerd_answers() -> bool:
+def _is_containerd_ready() -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         try:
             probe.connect(str(paths.CONTAINERD_SOCKET))
@@ -183,7 +188,7 @@ def _containerd_answers() -> bool:
 def _import_images() -> None:
     """Import new and changed image archives. The record is stored with containerd's own state."""
     record = Path("/var/lib/containerd/imported-by-k3s-standin.json")
-    imported: dict[str, str] = memory.recall(record, {})
+    imported: dict[str, str] = node_state.read_json(record, {})
     for directory in (paths.PACKAGED_IMAGES, paths.AGENT_IMAGES):
         for path in sorted(directory.glob("*.tar*")):
             state = path.stat()
@@ -196,4 +201,4 @@ def _import_images() -> None:
                 seconds=600.0,
             )
             imported[str(path)] = signature
-            memory.remember(record, imported)
+            node_state.write_json(record, imported)

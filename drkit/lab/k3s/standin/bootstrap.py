@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from .problem import Fatal
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
+
 
 PREFIX = "/bootstrap/"
 DIFFERENT_TOKEN = "bootstrap data already found and encrypted with different token"  # noqa: S105 - a message
@@ -56,14 +57,14 @@ FILES = {
 
 
 @dataclass(frozen=True)
-class Kept:
+class BootstrapFile:
     """A file's content and its modification time in Unix seconds."""
 
     content: bytes
-    written: int
+    mtime: int
 
 
-Bundle = dict[str, Kept]
+Bundle = dict[str, BootstrapFile]
 
 
 def storage_key(password: str) -> str:
@@ -75,39 +76,39 @@ def encrypt(password: str, plain: bytes) -> str:
     """Encrypt ``plain`` with the token's password."""
     salt = secrets.token_hex(8)
     nonce = os.urandom(_NONCE_BYTES)
-    ciphertext = AESGCM(_key(password, salt)).encrypt(nonce, plain, None)
+    ciphertext = AESGCM(_derive_key(password, salt)).encrypt(nonce, plain, None)
     return f"{salt}:{base64.b64encode(nonce + ciphertext).decode()}"
 
 
-def decrypt(password: str, sealed: str) -> bytes:
+def decrypt(password: str, ciphertext: str) -> bytes:
     """Decrypt the result of ``encrypt``.
 
     Raises:
         FatalError: the password is wrong, or the data is damaged.
     """
-    salt, _, body = sealed.partition(":")
+    salt, _, body = ciphertext.partition(":")
     try:
         raw = base64.b64decode(body, validate=True)
-        return AESGCM(_key(password, salt)).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None)
+        return AESGCM(_derive_key(password, salt)).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None)
     except (InvalidTag, binascii.Error, ValueError) as error:
-        raise Fatal("failed to decrypt bootstrap data: cipher: message authentication failed") from error
+        raise FatalError("failed to decrypt bootstrap data: cipher: message authentication failed") from error
 
 
-def _key(password: str, salt: str) -> bytes:
+def _derive_key(password: str, salt: str) -> bytes:
     return hashlib.pbkdf2_hmac("sha1", password.encode(), salt.encode(), _ITERATIONS, _KEY_BYTES)
 
 
-def choose(found: Sequence[str], password: str) -> str | None:
+def select_key(keys: Sequence[str], password: str) -> str | None:
     """Return the bootstrap key for a password, or None if the datastore has no bootstrap data.
 
     Raises:
         FatalError: all keys belong to other tokens.
     """
-    if not found:
+    if not keys:
         return None
     expected = storage_key(password)
-    if expected not in found:
-        raise Fatal(DIFFERENT_TOKEN)
+    if expected not in keys:
+        raise FatalError(DIFFERENT_TOKEN)
     return expected
 
 
@@ -116,7 +117,7 @@ def dump(bundle: Bundle) -> bytes:
     return json.dumps(
         {
             name: {
-                "Timestamp": datetime.fromtimestamp(file.written, UTC).isoformat(),
+                "Timestamp": datetime.fromtimestamp(file.mtime, UTC).isoformat(),
                 "Content": base64.b64encode(file.content).decode(),
             }
             for name, file in bundle.items()
@@ -127,7 +128,7 @@ def dump(bundle: Bundle) -> bytes:
 def load(text: bytes) -> Bundle:
     """Parse the result of ``dump``."""
     return {
-        name: Kept(
+        name: BootstrapFile(
             base64.b64decode(entry["Content"]),
             int(datetime.fromisoformat(entry["Timestamp"]).timestamp()),
         )
@@ -139,7 +140,11 @@ def load(text: bytes) -> Bundle:
 def read_from_disk(server: Path) -> Bundle:
     """Read the bootstrap files that exist below ``server``."""
     paths = {name: server / relative for name, relative in FILES.items()}
-    return {name: Kept(path.read_bytes(), int(path.stat().st_mtime)) for name, path in paths.items() if path.is_file()}
+    return {
+        name: BootstrapFile(path.read_bytes(), int(path.stat().st_mtime))
+        for name, path in paths.items()
+        if path.is_file()
+    }
 
 
 def write_to_disk(bundle: Bundle, server: Path) -> None:
@@ -149,18 +154,18 @@ def write_to_disk(bundle: Bundle, server: Path) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_bytes(file.content)
         path.chmod(0o600)
-        os.utime(path, (file.written, file.written))
+        os.utime(path, (file.mtime, file.mtime))
 
 
-def newer_on_disk(disk: Mapping[str, Kept], stored: Mapping[str, Kept]) -> list[str]:
+def newer_on_disk(disk: Mapping[str, BootstrapFile], stored: Mapping[str, BootstrapFile]) -> list[str]:
     """Return the files that differ from the datastore's copy and are newer. k3s will not overwrite them."""
     return [
         name
         for name, file in stored.items()
-        if name in disk and disk[name].content != file.content and disk[name].written - file.written >= CLOCK_SKEW
+        if name in disk and disk[name].content != file.content and disk[name].mtime - file.mtime >= CLOCK_SKEW
     ]
 
 
-def differs(disk: Mapping[str, Kept], stored: Mapping[str, Kept]) -> bool:
+def differs(disk: Mapping[str, BootstrapFile], stored: Mapping[str, BootstrapFile]) -> bool:
     """Return whether any stored file is missing on disk or differs there."""
     return any(name not in disk or disk[name].content != file.content for name, file in stored.items())

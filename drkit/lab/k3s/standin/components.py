@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from . import identity, paths
+from . import paths, pki
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from .settings import Settings
+    from .settings import StandInSettings
+
 
 ETCD_CLIENT_PORT = 2379
 ETCD_PEER_PORT = 2380
@@ -21,8 +22,34 @@ BALANCER_PORT = 6444
 """Where an agent's components reach the API servers, on loopback, as in k3s."""
 
 
+_INSTANCE_LABELS = ("node.kubernetes.io/instance-type=k3s", "beta.kubernetes.io/instance-type=k3s")
+
+
+_CONTAINERD = """\
+# Written by drkit's stand-in for k3s at each start.
+version = 2
+root = "/var/lib/containerd"
+state = "/run/containerd"
+
+[grpc]
+  address = "{socket}"
+
+[plugins."io.containerd.grpc.v1.cri"]
+  # A container cannot set an OOM score below its own.
+  restrict_oom_score_adj = true
+  sandbox_image = "{pause}"
+  [plugins."io.containerd.grpc.v1.cri".cni]
+    bin_dir = "/usr/lib/cni"
+    conf_dir = "/etc/cni/net.d"
+  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+    runtime_type = "io.containerd.runc.v2"
+    [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
+      SystemdCgroup = {systemd}
+"""
+
+
 @dataclass(frozen=True)
-class Etcd:
+class EtcdStartup:
     """The identity and initial cluster that an etcd member starts with."""
 
     name: str
@@ -31,17 +58,17 @@ class Etcd:
     new_cluster: bool
 
 
-def with_extra(arguments: Sequence[str], extra: Sequence[str]) -> list[str]:
+def override_args(arguments: Sequence[str], extra: Sequence[str]) -> list[str]:
     """Add the user's ``name=value`` arguments, replacing defaults with the same name."""
     overridden = {item.removeprefix("--").partition("=")[0] for item in extra}
     defaults = [item for item in arguments if item.removeprefix("--").partition("=")[0] not in overridden]
     return [*defaults, *(f"--{item.removeprefix('--')}" for item in extra)]
 
 
-def etcd(member: Etcd, extra: Sequence[str] = ()) -> list[str]:
+def etcd_args(member: EtcdStartup, extra: Sequence[str] = ()) -> list[str]:
     """Return the arguments of an etcd member with TLS on all its ports."""
     tls = paths.TLS / "etcd"
-    return with_extra(
+    return override_args(
         [
             f"--name={member.name}",
             f"--data-dir={paths.ETCD}",
@@ -69,7 +96,7 @@ def etcd(member: Etcd, extra: Sequence[str] = ()) -> list[str]:
     )
 
 
-def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
+def api_server_args(settings: StandInSettings, address: str, datastore: str) -> list[str]:
     """Return the arguments of kube-apiserver; ``datastore`` is the address of etcd or kine."""
     tls = paths.TLS
     etcd_tls = (
@@ -81,14 +108,14 @@ def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
         if datastore.startswith("https:")
         else []
     )
-    return with_extra(
+    return override_args(
         [
             f"--advertise-address={settings.advertise_address or address}",
             "--bind-address=0.0.0.0",
             f"--secure-port={API_PORT}",
             f"--etcd-servers={datastore}",
             *etcd_tls,
-            *([f"--encryption-provider-config={identity.ENCRYPTION_CONFIG}"] if settings.secrets_encryption else []),
+            *([f"--encryption-provider-config={pki.ENCRYPTION_CONFIG}"] if settings.secrets_encryption else []),
             f"--service-cluster-ip-range={settings.service_cidr}",
             "--service-node-port-range=30000-32767",
             "--allow-privileged=true",
@@ -112,14 +139,14 @@ def api_server(settings: Settings, address: str, datastore: str) -> list[str]:
             f"--proxy-client-key-file={tls}/client-auth-proxy.key",
             f"--service-account-issuer=https://kubernetes.default.svc.{settings.cluster_domain}",
             f"--api-audiences=https://kubernetes.default.svc.{settings.cluster_domain},k3s",
-            f"--service-account-key-file={identity.SERVICE_KEY}",
-            f"--service-account-signing-key-file={identity.SERVICE_CURRENT_KEY}",
+            f"--service-account-key-file={pki.SERVICE_KEY}",
+            f"--service-account-signing-key-file={pki.SERVICE_CURRENT_KEY}",
         ],
         settings.kube_apiserver_arg,
     )
 
 
-def controller_manager(settings: Settings, *, elected: bool) -> list[str]:
+def controller_manager_args(settings: StandInSettings, *, leader_elect: bool) -> list[str]:
     """Return the arguments of kube-controller-manager."""
     tls = paths.TLS
     signing = [
@@ -135,17 +162,17 @@ def controller_manager(settings: Settings, *, elected: bool) -> list[str]:
             f"--cluster-signing-{signer}-key-file={tls}/{authority}.key",
         )
     ]
-    return with_extra(
+    return override_args(
         [
             f"--kubeconfig={paths.CRED}/controller.kubeconfig",
             f"--authentication-kubeconfig={paths.CRED}/controller.kubeconfig",
             f"--authorization-kubeconfig={paths.CRED}/controller.kubeconfig",
-            f"--leader-elect={'true' if elected else 'false'}",
+            f"--leader-elect={'true' if leader_elect else 'false'}",
             "--allocate-node-cidrs=true",
             f"--cluster-cidr={settings.cluster_cidr}",
             f"--service-cluster-ip-range={settings.service_cidr}",
             f"--root-ca-file={tls}/server-ca.crt",
-            f"--service-account-private-key-file={identity.SERVICE_CURRENT_KEY}",
+            f"--service-account-private-key-file={pki.SERVICE_CURRENT_KEY}",
             "--use-service-account-credentials=true",
             "--bind-address=127.0.0.1",
             "--profiling=false",
@@ -155,14 +182,14 @@ def controller_manager(settings: Settings, *, elected: bool) -> list[str]:
     )
 
 
-def scheduler(settings: Settings, *, elected: bool) -> list[str]:
+def scheduler_args(settings: StandInSettings, *, leader_elect: bool) -> list[str]:
     """Return the arguments of kube-scheduler."""
-    return with_extra(
+    return override_args(
         [
             f"--kubeconfig={paths.CRED}/scheduler.kubeconfig",
             f"--authentication-kubeconfig={paths.CRED}/scheduler.kubeconfig",
             f"--authorization-kubeconfig={paths.CRED}/scheduler.kubeconfig",
-            f"--leader-elect={'true' if elected else 'false'}",
+            f"--leader-elect={'true' if leader_elect else 'false'}",
             "--bind-address=127.0.0.1",
             "--profiling=false",
         ],
@@ -170,9 +197,9 @@ def scheduler(settings: Settings, *, elected: bool) -> list[str]:
     )
 
 
-def kubelet(settings: Settings, name: str, address: str) -> list[str]:
+def kubelet_args(settings: StandInSettings, name: str, address: str) -> list[str]:
     """Return the kubelet's arguments. Most of its settings are in its configuration file."""
-    return with_extra(
+    return override_args(
         [
             f"--config={paths.AGENT_ETC}/kubelet.json",
             f"--kubeconfig={paths.AGENT}/kubelet.kubeconfig",
@@ -187,12 +214,9 @@ def kubelet(settings: Settings, name: str, address: str) -> list[str]:
     )
 
 
-_INSTANCE_LABELS = ("node.kubernetes.io/instance-type=k3s", "beta.kubernetes.io/instance-type=k3s")
-
-
-def proxy(settings: Settings, name: str) -> list[str]:
+def kube_proxy_args(settings: StandInSettings, name: str) -> list[str]:
     """Return the arguments of kube-proxy, without the conntrack tuning that fails in a container."""
-    return with_extra(
+    return override_args(
         [
             f"--kubeconfig={paths.AGENT}/kubeproxy.kubeconfig",
             f"--hostname-override={name}",
@@ -207,7 +231,7 @@ def proxy(settings: Settings, name: str) -> list[str]:
     )
 
 
-def policies(settings: Settings, name: str) -> list[str]:
+def kube_router_args(settings: StandInSettings, name: str) -> list[str]:
     """Return the arguments of kube-router, which only enforces network policies."""
     return [
         f"--kubeconfig={paths.AGENT}/k3scontroller.kubeconfig",
@@ -220,7 +244,7 @@ def policies(settings: Settings, name: str) -> list[str]:
     ]
 
 
-def cni(pod_cidr: str) -> dict[str, Any]:
+def cni_configuration(pod_cidr: str) -> dict[str, Any]:
     """Return a CNI configuration for a bridge that assigns addresses from the node's pod range."""
     return {
         "cniVersion": "1.0.0",
@@ -245,7 +269,7 @@ def cni(pod_cidr: str) -> dict[str, Any]:
     }
 
 
-def routes(nodes: Sequence[Mapping[str, Any]], own_name: str) -> dict[str, str]:
+def pod_routes(nodes: Sequence[Mapping[str, Any]], own_name: str) -> dict[str, str]:
     """Map the pod range of every other node to that node's address."""
     gateways: dict[str, str] = {}
     for node in nodes:
@@ -257,3 +281,50 @@ def routes(nodes: Sequence[Mapping[str, Any]], own_name: str) -> dict[str, str]:
                 gateways[pod_cidr] = entry["address"]
                 break
     return gateways
+
+
+def cgroup_driver(mounts: str) -> str:
+    """Choose the cgroup driver for the kubelet and containerd from the content of ``/proc/mounts``.
+
+    On cgroup v2, systemd is the only writer of the single hierarchy (systemd.io/CGROUP_DELEGATION,
+    kubernetes.io/docs/setup/production-environment/container-runtimes). On v1, the controllers' hierarchies can be
+    written directly, because systemd manages only those that it mounts.
+    """
+    kinds = {path: kind for _, path, kind, *_ in (line.split() for line in mounts.splitlines())}
+    return "systemd" if kinds.get("/sys/fs/cgroup") == "cgroup2" else "cgroupfs"
+
+
+def kubelet_configuration(settings: StandInSettings, resolv_conf: str, driver: str) -> dict[str, Any]:
+    """Return a kubelet configuration for a node that runs in a container and shares the host's kernel."""
+    return {
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "authentication": {
+            "anonymous": {"enabled": False},
+            "webhook": {"enabled": True},
+            "x509": {"clientCAFile": str(paths.AGENT / "client-ca.crt")},
+        },
+        "authorization": {"mode": "Webhook"},
+        "cgroupDriver": driver,
+        "clusterDNS": [settings.cluster_dns],
+        "clusterDomain": settings.cluster_domain,
+        "containerRuntimeEndpoint": f"unix://{paths.CONTAINERD_SOCKET}",
+        "enforceNodeAllocatable": [],
+        "evictionHard": {"imagefs.available": "1%", "nodefs.available": "1%", "memory.available": "10Mi"},
+        "failSwapOn": False,
+        "featureGates": {"KubeletInUserNamespace": True},
+        # Disable image garbage collection: there is no registry to pull from again.
+        "imageGCHighThresholdPercent": 100,
+        "imageGCLowThresholdPercent": 99,
+        "resolvConf": resolv_conf,
+        "rotateCertificates": False,
+        "serializeImagePulls": False,
+        "staticPodPath": str(paths.AGENT / "pod-manifests"),
+        "tlsCertFile": str(paths.AGENT / "serving-kubelet.crt"),
+        "tlsPrivateKeyFile": str(paths.AGENT / "serving-kubelet.key"),
+    }
+
+
+def containerd_configuration(socket: str, pause: str, driver: str) -> str:
+    """Return containerd's configuration file. ``driver`` must match the kubelet's cgroup driver."""
+    return _CONTAINERD.format(socket=socket, pause=pause, systemd="true" if driver == "systemd" else "false")

@@ -8,30 +8,39 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import socket
 import tempfile
 import time
+import zipfile
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from . import bootstrap, components, identity, join, log, paths, token
-from .problem import Fatal
-from .processes import Children, wait_for
-from .store import Member, Store, initial_cluster, local_etcd
+from . import api_clients, bootstrap, components, log, paths, pki
+from .etcd_client import EtcdctlClient, EtcdPeer, initial_cluster, local_etcd
+from .log import FatalError
+from .processes import ComponentProcesses, run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from .settings import Settings
+    from .settings import StandInSettings
+
 
 _SCRATCH_CLIENT = "http://127.0.0.1:2399"
 _SCRATCH_PEER = "http://127.0.0.1:2400"
-_PATIENCE = 300.0
+_JOIN_TIMEOUT_SECONDS = 300.0
+
+_SHUTDOWN_LINES = 60
+_RESET_COMPLETE = (
+    "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now. "
+    "Backup and delete ${datadir}/server/db on each peer etcd server and rejoin the nodes"
+)
 
 
-class Kind(Enum):
+class StorageBackend(Enum):
     """The type of datastore."""
 
     ETCD = "etcd"
@@ -39,16 +48,16 @@ class Kind(Enum):
     EXTERNAL = "external"
 
 
-def kind_of(settings: Settings, *, has_etcd: bool) -> Kind:
+def select_backend(settings: StandInSettings, *, has_etcd: bool) -> StorageBackend:
     """Return the datastore type that k3s would choose (docs.k3s.io/datastore)."""
     if settings.datastore_endpoint:
-        return Kind.EXTERNAL
+        return StorageBackend.EXTERNAL
     if settings.cluster_init or settings.server or settings.cluster_reset or has_etcd:
-        return Kind.ETCD
-    return Kind.SQLITE
+        return StorageBackend.ETCD
+    return StorageBackend.SQLITE
 
 
-def password_of(settings: Settings, kind: Kind) -> str:
+def resolve_password(settings: StandInSettings, kind: StorageBackend) -> str:
     """Return the configured token's password, the password of an earlier start, or a random one.
 
     k3s reads ``server/token`` only to open a datastore that it finds at its start (pkg/cluster/storage.go). A new etcd
@@ -58,12 +67,14 @@ def password_of(settings: Settings, kind: Kind) -> str:
         FatalError: the token is malformed.
     """
     if settings.token:
-        return token.parse(settings.token).password
-    opens_datastore = kind is not Kind.ETCD or ((paths.ETCD / "member").exists() and not settings.cluster_reset)
+        return api_clients.parse_token(settings.token).password
+    opens_datastore = kind is not StorageBackend.ETCD or (
+        (paths.ETCD / "member").exists() and not settings.cluster_reset
+    )
     if opens_datastore and paths.TOKEN.exists():
-        return token.parse(paths.TOKEN.read_text()).password
-    if identity.PASSWD.exists():
-        for line in identity.PASSWD.read_text().splitlines():
+        return api_clients.parse_token(paths.TOKEN.read_text()).password
+    if pki.PASSWD.exists():
+        for line in pki.PASSWD.read_text().splitlines():
             fields = line.split(",")
             if len(fields) > 1 and fields[1] == "server":
                 return fields[0]
@@ -72,14 +83,14 @@ def password_of(settings: Settings, kind: Kind) -> str:
 
 def write_token(password: str) -> None:
     """Write the full token to ``server/token``, and link ``server/node-token`` to it."""
-    text = token.full(password, "server", identity.SERVER_CA.certificate.read_bytes()) + "\n"
+    text = api_clients.format_token(password, "server", pki.SERVER_CA.certificate.read_bytes()) + "\n"
     paths.TOKEN.write_text(text)
     paths.TOKEN.chmod(0o600)
     paths.NODE_TOKEN.unlink(missing_ok=True)
     paths.NODE_TOKEN.symlink_to(paths.TOKEN)
 
 
-def reconcile(stored: bootstrap.Bundle) -> None:
+def reconcile_bootstrap(stored: bootstrap.Bundle) -> None:
     """Update the bootstrap files on disk from the datastore.
 
     Raises:
@@ -90,7 +101,7 @@ def reconcile(stored: bootstrap.Bundle) -> None:
     newer = bootstrap.newer_on_disk(disk, stored)
     if newer:
         names = ", ".join(str(paths.SERVER / bootstrap.FILES[name]) for name in newer)
-        raise Fatal(
+        raise FatalError(
             f"{names} newer than datastore and could cause a cluster outage. "
             "Remove the file(s) from disk and restart to be recreated from datastore."
         )
@@ -100,38 +111,40 @@ def reconcile(stored: bootstrap.Bundle) -> None:
 
 
 @dataclass(frozen=True)
-class Server:
+class DatastoreMember:
     """This server as a member of a datastore."""
 
-    settings: Settings
+    settings: StandInSettings
     node: str
     address: str
     password: str
 
     @property
-    def peer(self) -> str:
+    def peer_url(self) -> str:
         return f"https://{self.address}:{components.ETCD_PEER_PORT}"
 
-    def certificates(self) -> None:
+    def issue_certificates(self) -> None:
         """Create any missing CAs and keys, and issue this server's certificates."""
-        identity.make_authorities()
-        identity.write_passwords(self.password)
+        pki.ensure_authorities()
+        pki.write_passwords(self.password)
         if self.settings.secrets_encryption:
-            identity.write_encryption_config()
+            pki.write_encryption_config()
         names = (*self.settings.tls_san, *filter(None, [self.settings.node_external_ip]))
-        identity.make_server_certificates(
-            identity.Node(self.node, self.address, self.settings.service_cidr, self.settings.cluster_domain, names)
+        pki.issue_server_certificates(
+            pki.CertificateNames(
+                self.node, self.address, self.settings.service_cidr, self.settings.cluster_domain, names
+            )
         )
 
 
 @contextmanager
-def scratch_member(data: Path, name: str) -> Iterator[Store]:
+def temporary_etcd(data: Path, name: str) -> Iterator[EtcdctlClient]:
     """Serve ``data`` as a single-member cluster on loopback, without TLS: the CAs may not be on disk yet.
 
     Raises:
         FatalError: etcd did not start.
     """
-    children = Children()
+    children = ComponentProcesses()
     children.start(
         "etcd",
         [
@@ -145,14 +158,14 @@ def scratch_member(data: Path, name: str) -> Iterator[Store]:
         ],
     )
     try:
-        store = Store(_SCRATCH_CLIENT)
-        wait_for("the temporary etcd", store.healthy, children, 60.0)
+        store = EtcdctlClient(_SCRATCH_CLIENT)
+        wait_for("the temporary etcd", store.is_healthy, children, 60.0)
         yield store
     finally:
         children.stop_all()
 
 
-def read_offline(password: str) -> bootstrap.Bundle | None:
+def read_bootstrap_offline(password: str) -> bootstrap.Bundle | None:
     """Read the bootstrap data from this server's stopped etcd database.
 
     Raises:
@@ -161,11 +174,11 @@ def read_offline(password: str) -> bootstrap.Bundle | None:
     with tempfile.TemporaryDirectory(dir=paths.DB, prefix="etcd-tmp-") as directory:
         copy = Path(directory) / "etcd"
         shutil.copytree(paths.ETCD, copy)
-        with scratch_member(copy, paths.ETCD_NAME.read_text().strip()) as store:
+        with temporary_etcd(copy, paths.ETCD_NAME.read_text().strip()) as store:
             return store.load_bundle(password)
 
 
-def start_etcd(server: Server, children: Children) -> Store:
+def start_etcd(server: DatastoreMember, children: ComponentProcesses) -> EtcdctlClient:
     """Start etcd from its existing data, as a new cluster, or by joining a cluster.
 
     Raises:
@@ -173,98 +186,100 @@ def start_etcd(server: Server, children: Children) -> Store:
     """
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
     if (paths.ETCD / "member").exists():
-        member = _known_member(server)
+        member = _existing_member(server)
     elif server.settings.server:
         member = _joining_member(server, children)
     else:
         log.info("Managed etcd cluster initializing")
-        server.certificates()
+        server.issue_certificates()
         name = _new_name(server.node)
-        member = components.Etcd(name, server.address, f"{name}={server.peer}", new_cluster=True)
+        member = components.EtcdStartup(name, server.address, f"{name}={server.peer_url}", new_cluster=True)
     paths.RESET_FLAG.unlink(missing_ok=True)
-    children.start("etcd", components.etcd(member, server.settings.etcd_arg))
+    children.start("etcd", components.etcd_args(member, server.settings.etcd_arg))
     store = local_etcd()
-    wait_for("etcd", store.healthy, children)
-    _keep_identity(store, server.password)
+    wait_for("etcd", store.is_healthy, children)
+    _save_bootstrap_if_missing(store, server.password)
     return store
 
 
-def _known_member(server: Server) -> components.Etcd:
+def _existing_member(server: DatastoreMember) -> components.EtcdStartup:
     name = paths.ETCD_NAME.read_text().strip()
-    stored = read_offline(server.password)
+    stored = read_bootstrap_offline(server.password)
     if stored is not None:
-        reconcile(stored)
-    server.certificates()
+        reconcile_bootstrap(stored)
+    server.issue_certificates()
     if server.settings.server:
         _check_membership(server, name)
-    return components.Etcd(name, server.address, f"{name}={server.peer}", new_cluster=False)
+    return components.EtcdStartup(name, server.address, f"{name}={server.peer_url}", new_cluster=False)
 
 
-def _check_membership(server: Server, name: str) -> None:
+def _check_membership(server: DatastoreMember, name: str) -> None:
     # A cluster reset removes this member. Skip the check if the peer is down: all servers may be starting at once.
     try:
-        client = join.connect(server.settings.server, server.settings.token, "server")
+        client = api_clients.connect_supervisor(server.settings.server, server.settings.token, "server")
         members = _members(client)
-    except (join.Unreachable, join.Rejected):
+    except (api_clients.SupervisorUnavailable, api_clients.SupervisorRejected):
         return
     if name not in {member.name for member in members}:
         listing = ", ".join(f"{member.name}={member.peer}" for member in members)
-        raise Fatal(
-            f"this server is not a member of the etcd cluster. Found [{listing}], expect: {name}={server.peer}. "
+        raise FatalError(
+            f"this server is not a member of the etcd cluster. Found [{listing}], expect: {name}={server.peer_url}. "
             f"Remove {paths.DB} and start again to join it."
         )
 
 
-def _members(client: join.Client) -> list[Member]:
-    return [Member(**entry) for entry in client.get("/db/info")]
+def _members(client: api_clients.SupervisorClient) -> list[EtcdPeer]:
+    return [EtcdPeer(**entry) for entry in client.get("/db/info")]
 
 
-def _joining_member(server: Server, children: Children) -> components.Etcd:
+def _joining_member(server: DatastoreMember, children: ComponentProcesses) -> components.EtcdStartup:
     if not server.settings.token:
-        raise Fatal("K3S_TOKEN is required to join a cluster")
-    deadline = time.monotonic() + _PATIENCE
+        raise FatalError("K3S_TOKEN is required to join a cluster")
+    deadline = time.monotonic() + _JOIN_TIMEOUT_SECONDS
     while True:
         try:
-            client = join.connect(server.settings.server, server.settings.token, "server")
-            reconcile(bootstrap.load(client.ask("GET", "/v1-k3s/server-bootstrap")))
-            server.certificates()
+            client = api_clients.connect_supervisor(server.settings.server, server.settings.token, "server")
+            reconcile_bootstrap(bootstrap.load(client.request("GET", "/v1-k3s/server-bootstrap")))
+            server.issue_certificates()
             return _add_member(server, client)
-        except (join.Unreachable, TooEarly) as error:
+        except (api_clients.SupervisorUnavailable, JoinDeferred) as error:
             if time.monotonic() > deadline:
-                raise Fatal(f"failed to join the cluster: {error}") from error
+                raise FatalError(f"failed to join the cluster: {error}") from error
             log.info(f"Waiting for the server to join: {error}")
             children.check()
             time.sleep(2.0)
-        except join.Rejected as error:
-            raise Fatal(f"failed to validate the token with the server: {error}") from error
+        except api_clients.SupervisorRejected as error:
+            raise FatalError(f"failed to validate the token with the server: {error}") from error
 
 
-class TooEarly(Exception):
+class JoinDeferred(Exception):
     """The etcd cluster cannot accept another member yet."""
 
 
-def _add_member(server: Server, client: join.Client) -> components.Etcd:
+def _add_member(server: DatastoreMember, client: api_clients.SupervisorClient) -> components.EtcdStartup:
     members = _members(client)
     # An earlier attempt may have added the member without starting it.
-    unstarted = [member for member in members if not member.name and member.peer == server.peer]
+    unstarted = [member for member in members if not member.name and member.peer == server.peer_url]
     for member in members:
         if member.node == server.node:
-            raise Fatal(
+            raise FatalError(
                 f"duplicate node name found, please use a unique name for this node (etcd member {member.name}); "
                 "if this server lost its database, remove it first: kubectl delete node"
             )
     name = _new_name(server.node)
     if not unstarted:
-        log.info(f"Adding member {name}={server.peer} to the etcd cluster")
+        log.info(f"Adding member {name}={server.peer_url} to the etcd cluster")
         peer = members[0].peer
         try:
-            Store(peer.replace(f":{components.ETCD_PEER_PORT}", f":{components.ETCD_CLIENT_PORT}")).add_learner(
-                name, server.peer
+            EtcdctlClient(peer.replace(f":{components.ETCD_PEER_PORT}", f":{components.ETCD_CLIENT_PORT}")).add_learner(
+                name, server.peer_url
             )
-        except Fatal as error:
+        except FatalError as error:
             # etcd allows one learner at a time, and none while a member is unhealthy.
-            raise TooEarly(str(error)) from error
-    return components.Etcd(name, server.address, initial_cluster(members, name, server.peer), new_cluster=False)
+            raise JoinDeferred(str(error)) from error
+    return components.EtcdStartup(
+        name, server.address, initial_cluster(members, name, server.peer_url), new_cluster=False
+    )
 
 
 def _new_name(node: str) -> str:
@@ -274,12 +289,12 @@ def _new_name(node: str) -> str:
     return name
 
 
-def _keep_identity(store: Store, password: str) -> None:
+def _save_bootstrap_if_missing(store: EtcdctlClient, password: str) -> None:
     if store.load_bundle(password) is None:
         store.save_bundle(password, bootstrap.read_from_disk(paths.SERVER))
 
 
-def start_kine(server: Server, kind: Kind, children: Children) -> Store:
+def start_kine(server: DatastoreMember, kind: StorageBackend, children: ComponentProcesses) -> EtcdctlClient:
     """Start kine, which serves the etcd API from SQLite or an external database.
 
     Raises:
@@ -287,17 +302,121 @@ def start_kine(server: Server, kind: Kind, children: Children) -> Store:
     """
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
     endpoint = server.settings.datastore_endpoint
-    if kind is Kind.SQLITE:
+    if kind is StorageBackend.SQLITE:
         endpoint = f"sqlite://{paths.SQLITE}?_journal=WAL&cache=shared&_busy_timeout=30000&_txlock=immediate"
     listen = f"unix://{paths.KINE_SOCKET}"
     paths.KINE_SOCKET.unlink(missing_ok=True)
     # The endpoint holds the database's password: it goes through the environment, where other users cannot see it.
     children.start("kine", [f"--listen-address={listen}", "--metrics-bind-address=0"], {"KINE_ENDPOINT": endpoint})
-    store = Store(listen)
-    wait_for("the datastore", store.healthy, children)
+    store = EtcdctlClient(listen)
+    wait_for("the datastore", store.is_healthy, children)
     stored = store.load_bundle(server.password)
     if stored is not None:
-        reconcile(stored)
-    server.certificates()
-    _keep_identity(store, server.password)
+        reconcile_bootstrap(stored)
+    server.issue_certificates()
+    _save_bootstrap_if_missing(store, server.password)
     return store
+
+
+def check_reset(server: DatastoreMember) -> None:
+    """Raise ``FatalError`` if k3s would refuse to begin a cluster reset."""
+    if server.settings.server:
+        raise FatalError(
+            "cannot perform cluster-reset while server URL is set - remove server from configuration before resetting"
+        )
+    restore = server.settings.cluster_reset_restore_path
+    if restore and not server.settings.token and not paths.TOKEN.exists():
+        raise FatalError(f"{paths.TOKEN} does not exist, please pass --token to complete the restoration")
+    if not restore and paths.RESET_FLAG.exists():
+        raise FatalError(
+            "Managed etcd cluster membership was previously reset, please remove the cluster-reset flag and start k3s "
+            "normally. If you need to perform another cluster reset, you must first manually delete the "
+            f"{paths.RESET_FLAG} file"
+        )
+    if restore and not Path(restore).is_file():
+        raise FatalError(f"etcd: snapshot path does not exist: {restore}")
+    if not restore and not (paths.ETCD / "member").exists():
+        raise FatalError("cluster-reset is not possible: this server has no etcd database and no restore path is set")
+    with socket.socket() as probe:
+        if probe.connect_ex(("127.0.0.1", components.ETCD_CLIENT_PORT)) == 0:
+            raise FatalError("cluster-reset is not possible: etcd is running; stop k3s first (address already in use)")
+
+
+def reset_cluster(server: DatastoreMember) -> None:
+    """Run ``k3s server --cluster-reset``: make this server the only member, optionally from a snapshot.
+
+    Like k3s, it leaves ``db/reset-flag``, keeps a copy of replaced data, does not bump the revision, and exits with
+    status 0 even after an error (pkg/signals/signals.go).
+
+    Raises:
+        FatalError: the reset was refused before it began.
+    """
+    check_reset(server)
+    try:
+        _reset(server)
+    except FatalError as error:
+        outcome = str(error)
+    else:
+        outcome = _RESET_COMPLETE
+    log.error(f'Shutdown request received: "{outcome}"')
+    for number in range(_SHUTDOWN_LINES):
+        log.info(f"Shutting down component {number} (k3s logs its shutdown after the outcome)")
+
+
+def _reset(server: DatastoreMember) -> None:
+    server.issue_certificates()
+    write_token(server.password)
+    paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if server.settings.cluster_reset_restore_path:
+        _restore_snapshot(server, Path(server.settings.cluster_reset_restore_path))
+    paths.RESET_FLAG.touch(mode=0o600)
+    with temporary_etcd(paths.ETCD, paths.ETCD_NAME.read_text().strip()) as store:
+        stored = store.load_bundle(server.password)
+        for member in store.members():
+            if member.peer != server.peer_url:
+                store.update_peer_url(member.number, server.peer_url)
+    if stored is not None:
+        _replace_bootstrap_files(stored)
+    server.issue_certificates()
+    write_token(server.password)
+
+
+def _restore_snapshot(server: DatastoreMember, snapshot: Path) -> None:
+    if paths.ETCD.exists():
+        backup = paths.DB / f"etcd-old-{int(time.time())}"
+        log.info(f"Pre-restore etcd database moved to {backup}")
+        paths.ETCD.rename(backup)
+    name = f"{server.node}-{secrets.token_hex(4)}"
+    with _unzip_snapshot(snapshot) as plain:
+        run(
+            [
+                paths.program("etcdutl"),
+                "snapshot",
+                "restore",
+                str(plain),
+                f"--data-dir={paths.ETCD}",
+                f"--name={name}",
+                f"--initial-cluster={name}={server.peer_url}",
+                f"--initial-advertise-peer-urls={server.peer_url}",
+            ],
+            seconds=900.0,
+        )
+    paths.ETCD_NAME.write_text(name)
+
+
+@contextmanager
+def _unzip_snapshot(snapshot: Path) -> Iterator[Path]:
+    if snapshot.suffix != ".zip":
+        yield snapshot
+        return
+    with tempfile.TemporaryDirectory(dir=paths.DB, prefix="unpacked-") as directory, zipfile.ZipFile(snapshot) as file:
+        yield Path(file.extract(file.namelist()[0], directory))
+
+
+def _replace_bootstrap_files(stored: bootstrap.Bundle) -> None:
+    if paths.TLS.exists():
+        backup = paths.SERVER / f"tls-{int(time.time())}"
+        log.info(f"Cluster reset: backing up certificates directory to {backup}")
+        shutil.copytree(paths.TLS, backup)
+    log.warning("Updating bootstrap data on disk from datastore")
+    bootstrap.write_to_disk(stored, paths.SERVER)

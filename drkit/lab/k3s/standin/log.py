@@ -31,3 +31,7 @@ def _write(level: str, message: str) -> None:
     stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     sys.stderr.write(f'time="{stamp}" level={level} msg={json.dumps(message)}\n')
     sys.stderr.flush()
+
+
+class FatalError(Exception):
+    """An error that stops k3s. The message uses k3s's wording if k3s has the same error."""

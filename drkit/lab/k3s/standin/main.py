@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from . import KUBERNETES_VERSION, VERSION, log, paths, server, settings, snapshots
-from .problem import Fatal
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
 
 _USAGE = """\
 usage: k3s [--version] COMMAND (drkit's stand-in for k3s: the part of it that drkit uses)
@@ -34,7 +35,7 @@ def main() -> int:
     arguments = sys.argv[1:]
     try:
         return _dispatch(arguments)
-    except Fatal as error:
+    except FatalError as error:
         log.fatal(str(error))
         return 1
     except KeyboardInterrupt:
@@ -58,12 +59,12 @@ def _dispatch(arguments: Sequence[str]) -> int:
     if command in {"-v", "--version", "version"}:
         sys.stdout.write(version_text() + "\n")
     elif command in {"server", "agent"}:
-        config = _with_token_file(_settings(rest))
+        config = _with_token_file(_load_settings(rest))
         for key in config.skipped:
             log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
         (server.run_server if command == "server" else server.run_agent)(config)
     elif command == "etcd-snapshot":
-        _snapshot(rest)
+        _run_snapshot_command(rest)
     elif command == "ctr":
         return subprocess.call(["ctr", "--address", str(paths.CONTAINERD_SOCKET), "-n", "k8s.io", *rest])
     elif command == "etcdctl":
@@ -71,53 +72,53 @@ def _dispatch(arguments: Sequence[str]) -> int:
         tls_args = [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
         return subprocess.call([paths.program("etcdctl"), "--endpoints=https://127.0.0.1:2379", *tls_args, *rest])
     else:
-        raise Fatal(f"no command {command!r} in drkit's stand-in for k3s")
+        raise FatalError(f"no command {command!r} in drkit's stand-in for k3s")
     return 0
 
 
-def _settings(arguments: Sequence[str]) -> settings.Settings:
-    drop_ins = sorted(path for path in paths.CONFIG_PARTS.glob("*") if path.suffix.lower() in {".yaml", ".yml"})
+def _load_settings(arguments: Sequence[str]) -> settings.StandInSettings:
+    drop_ins = sorted(path for path in paths.CONFIG_DROP_INS.glob("*") if path.suffix.lower() in {".yaml", ".yml"})
     files = [path for path in [paths.CONFIG, *drop_ins] if path.is_file()]
     documents: list[dict[str, Any]] = []
     for path in files:
         try:
             documents.append(yaml.safe_load(path.read_text()) or {})
         except yaml.YAMLError as error:
-            raise Fatal(f"failed to read {path}: {error}") from None
+            raise FatalError(f"failed to read {path}: {error}") from None
     return settings.merge(settings.merge_files(documents), os.environ, settings.parse_arguments(arguments))
 
 
-def _with_token_file(chosen: settings.Settings) -> settings.Settings:
-    if not chosen.token_file:
-        return chosen
+def _with_token_file(config: settings.StandInSettings) -> settings.StandInSettings:
+    if not config.token_file:
+        return config
     try:
-        return replace(chosen, token=Path(chosen.token_file).read_text(encoding="utf-8").strip())
+        return replace(config, token=Path(config.token_file).read_text(encoding="utf-8").strip())
     except OSError as error:
-        raise Fatal(f"open {chosen.token_file}: {error.strerror}") from error
+        raise FatalError(f"open {config.token_file}: {error.strerror}") from error
 
 
-def _snapshot(arguments: Sequence[str]) -> None:
+def _run_snapshot_command(arguments: Sequence[str]) -> None:
     action, *rest = arguments or [""]
     names = [word for word in rest if not word.startswith("-")] if action == "delete" else []
-    options, remaining = _own_options([word for word in rest if word not in names])
-    config = _settings(remaining)
+    options, remaining = _split_snapshot_options([word for word in rest if word not in names])
+    config = _load_settings(remaining)
     if action == "save":
-        snapshots.request(config, options.get("name", snapshots.ON_DEMAND))
+        snapshots.request_snapshot(config, options.get("name", snapshots.ON_DEMAND))
     elif action in {"ls", "list", "l"}:
-        existing = snapshots.listed(config)
-        text = snapshots.as_json(existing) if options.get("output") == "json" else snapshots.table(existing)
+        existing = snapshots.list_snapshots(config)
+        text = snapshots.format_json(existing) if options.get("output") == "json" else snapshots.format_table(existing)
         sys.stdout.write(text + "\n")
     elif action == "delete":
-        by_name = {snapshot.name: snapshot for snapshot in snapshots.listed(config)}
+        by_name = {snapshot.name: snapshot for snapshot in snapshots.list_snapshots(config)}
         for name in names:
             if name not in by_name:
-                raise Fatal(f"snapshot not found: {name}")
+                raise FatalError(f"snapshot not found: {name}")
             snapshots.remove(by_name[name])
     elif action == "prune":
         retention = int(options.get("snapshot-retention", config.etcd_snapshot_retention))
         snapshots.prune(config, options.get("name", config.etcd_snapshot_name), retention)
     else:
-        raise Fatal("usage: k3s etcd-snapshot save|ls|delete|prune")
+        raise FatalError("usage: k3s etcd-snapshot save|ls|delete|prune")
 
 
 _SNAPSHOT_OPTIONS = {
@@ -129,7 +130,7 @@ _SNAPSHOT_OPTIONS = {
 }
 
 
-def _own_options(arguments: Sequence[str]) -> tuple[dict[str, str], list[str]]:
+def _split_snapshot_options(arguments: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Separate the options of ``etcd-snapshot`` from those that it shares with ``server``."""
     options: dict[str, str] = {}
     remaining: list[str] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 CONFIG = Path("/etc/rancher/k3s/config.yaml")
-CONFIG_PARTS = Path("/etc/rancher/k3s/config.yaml.d")
+CONFIG_DROP_INS = Path("/etc/rancher/k3s/config.yaml.d")
 KUBECONFIG = Path("/etc/rancher/k3s/k3s.yaml")
 NODE_PASSWORD = Path("/etc/rancher/node/password")
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import ipaddress
+import json
 import os
+import secrets
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,16 +17,23 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from . import paths
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+
 _YEAR = timedelta(days=365)
-_BACKDATED = timedelta(minutes=5)
+_CLOCK_SKEW = timedelta(minutes=5)
 """Certificates are backdated by this much, because the nodes' clocks may differ."""
+SERVICE_KEY = paths.TLS / "service.key"
+SERVICE_CURRENT_KEY = paths.TLS / "service.current.key"
+PASSWD = paths.CRED / "passwd"
+ENCRYPTION_CONFIG = paths.CRED / "encryption-config.json"
 
 
 @dataclass(frozen=True)
-class Authority:
+class SigningAuthority:
     """A CA on disk: ``<stem>.crt`` and ``<stem>.key``."""
 
     stem: Path
@@ -39,7 +48,7 @@ class Authority:
 
 
 @dataclass(frozen=True)
-class Subject:
+class CertificateSubject:
     """A certificate's user, groups, alternative names and key usages."""
 
     name: str
@@ -57,7 +66,7 @@ def write_private(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-def encoded(path: str) -> str:
+def read_base64(path: str) -> str:
     """Return a file's content in base64, for embedding in a kubeconfig."""
     return base64.b64encode(Path(path).read_bytes()).decode()
 
@@ -69,7 +78,7 @@ def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
     )
 
 
-def make_authority(authority: Authority, name: str) -> None:
+def ensure_authority(authority: SigningAuthority, name: str) -> None:
     """Create a self-signed CA that is valid for ten years, unless it exists."""
     if authority.certificate.exists() and authority.key.exists():
         return
@@ -82,10 +91,10 @@ def make_authority(authority: Authority, name: str) -> None:
         .issuer_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATED)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(now + 10 * _YEAR)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(_usage(signs=True), critical=True)
+        .add_extension(_key_usage(is_ca=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
@@ -93,20 +102,20 @@ def make_authority(authority: Authority, name: str) -> None:
     write_private(authority.certificate, certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def make_service_key(path: Path) -> None:
+def ensure_service_key(path: Path) -> None:
     """Create the key that signs service account tokens, unless it exists."""
     if not path.exists():
         write_private(path, key_pem(rsa.generate_private_key(public_exponent=65537, key_size=2048)))
 
 
-def make_leaf(authority: Authority, stem: Path, subject: Subject) -> None:
+def issue_certificate(authority: SigningAuthority, stem: Path, subject: CertificateSubject) -> None:
     """Write a new ``<stem>.key`` and ``<stem>.crt``. Replace existing ones, as addresses may have changed."""
     key = ec.generate_private_key(ec.SECP256R1())
     write_private(stem.with_name(stem.name + ".key"), key_pem(key))
     write_private(stem.with_name(stem.name + ".crt"), _sign(authority, key.public_key(), subject))
 
 
-def make_request(stem: Path, name: str) -> bytes:
+def create_csr(stem: Path, name: str) -> bytes:
     """Return a PEM signing request for ``<stem>.key``, creating the key if necessary."""
     path = stem.with_name(stem.name + ".key")
     if path.exists():
@@ -120,7 +129,7 @@ def make_request(stem: Path, name: str) -> bytes:
     return request.public_bytes(serialization.Encoding.PEM)
 
 
-def sign_request(authority: Authority, request: bytes, subject: Subject) -> bytes:
+def sign_csr(authority: SigningAuthority, request: bytes, subject: CertificateSubject) -> bytes:
     """Issue a certificate for ``subject``, ignoring the name in the request.
 
     Raises:
@@ -133,7 +142,7 @@ def sign_request(authority: Authority, request: bytes, subject: Subject) -> byte
     return _sign(authority, public, subject)
 
 
-def _sign(authority: Authority, public: ec.EllipticCurvePublicKey, subject: Subject) -> bytes:
+def _sign(authority: SigningAuthority, public: ec.EllipticCurvePublicKey, subject: CertificateSubject) -> bytes:
     issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
     signer = serialization.load_pem_private_key(authority.key.read_bytes(), None)
     if not isinstance(signer, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
@@ -147,10 +156,10 @@ def _sign(authority: Authority, public: ec.EllipticCurvePublicKey, subject: Subj
         .issuer_name(issuer.subject)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATED)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(now + _YEAR)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs=False), critical=True)
+        .add_extension(_key_usage(is_ca=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()),  # type: ignore[arg-type]
@@ -158,18 +167,18 @@ def _sign(authority: Authority, public: ec.EllipticCurvePublicKey, subject: Subj
         )
     )
     if subject.hosts:
-        builder = builder.add_extension(x509.SubjectAlternativeName(_hosts(subject.hosts)), critical=False)
+        builder = builder.add_extension(x509.SubjectAlternativeName(_alternative_names(subject.hosts)), critical=False)
     certificate = builder.sign(signer, hashes.SHA256())
     pem = serialization.Encoding.PEM
     return certificate.public_bytes(pem) + issuer.public_bytes(pem)
 
 
-def _usage(*, signs: bool) -> x509.KeyUsage:
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=True,
-        key_encipherment=not signs,
-        key_cert_sign=signs,
-        crl_sign=signs,
+        key_encipherment=not is_ca,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         content_commitment=False,
         data_encipherment=False,
         key_agreement=False,
@@ -178,7 +187,7 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _hosts(hosts: Iterable[str]) -> list[x509.GeneralName]:
+def _alternative_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
         try:
@@ -186,3 +195,117 @@ def _hosts(hosts: Iterable[str]) -> list[x509.GeneralName]:
         except ValueError:
             names.append(x509.DNSName(host))
     return names
+
+
+SERVER_CA = SigningAuthority(paths.TLS / "server-ca")
+CLIENT_CA = SigningAuthority(paths.TLS / "client-ca")
+REQUEST_HEADER_CA = SigningAuthority(paths.TLS / "request-header-ca")
+ETCD_SERVER_CA = SigningAuthority(paths.TLS / "etcd/server-ca")
+ETCD_PEER_CA = SigningAuthority(paths.TLS / "etcd/peer-ca")
+
+_USERS = {
+    "client-admin": CertificateSubject("system:admin", ("system:masters",)),
+    "client-supervisor": CertificateSubject("system:k3s-supervisor", ("system:masters",)),
+    "client-controller": CertificateSubject("system:kube-controller-manager"),
+    "client-scheduler": CertificateSubject("system:kube-scheduler"),
+    "client-kube-apiserver": CertificateSubject("system:apiserver", ("system:masters",)),
+}
+
+
+@dataclass(frozen=True)
+class CertificateNames:
+    """The names and addresses to include in a server's certificates."""
+
+    name: str
+    address: str
+    service_cidr: str
+    cluster_domain: str
+    extra_names: tuple[str, ...] = ()
+
+    @property
+    def service_address(self) -> str:
+        """The address of the ``kubernetes`` service: the first of the range."""
+        return str(ipaddress.ip_network(self.service_cidr)[1])
+
+
+def ensure_authorities() -> None:
+    """Create the cluster's CAs and keys that are missing."""
+    ensure_authority(SERVER_CA, "k3s-server-ca")
+    ensure_authority(CLIENT_CA, "k3s-client-ca")
+    ensure_authority(REQUEST_HEADER_CA, "k3s-request-header-ca")
+    ensure_authority(ETCD_SERVER_CA, "etcd-server-ca")
+    ensure_authority(ETCD_PEER_CA, "etcd-peer-ca")
+    ensure_service_key(SERVICE_KEY)
+    if not SERVICE_CURRENT_KEY.exists():
+        write_private(SERVICE_CURRENT_KEY, SERVICE_KEY.read_bytes())
+    psk = paths.CRED / "ipsec.psk"
+    if not psk.exists():
+        write_private(psk, secrets.token_hex(48).encode())
+
+
+def write_passwords(password: str) -> None:
+    """Create the accounts for joining nodes, unless the datastore has supplied them."""
+    if not PASSWD.exists():
+        write_private(PASSWD, f"{password},node,node,k3s:agent\n{password},server,server,k3s:server\n".encode())
+
+
+def write_encryption_config() -> None:
+    """Create the key that encrypts Secrets, unless the datastore has supplied it."""
+    if ENCRYPTION_CONFIG.exists():
+        return
+    key = {"name": "aescbckey", "secret": base64.b64encode(secrets.token_bytes(32)).decode()}
+    config = {
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
+        "resources": [{"resources": ["secrets"], "providers": [{"aescbc": {"keys": [key]}}, {"identity": {}}]}],
+    }
+    write_private(ENCRYPTION_CONFIG, json.dumps(config).encode())
+
+
+def issue_server_certificates(node: CertificateNames) -> None:
+    """Issue new certificates for this server's components."""
+    local = ("127.0.0.1", "::1", "localhost", node.address, node.name)
+    service = (
+        "kubernetes",
+        "kubernetes.default",
+        "kubernetes.default.svc",
+        f"kubernetes.default.svc.{node.cluster_domain}",
+    )
+    api = CertificateSubject(
+        "kube-apiserver",
+        hosts=(*local, *service, node.service_address, *node.extra_names),
+        server=True,
+        client=False,
+    )
+    issue_certificate(SERVER_CA, paths.TLS / "serving-kube-apiserver", api)
+    for stem, subject in _USERS.items():
+        issue_certificate(CLIENT_CA, paths.TLS / stem, subject)
+    issue_certificate(REQUEST_HEADER_CA, paths.TLS / "client-auth-proxy", CertificateSubject("system:auth-proxy"))
+    etcd_server = CertificateSubject("etcd-server", hosts=local, server=True)
+    issue_certificate(ETCD_SERVER_CA, paths.TLS / "etcd/server-client", etcd_server)
+    issue_certificate(ETCD_SERVER_CA, paths.TLS / "etcd/client", CertificateSubject("etcd-client"))
+    issue_certificate(
+        ETCD_PEER_CA, paths.TLS / "etcd/peer-server-client", CertificateSubject("etcd-peer", hosts=local, server=True)
+    )
+    for stem in ("client-controller", "client-scheduler"):
+        write_kubeconfig(
+            paths.CRED / f"{stem.removeprefix('client-')}.kubeconfig",
+            "https://127.0.0.1:6443",
+            SERVER_CA.certificate,
+            paths.TLS / stem,
+        )
+
+
+def write_kubeconfig(path: Path, server: str, authority: Path, stem: Path) -> None:
+    """Write a kubeconfig that refers to certificate files. It is JSON, which is valid YAML."""
+    config = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "local", "cluster": {"server": server, "certificate-authority": str(authority)}}],
+        "users": [
+            {"name": "user", "user": {"client-certificate": f"{stem}.crt", "client-key": f"{stem}.key"}},
+        ],
+        "contexts": [{"name": "default", "context": {"cluster": "local", "user": "user"}}],
+        "current-context": "default",
+    }
+    write_private(path, json.dumps(config, indent=1).encode())

@@ -15,21 +15,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import log, paths
-from .problem import Fatal
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-_GRACE = 1.5
+
+_GRACE_SECONDS = 1.5
 """etcd stops in under a second. The API server would wait for its watchers, so it is killed."""
 
 
-class Children:
+class ComponentProcesses:
     """The running components. The kernel terminates them if this process dies."""
 
     def __init__(self) -> None:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
-        self._ending = threading.Event()
+        self._stopping = threading.Event()
 
     def start(self, name: str, arguments: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
         """Start a component. Call from the main thread: a child is signaled when the forking thread exits."""
@@ -49,34 +50,34 @@ class Children:
         """Raise ``FatalError`` if a component has exited."""
         for name, child in self._running.items():
             status = child.poll()
-            if status is not None and not self._ending.is_set():
-                raise Fatal(f"{name} exited: status {status}")
+            if status is not None and not self._stopping.is_set():
+                raise FatalError(f"{name} exited: status {status}")
 
     def stop_all(self) -> None:
         """Stop all components. The first one (etcd, kine or containerd) stops last, as the others need it.
 
         The real k3s does not shut down gracefully either, so slow components are killed.
         """
-        self._ending.set()
+        self._stopping.set()
         components = list(self._running.values())
         for group in (components[1:], components[:1]):
             for child in group:
                 if child.poll() is None:
                     child.terminate()
-            deadline = time.monotonic() + _GRACE
+            deadline = time.monotonic() + _GRACE_SECONDS
             for child in group:
                 _reap(child, deadline)
 
 
-def _reap(child: subprocess.Popen[bytes], until: float) -> None:
+def _reap(child: subprocess.Popen[bytes], deadline: float) -> None:
     try:
-        child.wait(max(0.0, until - time.monotonic()))
+        child.wait(max(0.0, deadline - time.monotonic()))
     except subprocess.TimeoutExpired:
         child.kill()
         child.wait()
 
 
-def wait_for(what: str, ready: Callable[[], bool], children: Children, seconds: float = 600.0) -> None:
+def wait_for(description: str, ready: Callable[[], bool], children: ComponentProcesses, seconds: float = 600.0) -> None:
     """Poll until ``ready`` returns True.
 
     Raises:
@@ -87,14 +88,14 @@ def wait_for(what: str, ready: Callable[[], bool], children: Children, seconds: 
     while not ready():
         children.check()
         if time.monotonic() > deadline:
-            raise Fatal(f"timed out waiting for {what}")
+            raise FatalError(f"timed out waiting for {description}")
         if time.monotonic() > next_log_at:
-            log.info(f"Waiting for {what}")
+            log.info(f"Waiting for {description}")
             next_log_at += 10.0
         time.sleep(0.2)
 
 
-def notify(state: str) -> None:
+def notify_systemd(state: str) -> None:
     """Send a state to systemd if the unit has ``Type=notify`` (sd_notify(3))."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
@@ -104,7 +105,7 @@ def notify(state: str) -> None:
         channel.sendall(state.encode())
 
 
-def end_on_signals() -> None:
+def interrupt_on_sigterm() -> None:
     """Turn SIGTERM into an exception, so that the components are stopped in order."""
 
     def interrupt(_signal: int, _frame: object) -> None:
@@ -122,8 +123,8 @@ def run(argv: Sequence[str], stdin: str | None = None, seconds: float = 120.0) -
     try:
         result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=seconds, check=False)
     except subprocess.TimeoutExpired as error:
-        raise Fatal(f"{Path(argv[0]).name} timed out after {seconds:.0f} s") from error
+        raise FatalError(f"{Path(argv[0]).name} timed out after {seconds:.0f} s") from error
     if result.returncode != 0:
         lines = (result.stderr or result.stdout).strip().splitlines()
-        raise Fatal(f"{Path(argv[0]).name} failed: {' '.join(lines[-3:])}")
+        raise FatalError(f"{Path(argv[0]).name} failed: {' '.join(lines[-3:])}")
     return result.stdout

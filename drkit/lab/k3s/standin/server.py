@@ -9,55 +9,53 @@ from typing import TYPE_CHECKING, Any
 
 from . import (
     VERSION,
-    addons,
     agent,
+    api_clients,
     components,
     datastore,
-    identity,
-    join,
+    etcd_client,
     log,
-    members,
-    memory,
-    nodepassword,
+    node_state,
     paths,
     pki,
-    reset,
     snapshots,
     supervisor,
 )
-from .balancer import Balancer
-from .kube import ApiError, Kube
-from .problem import Fatal
-from .processes import Children, end_on_signals, notify, wait_for
+from .api_clients import NodeApiClient, NodeApiError
+from .deploy_controller import Deployer, install_crd_with_retry, node_hosts, write_packaged
+from .log import FatalError
+from .networking import ApiServerProxy
+from .processes import ComponentProcesses, interrupt_on_sigterm, notify_systemd, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from .settings import Settings
-    from .store import Store
-
-_LOCAL = f"https://127.0.0.1:{components.API_PORT}"
-_ROUND = 2.0
+    from .etcd_client import EtcdctlClient
+    from .settings import StandInSettings
 
 
-def run_server(settings: Settings) -> None:
+_LOCAL_API_URL = f"https://127.0.0.1:{components.API_PORT}"
+_RECONCILE_SECONDS = 2.0
+
+
+def run_server(settings: StandInSettings) -> None:
     """Run a server until it is stopped, or perform a cluster reset.
 
     Raises:
         FatalError: startup failed, or a component exited.
     """
-    end_on_signals()
-    node = agent.node_of(settings)
+    interrupt_on_sigterm()
+    node = agent.detect_node(settings)
     for directory in (paths.SERVER, paths.TLS / "etcd", paths.CRED, paths.MANIFESTS):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    kind = datastore.kind_of(settings, has_etcd=(paths.ETCD / "member").exists())
-    member = datastore.Server(settings, node.name, node.address, datastore.password_of(settings, kind))
+    kind = datastore.select_backend(settings, has_etcd=(paths.ETCD / "member").exists())
+    member = datastore.DatastoreMember(settings, node.name, node.address, datastore.resolve_password(settings, kind))
     log.info(f"Starting drkit's stand-in for k3s {VERSION} (not k3s itself)")
     if settings.cluster_reset:
-        reset.perform(member)
+        datastore.reset_cluster(member)
         return
-    children = Children()
+    children = ComponentProcesses()
     try:
         _serve(settings, node, member, kind, children)
     finally:
@@ -65,54 +63,60 @@ def run_server(settings: Settings) -> None:
 
 
 def _serve(
-    settings: Settings, node: agent.Node, member: datastore.Server, kind: datastore.Kind, children: Children
+    settings: StandInSettings,
+    node: agent.AgentNode,
+    member: datastore.DatastoreMember,
+    kind: datastore.StorageBackend,
+    children: ComponentProcesses,
 ) -> None:
-    store: Store | None = None
+    store: EtcdctlClient | None = None
     was_reset = paths.RESET_FLAG.exists()
     endpoint = f"https://127.0.0.1:{components.ETCD_CLIENT_PORT}"
-    if kind is datastore.Kind.ETCD:
+    if kind is datastore.StorageBackend.ETCD:
         store = datastore.start_etcd(member, children)
     else:
         endpoint = datastore.start_kine(member, kind, children).endpoint
     datastore.write_token(member.password)
-    kube = Kube(_LOCAL, identity.SERVER_CA.certificate, paths.TLS / "client-supervisor")
-    leader_elect = kind is not datastore.Kind.SQLITE
-    children.start("kube-apiserver", components.api_server(settings, node.address, endpoint))
-    wait_for("the API server", kube.ready, children)
+    kube = NodeApiClient(_LOCAL_API_URL, pki.SERVER_CA.certificate, paths.TLS / "client-supervisor")
+    leader_elect = kind is not datastore.StorageBackend.SQLITE
+    children.start("kube-apiserver", components.api_server_args(settings, node.address, endpoint))
+    wait_for("the API server", kube.is_ready, children)
     write_kubeconfig(settings)
     if was_reset:
-        kube.delete(f"/api/v1/namespaces/kube-system/secrets/{nodepassword.secret_name(node.name)}")
+        kube.delete(f"/api/v1/namespaces/kube-system/secrets/{node_state.password_secret_name(node.name)}")
     if not settings.disable_controller_manager:
-        children.start("kube-controller-manager", components.controller_manager(settings, elected=leader_elect))
+        children.start(
+            "kube-controller-manager", components.controller_manager_args(settings, leader_elect=leader_elect)
+        )
     if not settings.disable_scheduler:
-        children.start("kube-scheduler", components.scheduler(settings, elected=leader_elect))
-    joining = supervisor.Joining()
-    supervisor.serve(supervisor.Cluster(settings, kube, store, joining))
+        children.start("kube-scheduler", components.scheduler_args(settings, leader_elect=leader_elect))
+    joining = supervisor.JoinActivity()
+    supervisor.serve(supervisor.SupervisorContext(settings, kube, store, joining))
     upstream = agent.write_resolv_conf(settings)[1]
-    _in_background(lambda: _deploy(kube, addons.write_packaged(settings, upstream)))
+    _in_background(lambda: _deploy(kube, write_packaged(settings, upstream)))
     if store is not None and not settings.etcd_disable_snapshots:
         _in_background(lambda: snapshots.run_schedule(settings, node.name))
     log.info("k3s is up and running (drkit's stand-in)")
-    notify("READY=1")
-    tasks = [Upkeep(kube, node.name, store, joining).refresh]
+    notify_systemd("READY=1")
+    tasks = [ServerController(kube, node.name, store, joining).refresh]
     if not settings.disable_agent:
         # The control plane keeps running while the node password is rejected, so that the user can fix the cause.
-        agent.fetch_patiently([(_LOCAL, member.password, "server")], node, children)
-        tasks.append(agent.start(settings, node, _LOCAL, children).refresh)
-    _watch(children, tasks)
+        agent.fetch_certificates_with_retry([(_LOCAL_API_URL, member.password, "server")], node, children)
+        tasks.append(agent.start_agent(settings, node, _LOCAL_API_URL, children).refresh)
+    _supervise(children, tasks)
 
 
-def write_kubeconfig(settings: Settings) -> None:
+def write_kubeconfig(settings: StandInSettings) -> None:
     """Write the administrator's kubeconfig with embedded certificates."""
     stem = paths.TLS / "client-admin"
-    files = (identity.SERVER_CA.certificate, f"{stem}.crt", f"{stem}.key")
-    authority, certificate, key = (pki.encoded(str(file)) for file in files)
+    files = (pki.SERVER_CA.certificate, f"{stem}.crt", f"{stem}.key")
+    authority, certificate, key = (pki.read_base64(str(file)) for file in files)
     text = f"""\
 apiVersion: v1
 clusters:
 - cluster:
     certificate-authority-data: {authority}
-    server: {_LOCAL}
+    server: {_LOCAL_API_URL}
   name: default
 contexts:
 - context:
@@ -132,18 +136,20 @@ users:
     paths.KUBECONFIG.chmod(int(settings.write_kubeconfig_mode, 8))
 
 
-def _deploy(kube: Kube, disabled: list[Path]) -> None:
-    deployer = addons.Deployer(kube)
-    addons.wait_for_prepare(deployer)
+def _deploy(kube: NodeApiClient, disabled: list[Path]) -> None:
+    deployer = Deployer(kube)
+    install_crd_with_retry(deployer)
     for path in disabled:
         deployer.remove(path)
     _repeat([deployer.refresh])
 
 
-class Upkeep:
+class ServerController:
     """A controller for this server's node labels, CoreDNS's node names and etcd's members."""
 
-    def __init__(self, kube: Kube, node: str, store: Store | None, joining: supervisor.Joining) -> None:
+    def __init__(
+        self, kube: NodeApiClient, node: str, store: EtcdctlClient | None, joining: supervisor.JoinActivity
+    ) -> None:
         self._kube = kube
         self._node = node
         self._store = store
@@ -159,74 +165,74 @@ class Upkeep:
         nodes = self._kube.list("/api/v1/nodes")
         for node in nodes:
             if node["metadata"]["name"] == self._node:
-                self._mark(node["metadata"])
-        self._name_nodes(addons.node_hosts(nodes))
+                self._label_node(node["metadata"])
+        self._update_node_hosts(node_hosts(nodes))
         if self._store is None:
             return
-        if self._joining.likely():
-            members.promote_learners(self._store)
+        if self._joining.is_recent():
+            etcd_client.promote_learners(self._store)
         for node in sorted(nodes, key=lambda node: node["metadata"]["name"] == self._node):
-            members.finalize(self._kube, self._store, node["metadata"])
+            etcd_client.reconcile_finalizer(self._kube, self._store, node["metadata"])
 
-    def _mark(self, found: dict[str, Any]) -> None:
+    def _label_node(self, metadata: dict[str, Any]) -> None:
         desired: dict[str, dict[str, str]] = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
         if self._store is not None:
             desired["labels"]["node-role.kubernetes.io/etcd"] = "true"
             # The member name changes when a server rejoins with an empty database.
-            desired["annotations"] = {members.ANNOTATION: paths.ETCD_NAME.read_text().strip()}
-        if any(not entries.items() <= found.get(key, {}).items() for key, entries in desired.items()):
+            desired["annotations"] = {etcd_client.MEMBER_ANNOTATION: paths.ETCD_NAME.read_text().strip()}
+        if any(not entries.items() <= metadata.get(key, {}).items() for key, entries in desired.items()):
             self._kube.patch(f"/api/v1/nodes/{self._node}", {"metadata": desired})
 
-    def _name_nodes(self, hosts: str) -> None:
+    def _update_node_hosts(self, hosts: str) -> None:
         path = "/api/v1/namespaces/kube-system/configmaps/coredns"
         config_map = self._kube.get(path)
         if config_map is not None and config_map.get("data", {}).get("NodeHosts") != hosts:
             self._kube.patch(path, {"data": {"NodeHosts": hosts}})
 
 
-def run_agent(settings: Settings) -> None:
+def run_agent(settings: StandInSettings) -> None:
     """Run an agent until it is stopped.
 
     Raises:
         FatalError: startup failed, or a component exited.
     """
-    end_on_signals()
+    interrupt_on_sigterm()
     if not settings.server or not settings.token:
-        raise Fatal("--server and --token are required to join a cluster")
+        raise FatalError("--server and --token are required to join a cluster")
     log.info(f"Starting drkit's stand-in for the k3s agent {VERSION}")
-    node = agent.node_of(settings)
-    children = Children()
+    node = agent.detect_node(settings)
+    children = ComponentProcesses()
     servers_file = paths.AGENT_ETC / "api-servers.json"
-    addresses: list[str] = memory.recall(servers_file, [])
+    addresses: list[str] = node_state.read_json(servers_file, [])
     urls = [settings.server, *(f"https://{address}" for address in addresses)]
     try:
-        client = agent.fetch_patiently([(url, settings.token, "node") for url in urls], node, children)
+        client = agent.fetch_certificates_with_retry([(url, settings.token, "node") for url in urls], node, children)
         cluster_settings = {name.replace("-", "_"): value for name, value in client.get("/v1-k3s/config").items()}
-        balancer = Balancer(addresses or [f"{client.host}:{components.API_PORT}"])
+        balancer = ApiServerProxy(addresses or [f"{client.host}:{components.API_PORT}"])
         balancer.start()
-        network = agent.start(
+        network = agent.start_agent(
             replace(settings, **cluster_settings), node, f"https://127.0.0.1:{components.BALANCER_PORT}", children
         )
         log.info("k3s agent is up and running (drkit's stand-in)")
-        notify("READY=1")
-        _watch(children, [network.refresh, lambda: _learn_servers(settings, balancer, servers_file)])
+        notify_systemd("READY=1")
+        _supervise(children, [network.refresh, lambda: _refresh_api_servers(settings, balancer, servers_file)])
     finally:
         children.stop_all()
 
 
-def _learn_servers(settings: Settings, balancer: Balancer, known: Path) -> None:
+def _refresh_api_servers(settings: StandInSettings, balancer: ApiServerProxy, servers_file: Path) -> None:
     for server in [settings.server, *(f"https://{address}" for address in balancer.servers)]:
         try:
-            addresses = join.connect(server, settings.token, "node").get("/v1-k3s/apiservers")
-        except (join.Unreachable, join.Rejected):
+            addresses = api_clients.connect_supervisor(server, settings.token, "node").get("/v1-k3s/apiservers")
+        except (api_clients.SupervisorUnavailable, api_clients.SupervisorRejected):
             continue
-        if balancer.use(addresses):
+        if balancer.set_servers(addresses):
             log.info(f"Using API servers {', '.join(addresses)}")
-        memory.remember(known, balancer.servers)
+        node_state.write_json(servers_file, balancer.servers)
         return
 
 
-def _watch(children: Children, tasks: list[Callable[[], None]]) -> None:
+def _supervise(children: ComponentProcesses, tasks: list[Callable[[], None]]) -> None:
     _in_background(lambda: _repeat(tasks))
     while True:
         children.check()
@@ -244,8 +250,8 @@ def _repeat(tasks: list[Callable[[], None]]) -> None:
             try:
                 task()
                 last_errors.pop(number, None)
-            except (ApiError, Fatal, OSError) as error:
+            except (NodeApiError, FatalError, OSError) as error:
                 if last_errors.get(number) != str(error):
                     log.error(str(error))
                     last_errors[number] = str(error)
-        time.sleep(_ROUND)
+        time.sleep(_RECONCILE_SECONDS)

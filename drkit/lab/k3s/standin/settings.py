@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from .problem import Fatal
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-LISTS = frozenset(
+
+LIST_OPTIONS = frozenset(
     {
         "node-label",
         "node-taint",
@@ -27,7 +28,7 @@ LISTS = frozenset(
 )
 """Options that may be given more than once; the command line's values are then used instead of the file's."""
 
-SWITCHES = frozenset(
+BOOLEAN_OPTIONS = frozenset(
     {
         "cluster-init",
         "cluster-reset",
@@ -43,7 +44,7 @@ SWITCHES = frozenset(
     }
 )
 
-VALUES = frozenset(
+STRING_OPTIONS = frozenset(
     {
         "token",
         "token-file",
@@ -75,7 +76,7 @@ _ENVIRONMENT = {"K3S_TOKEN": "token", "K3S_TOKEN_FILE": "token-file", "K3S_URL":
 
 
 @dataclass(frozen=True)
-class Settings:
+class StandInSettings:
     """The merged settings. Names and defaults are k3s's; addresses and ranges are text as in the file."""
 
     token: str = ""
@@ -134,60 +135,62 @@ def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
         name = _SHORT.get(option) or (option[2:] if option.startswith("--") else "")
-        if name in SWITCHES | _IGNORED_SWITCHES:
-            options[name] = _truth(value) if has_value else True
+        if name in BOOLEAN_OPTIONS | _IGNORED_SWITCHES:
+            options[name] = _to_bool(value) if has_value else True
             continue
-        if name not in LISTS | VALUES | _IGNORED_VALUES:
-            raise Fatal(
+        if name not in LIST_OPTIONS | STRING_OPTIONS | _IGNORED_VALUES:
+            raise FatalError(
                 f"flag provided but not defined: {word.split('=')[0]} (drkit's stand-in supports only part of k3s)"
             )
         if not has_value:
             if not rest:
-                raise Fatal(f"flag needs an argument: --{name}")
+                raise FatalError(f"flag needs an argument: --{name}")
             value = rest.pop(0)
-        if name in LISTS:
+        if name in LIST_OPTIONS:
             options.setdefault(name, []).append(value)
         else:
             options[name] = value
     return options
 
 
-def merge_files(texts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def merge_files(documents: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Merge configuration files in order. Later values win, and ``key+`` appends to a list."""
     merged: dict[str, Any] = {}
-    for document in texts:
+    for document in documents:
         for key, value in document.items():
             if key.endswith("+"):
-                merged[key[:-1]] = [*_list(merged.get(key[:-1], [])), *_list(value)]
+                merged[key[:-1]] = [*_to_list(merged.get(key[:-1], [])), *_to_list(value)]
             else:
                 merged[key] = value
     return merged
 
 
-def merge(files: Mapping[str, Any], environment: Mapping[str, str], arguments: Mapping[str, Any]) -> Settings:
+def merge(files: Mapping[str, Any], environment: Mapping[str, str], arguments: Mapping[str, Any]) -> StandInSettings:
     """Return the effective settings. As in k3s, flags override files, and files override the environment."""
-    from_environment = {name: environment[variable] for variable, name in _ENVIRONMENT.items() if environment.get(variable)}
+    from_environment = {
+        name: environment[variable] for variable, name in _ENVIRONMENT.items() if environment.get(variable)
+    }
     merged: dict[str, Any] = {**from_environment, **files, **arguments}
     values: dict[str, Any] = {}
     skipped: list[str] = []
     for key, value in merged.items():
         name = key.replace("-", "_")
-        if key in LISTS:
-            values[name] = tuple(_list(value))
-        elif key in SWITCHES:
-            values[name] = _truth(value)
-        elif key in VALUES:
+        if key in LIST_OPTIONS:
+            values[name] = tuple(_to_list(value))
+        elif key in BOOLEAN_OPTIONS:
+            values[name] = _to_bool(value)
+        elif key in STRING_OPTIONS:
             values[name] = str(value)
         else:
             skipped.append(key)
-    return Settings(**values, skipped=tuple(skipped))
+    return StandInSettings(**values, skipped=tuple(skipped))
 
 
-def _list(value: object) -> list[str]:
+def _to_list(value: object) -> list[str]:
     if isinstance(value, list | tuple):
         return [str(item) for item in value]
     return str(value).split(",")
 
 
-def _truth(value: object) -> bool:
+def _to_bool(value: object) -> bool:
     return str(value).lower() in {"true", "1", "yes"}

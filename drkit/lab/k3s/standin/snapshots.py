@@ -7,27 +7,32 @@ import threading
 import time
 import zipfile
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from . import cron, join, log, paths, pki, token
-from .problem import Fatal
-from .store import local_etcd
+from . import api_clients, log, paths, pki
+from .etcd_client import local_etcd
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from .settings import Settings
+    from .settings import StandInSettings
+
 
 ON_DEMAND = "on-demand"
 _COMPRESSED = ".zip"
 _REQUEST_SECONDS = 120.0
-_SAVING = threading.Lock()
+_SAVE_LOCK = threading.Lock()
+
+_CRON_FIELD_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 7))
+_CRON_SEARCH_LIMIT = timedelta(days=366 * 4 + 1)
+_DAYS_PER_WEEK = 7
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class SavedSnapshot:
     """A snapshot file. ``size`` is in bytes and ``created`` in Unix seconds."""
 
     name: str
@@ -41,34 +46,36 @@ def file_name(prefix: str, node: str, now: int, *, compressed: bool) -> str:
     return f"{prefix}-{node}-{now}{_COMPRESSED if compressed else ''}"
 
 
-def taken_at(name: str) -> int | None:
+def parse_timestamp(name: str) -> int | None:
     """Return the Unix time in a snapshot's name, or None if the name has none."""
     stamp = name.removesuffix(_COMPRESSED).rpartition("-")[2]
     return int(stamp) if stamp.isdigit() else None
 
 
-def superfluous(found: Sequence[Snapshot], prefix: str, retention: int) -> list[Snapshot]:
+def select_expired(snapshots: Sequence[SavedSnapshot], prefix: str, retention: int) -> list[SavedSnapshot]:
     """Return the snapshots whose name starts with ``prefix``, except the newest ``retention``."""
-    matching = sorted((snapshot for snapshot in found if snapshot.name.startswith(prefix)), key=lambda snapshot: snapshot.created)
+    matching = sorted(
+        (snapshot for snapshot in snapshots if snapshot.name.startswith(prefix)), key=lambda snapshot: snapshot.created
+    )
     return matching[: max(0, len(matching) - retention)] if retention > 0 else []
 
 
-def directory(settings: Settings) -> Path:
+def snapshot_directory(settings: StandInSettings) -> Path:
     """Return the configured or default snapshot directory."""
     return Path(settings.etcd_snapshot_dir) if settings.etcd_snapshot_dir else paths.SNAPSHOTS
 
 
-def listed(settings: Settings) -> list[Snapshot]:
+def list_snapshots(settings: StandInSettings) -> list[SavedSnapshot]:
     """Return this server's snapshots, oldest first."""
     snapshots = []
-    for path in directory(settings).glob("*"):
-        created = taken_at(path.name)
+    for path in snapshot_directory(settings).glob("*"):
+        created = parse_timestamp(path.name)
         if created is not None and path.is_file():
-            snapshots.append(Snapshot(path.name, path, path.stat().st_size, created))
+            snapshots.append(SavedSnapshot(path.name, path, path.stat().st_size, created))
     return sorted(snapshots, key=lambda snapshot: (snapshot.created, snapshot.name))
 
 
-def request(settings: Settings, prefix: str) -> None:
+def request_snapshot(settings: StandInSettings, prefix: str) -> None:
     """Ask the running server for a snapshot, as ``k3s etcd-snapshot save`` does (pkg/cli/etcdsnapshot).
 
     Raises:
@@ -76,29 +83,31 @@ def request(settings: Settings, prefix: str) -> None:
     """
     body = {"name": prefix, "dir": settings.etcd_snapshot_dir, "compress": settings.etcd_snapshot_compress}
     try:
-        client = join.connect("https://127.0.0.1", settings.token or paths.TOKEN.read_text(), "server")
-        name = replace(client, timeout=_REQUEST_SECONDS).ask("POST", "/db/snapshot", json.dumps(body).encode())
-    except (join.Unreachable, join.Rejected, OSError) as error:
-        raise Fatal(f"see server log for details: {error}") from error
+        client = api_clients.connect_supervisor(
+            "https://127.0.0.1", settings.token or paths.TOKEN.read_text(), "server"
+        )
+        name = replace(client, timeout=_REQUEST_SECONDS).request("POST", "/db/snapshot", json.dumps(body).encode())
+    except (api_clients.SupervisorUnavailable, api_clients.SupervisorRejected, OSError) as error:
+        raise FatalError(f"see server log for details: {error}") from error
     log.info(f"Snapshot {name.decode()} saved.")
 
 
-def save(settings: Settings, node: str, prefix: str) -> Snapshot:
+def save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
     """Take a snapshot inside the server: one at a time, scheduled ones included.
 
     Raises:
         FatalError: another snapshot is being taken, or etcd does not answer.
     """
-    if not _SAVING.acquire(blocking=False):
-        raise Fatal("snapshot save already in progress")
+    if not _SAVE_LOCK.acquire(blocking=False):
+        raise FatalError("snapshot save already in progress")
     try:
         return _save(settings, node, prefix)
     finally:
-        _SAVING.release()
+        _SAVE_LOCK.release()
 
 
-def _save(settings: Settings, node: str, prefix: str) -> Snapshot:
-    parent = directory(settings)
+def _save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
+    parent = snapshot_directory(settings)
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = int(time.time())
     path = parent / file_name(prefix, node, now, compressed=False)
@@ -107,9 +116,9 @@ def _save(settings: Settings, node: str, prefix: str) -> Snapshot:
     path.chmod(0o600)
     if settings.etcd_snapshot_compress:
         path = _compress(path)
-    _remember(path, node, now)
+    _write_metadata(path, node, now)
     log.info(f"Snapshot {path.name} saved.")
-    return Snapshot(path.name, path, path.stat().st_size, now)
+    return SavedSnapshot(path.name, path, path.stat().st_size, now)
 
 
 def _compress(path: Path) -> Path:
@@ -121,8 +130,8 @@ def _compress(path: Path) -> Path:
     return archive
 
 
-def _remember(path: Path, node: str, now: int) -> None:
-    password = token.parse(paths.TOKEN.read_text()).password
+def _write_metadata(path: Path, node: str, now: int) -> None:
+    password = api_clients.parse_token(paths.TOKEN.read_text()).password
     metadata = {
         "name": path.name,
         "location": f"file://{path}",
@@ -130,51 +139,53 @@ def _remember(path: Path, node: str, now: int) -> None:
         "createdAt": datetime.fromtimestamp(now).astimezone().isoformat(),
         "size": path.stat().st_size,
         # Identifies the token that decrypts the bootstrap data, without revealing it.
-        "tokenHash": token.ca_hash(password.encode())[:12],
+        "tokenHash": api_clients.ca_hash(password.encode())[:12],
     }
     pki.write_private(paths.SNAPSHOT_METADATA / path.name, json.dumps(metadata, indent=1).encode())
 
 
-def remove(snapshot: Snapshot) -> None:
+def remove(snapshot: SavedSnapshot) -> None:
     """Delete a snapshot and its metadata."""
     snapshot.location.unlink(missing_ok=True)
     (paths.SNAPSHOT_METADATA / snapshot.name).unlink(missing_ok=True)
     log.info(f"Snapshot {snapshot.name} deleted.")
 
 
-def prune(settings: Settings, prefix: str, retention: int) -> None:
+def prune(settings: StandInSettings, prefix: str, retention: int) -> None:
     """Delete the snapshots whose name starts with ``prefix``, except the newest ``retention``."""
-    for snapshot in superfluous(listed(settings), prefix, retention):
+    for snapshot in select_expired(list_snapshots(settings), prefix, retention):
         remove(snapshot)
 
 
-def run_schedule(settings: Settings, node: str) -> None:
+def run_schedule(settings: StandInSettings, node: str) -> None:
     """Take and prune snapshots when they are due, forever."""
-    schedule = cron.parse(settings.etcd_snapshot_schedule_cron)
+    schedule = parse_cron(settings.etcd_snapshot_schedule_cron)
     while True:
-        due = cron.next_after(schedule, datetime.now().astimezone())
+        due = next_after(schedule, datetime.now().astimezone())
         time.sleep(max(0.0, due.timestamp() - time.time()))
         try:
             save(settings, node, settings.etcd_snapshot_name)
             prune(settings, f"{settings.etcd_snapshot_name}-{node}", int(settings.etcd_snapshot_retention))
-        except (Fatal, OSError) as error:
+        except (FatalError, OSError) as error:
             log.error(f"failed to take the scheduled etcd snapshot: {error}")
         time.sleep(1.0)  # do not match the same minute again
 
 
-def table(found: Sequence[Snapshot]) -> str:
+def format_table(snapshots: Sequence[SavedSnapshot]) -> str:
     """Format snapshots like ``k3s etcd-snapshot ls``."""
     rows = [("Name", "Location", "Size", "Created")]
-    for snapshot in found:
+    for snapshot in snapshots:
         created = datetime.fromtimestamp(snapshot.created).astimezone().strftime("%Y-%m-%dT%H:%M:%S%z")
-        rows.append((snapshot.name, f"file://{snapshot.location}", str(snapshot.size), f"{created[:-2]}:{created[-2:]}"))
+        rows.append(
+            (snapshot.name, f"file://{snapshot.location}", str(snapshot.size), f"{created[:-2]}:{created[-2:]}")
+        )
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     return "\n".join(
         " ".join([*(cell.ljust(width) for cell, width in zip(row, widths, strict=False)), row[3]]) for row in rows
     )
 
 
-def as_json(found: Sequence[Snapshot]) -> str:
+def format_json(snapshots: Sequence[SavedSnapshot]) -> str:
     """Format snapshots like ``k3s etcd-snapshot ls -o json``."""
     items = [
         {
@@ -186,6 +197,83 @@ def as_json(found: Sequence[Snapshot]) -> str:
                 "readyToUse": True,
             },
         }
-        for snapshot in found
+        for snapshot in snapshots
     ]
     return json.dumps({"apiVersion": "k3s.cattle.io/v1", "kind": "ETCDSnapshotFileList", "items": items}, indent=2)
+
+
+@dataclass(frozen=True)
+class SnapshotSchedule:
+    """The allowed minutes, hours, days, months and weekdays (0 is Sunday)."""
+
+    minutes: frozenset[int]
+    hours: frozenset[int]
+    days: frozenset[int]
+    months: frozenset[int]
+    weekdays: frozenset[int]
+    any_day: bool
+    any_weekday: bool
+
+    def matches_day(self, moment: datetime) -> bool:
+        """Return whether a day matches. If both day fields are restricted, either suffices, as in cron(5)."""
+        weekday = moment.isoweekday() % 7
+        if moment.month not in self.months:
+            return False
+        if self.any_day or self.any_weekday:
+            return moment.day in self.days and weekday in self.weekdays
+        return moment.day in self.days or weekday in self.weekdays
+
+
+def parse_cron(text: str) -> SnapshotSchedule:
+    """Parse a schedule such as ``0 */12 * * *``.
+
+    Raises:
+        FatalError: the schedule is invalid.
+    """
+    fields = text.split()
+    if len(fields) != len(_CRON_FIELD_RANGES):
+        raise FatalError(f"expected exactly 5 fields in the cron schedule, found {len(fields)}: {text}")
+    try:
+        sets = [
+            _parse_cron_field(field, low, high) for field, (low, high) in zip(fields, _CRON_FIELD_RANGES, strict=True)
+        ]
+    except ValueError as error:
+        raise FatalError(f"failed to parse the cron schedule: {text}") from error
+    weekdays = frozenset(day % _DAYS_PER_WEEK for day in sets[4])
+    return SnapshotSchedule(sets[0], sets[1], sets[2], sets[3], weekdays, fields[2] == "*", fields[4] == "*")
+
+
+def _parse_cron_field(field: str, low: int, high: int) -> frozenset[int]:
+    values: set[int] = set()
+    for part in field.split(","):
+        span, _, step = part.partition("/")
+        first, dash, last = span.partition("-")
+        if span == "*":
+            start, end = low, high
+        else:
+            start = int(first)
+            end = int(last) if dash else (high if step else start)
+        if not low <= start <= end <= high:
+            raise ValueError(field)
+        values.update(range(start, end + 1, int(step or 1)))
+    return frozenset(values)
+
+
+def next_after(schedule: SnapshotSchedule, moment: datetime) -> datetime:
+    """Return the first minute after ``moment`` that matches the schedule.
+
+    Raises:
+        FatalError: no minute matches within four years.
+    """
+    candidate = moment.replace(second=0, microsecond=0) + timedelta(minutes=1)
+    limit = candidate + _CRON_SEARCH_LIMIT
+    while candidate < limit:
+        if not schedule.matches_day(candidate):
+            candidate = (candidate + timedelta(days=1)).replace(hour=0, minute=0)
+        elif candidate.hour not in schedule.hours:
+            candidate = candidate.replace(minute=0) + timedelta(hours=1)
+        elif candidate.minute not in schedule.minutes:
+            candidate += timedelta(minutes=1)
+        else:
+            return candidate
+    raise FatalError("the cron schedule is never due")

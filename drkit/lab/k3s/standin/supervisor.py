@@ -14,59 +14,60 @@ from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
-from . import agent, bootstrap, identity, log, nodepassword, paths, pki, snapshots
+from . import agent, bootstrap, log, node_state, paths, pki, snapshots
+from .api_clients import NodeApiError
 from .components import API_PORT, SUPERVISOR_PORT
-from .kube import ApiError
-from .problem import Fatal
+from .log import FatalError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .kube import Kube
-    from .settings import Settings
-    from .store import Store
-
-_LONGEST_REQUEST = 65536
+    from .api_clients import NodeApiClient
+    from .etcd_client import EtcdctlClient
+    from .settings import StandInSettings
 
 
-class Joining:
+_MAX_REQUEST_BYTES = 65536
+
+
+class JoinActivity:
     """Recent join attempts. Listing etcd's members costs a process, so it is done only after one."""
 
-    _LONG = 180.0
+    _WINDOW_SECONDS = 180.0
 
     def __init__(self) -> None:
-        self._asked = time.monotonic()
+        self._last_request_at = time.monotonic()
 
-    def note(self) -> None:
+    def record(self) -> None:
         """Record that another server has requested the member list."""
-        self._asked = time.monotonic()
+        self._last_request_at = time.monotonic()
 
-    def likely(self) -> bool:
+    def is_recent(self) -> bool:
         """Return whether a join attempt or this server's start lies within the window."""
-        return time.monotonic() - self._asked < self._LONG
+        return time.monotonic() - self._last_request_at < self._WINDOW_SECONDS
 
 
 @dataclass(frozen=True)
-class Cluster:
+class SupervisorContext:
     """The state that request handlers need."""
 
-    settings: Settings
-    kube: Kube
-    store: Store | None
+    settings: StandInSettings
+    kube: NodeApiClient
+    store: EtcdctlClient | None
     """This server's etcd member, or None for other datastores."""
-    joining: Joining
+    joining: JoinActivity
 
 
 @dataclass(frozen=True)
-class Asking:
+class SupervisorRequest:
     """A parsed request."""
 
-    cluster: Cluster
+    context: SupervisorContext
     headers: dict[str, str]
     body: bytes
 
 
-class Refused(Exception):
+class SupervisorHttpError(Exception):
     """An error response with an HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -74,21 +75,23 @@ class Refused(Exception):
         self.status = status
 
 
-def subject_of(certificate: str, node: str, addresses: tuple[str, ...]) -> tuple[pki.Authority, pki.Subject] | None:
+def certificate_profile(
+    certificate: str, node: str, addresses: tuple[str, ...]
+) -> tuple[pki.SigningAuthority, pki.CertificateSubject] | None:
     """Return the CA and subject for a node's certificate file, or None if the file name is unknown."""
     subjects = {
-        "client-kubelet.crt": (identity.CLIENT_CA, pki.Subject(f"system:node:{node}", ("system:nodes",))),
-        "client-kube-proxy.crt": (identity.CLIENT_CA, pki.Subject("system:kube-proxy")),
-        "client-k3s-controller.crt": (identity.CLIENT_CA, pki.Subject("system:k3s-controller")),
+        "client-kubelet.crt": (pki.CLIENT_CA, pki.CertificateSubject(f"system:node:{node}", ("system:nodes",))),
+        "client-kube-proxy.crt": (pki.CLIENT_CA, pki.CertificateSubject("system:kube-proxy")),
+        "client-k3s-controller.crt": (pki.CLIENT_CA, pki.CertificateSubject("system:k3s-controller")),
         "serving-kubelet.crt": (
-            identity.SERVER_CA,
-            pki.Subject(node, hosts=(node, "127.0.0.1", "localhost", *addresses), server=True, client=False),
+            pki.SERVER_CA,
+            pki.CertificateSubject(node, hosts=(node, "127.0.0.1", "localhost", *addresses), server=True, client=False),
         ),
     }
     return subjects.get(certificate)
 
 
-def user_of(header: str, passwd: str) -> str:
+def authenticate(header: str, passwd: str) -> str:
     """Check a ``Basic`` header against ``cred/passwd``. Return the user, or an empty string."""
     try:
         name, _, password = base64.b64decode(header.removeprefix("Basic "), validate=True).decode().partition(":")
@@ -101,49 +104,52 @@ def user_of(header: str, passwd: str) -> str:
     return ""
 
 
-def _authority(_: Asking) -> bytes:
-    return identity.SERVER_CA.certificate.read_bytes()
+def _authority(_: SupervisorRequest) -> bytes:
+    return pki.SERVER_CA.certificate.read_bytes()
 
 
-def _client_authority(_: Asking) -> bytes:
-    return identity.CLIENT_CA.certificate.read_bytes()
+def _client_authority(_: SupervisorRequest) -> bytes:
+    return pki.CLIENT_CA.certificate.read_bytes()
 
 
-def _ping(_: Asking) -> bytes:
+def _ping(_: SupervisorRequest) -> bytes:
     return b"pong"
 
 
-def _bundle(_: Asking) -> bytes:
+def _bundle(_: SupervisorRequest) -> bytes:
     return bootstrap.dump(bootstrap.read_from_disk(paths.SERVER))
 
 
-def _members(asking: Asking) -> bytes:
-    if asking.cluster.store is None:
-        raise Refused(404, "this server has no etcd")
-    asking.cluster.joining.note()
-    members = asking.cluster.store.members()
+def _members(request: SupervisorRequest) -> bytes:
+    if request.context.store is None:
+        raise SupervisorHttpError(404, "this server has no etcd")
+    request.context.joining.record()
+    members = request.context.store.members()
     return json.dumps(
-        [{"number": member.number, "name": member.name, "peer": member.peer, "learner": member.learner} for member in members]
+        [
+            {"number": member.number, "name": member.name, "peer": member.peer, "learner": member.learner}
+            for member in members
+        ]
     ).encode()
 
 
-def _snapshot(asking: Asking) -> bytes:
-    if asking.cluster.store is None:
-        raise Refused(400, "etcd datastore disabled")
-    options, settings = json.loads(asking.body), asking.cluster.settings
+def _snapshot(request: SupervisorRequest) -> bytes:
+    if request.context.store is None:
+        raise SupervisorHttpError(400, "etcd datastore disabled")
+    options, settings = json.loads(request.body), request.context.settings
     directory = options["dir"] or settings.etcd_snapshot_dir
     settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=options["compress"])
     try:
-        return snapshots.save(settings, agent.node_of(settings).name, options["name"]).name.encode()
-    except (Fatal, OSError) as error:
+        return snapshots.save(settings, agent.detect_node(settings).name, options["name"]).name.encode()
+    except (FatalError, OSError) as error:
         # k3s keeps the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
         reference = f"etcd-snapshot error ID {secrets.randbelow(99999):05d}"
         log.error(f"{reference}: {error}")
-        raise Refused(500, reference) from error
+        raise SupervisorHttpError(500, reference) from error
 
 
-def _configuration(asking: Asking) -> bytes:
-    settings = asking.cluster.settings
+def _configuration(request: SupervisorRequest) -> bytes:
+    settings = request.context.settings
     return json.dumps(
         {
             "cluster-cidr": settings.cluster_cidr,
@@ -155,40 +161,42 @@ def _configuration(asking: Asking) -> bytes:
     ).encode()
 
 
-def _api_servers(asking: Asking) -> bytes:
-    endpoints = asking.cluster.kube.get("/api/v1/namespaces/default/endpoints/kubernetes") or {}
+def _api_servers(request: SupervisorRequest) -> bytes:
+    endpoints = request.context.kube.get("/api/v1/namespaces/default/endpoints/kubernetes") or {}
     addresses = [entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses", [])]
     return json.dumps([f"{address}:{API_PORT}" for address in addresses]).encode()
 
 
-def _certificate(asking: Asking, file: str) -> bytes:
-    node = asking.headers.get("k3s-node-name", "")
-    addresses = tuple(filter(None, asking.headers.get("k3s-node-ip", "").split(",")))
-    profile = subject_of(file, node, addresses)
+def _certificate(request: SupervisorRequest, file: str) -> bytes:
+    node = request.headers.get("k3s-node-name", "")
+    addresses = tuple(filter(None, request.headers.get("k3s-node-ip", "").split(",")))
+    profile = certificate_profile(file, node, addresses)
     if not node or profile is None:
-        raise Refused(400, "node name not set, or no such certificate")
+        raise SupervisorHttpError(400, "node name not set, or no such certificate")
     if file.endswith("kubelet.crt"):
         try:
-            accepted = nodepassword.ensure(asking.cluster.kube, node, asking.headers.get("k3s-node-password", ""))
-        except ApiError as error:
-            raise Refused(503, f"unable to verify password for node {node}: {error}") from error
+            accepted = node_state.register_or_verify_password(
+                request.context.kube, node, request.headers.get("k3s-node-password", "")
+            )
+        except NodeApiError as error:
+            raise SupervisorHttpError(503, f"unable to verify password for node {node}: {error}") from error
         if not accepted:
             log.error(f"unable to verify password for node {node}: hash does not match")
-            raise Refused(403, nodepassword.REJECTED)
+            raise SupervisorHttpError(403, node_state.PASSWORD_REJECTED)
     authority, subject = profile
     try:
-        return pki.sign_request(authority, asking.body, subject)
+        return pki.sign_csr(authority, request.body, subject)
     except ValueError as error:
-        raise Refused(400, str(error)) from error
+        raise SupervisorHttpError(400, str(error)) from error
 
 
-_ANYONE: dict[str, Callable[[Asking], bytes]] = {"/cacerts": _authority, "/ping": _ping}
-_NODES: dict[str, Callable[[Asking], bytes]] = {
+_PUBLIC_ROUTES: dict[str, Callable[[SupervisorRequest], bytes]] = {"/cacerts": _authority, "/ping": _ping}
+_NODE_ROUTES: dict[str, Callable[[SupervisorRequest], bytes]] = {
     "/v1-k3s/config": _configuration,
     "/v1-k3s/apiservers": _api_servers,
     "/v1-k3s/client-ca.crt": _client_authority,
 }
-_SERVERS: dict[str, Callable[[Asking], bytes]] = {
+_SERVER_ROUTES: dict[str, Callable[[SupervisorRequest], bytes]] = {
     "/v1-k3s/server-bootstrap": _bundle,
     "/db/info": _members,
     "/db/snapshot": _snapshot,
@@ -196,29 +204,29 @@ _SERVERS: dict[str, Callable[[Asking], bytes]] = {
 _CERTIFICATES = "/v1-k3s/certificates/"
 
 
-def respond(path: str, asking: Asking, passwd: str) -> bytes:
+def respond(path: str, request: SupervisorRequest, passwd: str) -> bytes:
     """Authorize and handle a request, and return the response body.
 
     Raises:
         SupervisorHttpError: the request is unauthorized or invalid.
     """
-    if path in _ANYONE:
-        return _ANYONE[path](asking)
-    user = user_of(asking.headers.get("authorization", ""), passwd)
+    if path in _PUBLIC_ROUTES:
+        return _PUBLIC_ROUTES[path](request)
+    user = authenticate(request.headers.get("authorization", ""), passwd)
     if user not in {"node", "server"}:
-        raise Refused(401, "Unauthorized")
-    if path in _NODES:
-        return _NODES[path](asking)
+        raise SupervisorHttpError(401, "Unauthorized")
+    if path in _NODE_ROUTES:
+        return _NODE_ROUTES[path](request)
     if path.startswith(_CERTIFICATES):
-        return _certificate(asking, path.removeprefix(_CERTIFICATES))
-    if path not in _SERVERS:
-        raise Refused(404, "not found")
+        return _certificate(request, path.removeprefix(_CERTIFICATES))
+    if path not in _SERVER_ROUTES:
+        raise SupervisorHttpError(404, "not found")
     if user != "server":
-        raise Refused(403, "Forbidden")
-    return _SERVERS[path](asking)
+        raise SupervisorHttpError(403, "Forbidden")
+    return _SERVER_ROUTES[path](request)
 
 
-def serve(cluster: Cluster) -> None:
+def serve(cluster: SupervisorContext) -> None:
     """Serve the supervisor API in a background thread."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -229,13 +237,13 @@ def serve(cluster: Cluster) -> None:
             self._respond()
 
         def _respond(self) -> None:
-            size = min(int(self.headers.get("Content-Length") or 0), _LONGEST_REQUEST)
+            size = min(int(self.headers.get("Content-Length") or 0), _MAX_REQUEST_BYTES)
             headers = {name.lower(): value for name, value in self.headers.items()}
-            request = Asking(cluster, headers, self.rfile.read(size))
+            request = SupervisorRequest(cluster, headers, self.rfile.read(size))
             status, content = 200, b""
             try:
-                content = respond(self.path, request, identity.PASSWD.read_text())
-            except Refused as refusal:
+                content = respond(self.path, request, pki.PASSWD.read_text())
+            except SupervisorHttpError as refusal:
                 status, content = refusal.status, str(refusal).encode()
             except Exception as error:  # noqa: BLE001 - one failed request must not stop the server
                 status, content = 503, str(error).encode()

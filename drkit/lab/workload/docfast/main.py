@@ -19,25 +19,24 @@ import psycopg
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+
 PORT = 8080
 TITLE = os.environ["TITLE"]
 _STATEMENT_MILLISECONDS = 4000
-_LARGEST = 1 << 20
+_MAX_BODY_BYTES = 1 << 20
 # A failed node never responds, so bound every wait.
-DESTINATION = (
-    f"{os.environ['DATABASE_URI']}?connect_timeout=3&tcp_user_timeout=5000&keepalives_idle=3&keepalives_interval=2"
-)
+DSN = f"{os.environ['DATABASE_URI']}?connect_timeout=3&tcp_user_timeout=5000&keepalives_idle=3&keepalives_interval=2"
 
 
-def ask(statement: str, values: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
+def query(statement: str, values: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
     """Run a statement in a new connection and transaction, and return its rows."""
     # No prepared statements: PgBouncer may use another server connection for the next transaction.
-    with psycopg.connect(DESTINATION, prepare_threshold=None) as connection:
+    with psycopg.connect(DSN, prepare_threshold=None) as connection:
         connection.execute(f"set local statement_timeout = {_STATEMENT_MILLISECONDS}")
         return connection.execute(statement, values).fetchall()
 
 
-class Handler(BaseHTTPRequestHandler):
+class DocumentHandler(BaseHTTPRequestHandler):
     """The application's request handler."""
 
     server_version = "docfast-of-drkits-lab"
@@ -47,10 +46,10 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Serve the health check, the front page or a document."""
         if self.path == "/health":
-            self._answer(lambda: ask("select 'ok'")[0][0])
+            self._respond(lambda: query("select 'ok'")[0][0])
         elif self.path.startswith("/documents/"):
             key = unquote(self.path.removeprefix("/documents/"))
-            self._answer(lambda: ask("select body from web_document where key = %s", (key,))[0][0])
+            self._respond(lambda: query("select body from web_document where key = %s", (key,))[0][0])
         elif self.path == "/":
             self._send(200, f"{TITLE}\n")
         else:
@@ -59,15 +58,15 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         """Store a document."""
         size, key = int(self.headers.get("Content-Length", "0")), self.headers.get("Key", "")
-        if self.path != "/documents" or not key or size > _LARGEST:
+        if self.path != "/documents" or not key or size > _MAX_BODY_BYTES:
             self.close_connection = True
             self._send(400, "expected POST /documents with a Key header and at most 1 MiB\n")
             return
         body = self.rfile.read(size).decode(errors="replace")
         statement = "insert into web_document (key, body) values (%s, %s) returning key"
-        self._answer(lambda: ask(statement, (key, body))[0][0], 201)
+        self._respond(lambda: query(statement, (key, body))[0][0], 201)
 
-    def _answer(self, work: Callable[[], str], status: int = 200) -> None:
+    def _respond(self, work: Callable[[], str], status: int = 200) -> None:
         try:
             text = work()
         except IndexError:
@@ -92,11 +91,11 @@ class Handler(BaseHTTPRequestHandler):
             print(format % values, file=sys.stderr)  # noqa: T201 - a pod's log is its standard error
 
 
-class Server(ThreadingHTTPServer):
+class AppServer(ThreadingHTTPServer):
     """A threaded HTTP server with a larger listen backlog."""
 
     request_queue_size = 128
 
 
 if __name__ == "__main__":
-    Server(("", PORT), Handler).serve_forever()
+    AppServer(("", PORT), DocumentHandler).serve_forever()

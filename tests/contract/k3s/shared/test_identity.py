@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
-def test_the_token_pins_the_ca(server: Node) -> None:
+def test_token_contains_the_ca_hash_and_is_private(server: Node) -> None:
     digest = server.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt").split()[0]
     assert server.sh("cat /var/lib/rancher/k3s/server/token") == f"K10{digest}::server:{SECRET}"
     assert server.sh("stat -c %a /var/lib/rancher/k3s/server/token /etc/rancher/k3s/k3s.yaml") == "600\n600"
 
 
-def test_a_start_with_another_token_is_refused(server: Node) -> None:
+def test_server_does_not_start_with_a_wrong_token(server: Node) -> None:
     settings = server.sh(f"cat {CONFIG}")
     server.stop()
     try:

@@ -37,7 +37,7 @@ def pair(machines: Machines) -> Iterator[list[Node]]:
     ],
     ids=["another-ca", "another-password"],
 )
-def test_an_agent_with_another_token_does_not_join(
+def test_agent_cannot_join_with_a_wrong_token(
     server: Node, pair: list[Node], number: int, token: str, reason: str
 ) -> None:
     stranger = pair[number]
@@ -47,7 +47,7 @@ def test_an_agent_with_another_token_does_not_join(
     stranger.stop("k3s-agent")
 
 
-def test_another_machine_does_not_take_a_nodes_name(server: Node, pair: list[Node]) -> None:
+def test_node_name_is_protected_until_its_password_secret_is_deleted(server: Node, pair: list[Node]) -> None:
     original, impostor = pair
     original.join(server, SECRET, node_name="w3")
     try:

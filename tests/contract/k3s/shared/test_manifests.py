@@ -45,7 +45,7 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
     assert server.get("addons.k3s.cattle.io", "--namespace=kube-system", "from-file")["spec"]["checksum"]
 
 
-def test_a_start_deploys_what_is_packaged_again(server: Node) -> None:
+def test_restart_reverts_changes_to_packaged_objects(server: Node) -> None:
     """This happens even though the manifest is unchanged."""
 
     def period() -> str:

@@ -29,7 +29,7 @@ def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
 
 
 @pytest.mark.skipif(REAL, reason="the real k3s is no stand-in")
-def test_the_stand_in_says_that_it_is_one(server: Node) -> None:
+def test_stand_in_identifies_itself_in_version_and_log(server: Node) -> None:
     version, log = server.ok("k3s", "--version"), server.log()
     assert "drkit's stand-in for k3s, not k3s itself" in version
     assert "drkit's stand-in for k3s" in log

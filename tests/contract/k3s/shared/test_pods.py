@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import ask, container, everyone_reaches_everyone, heartbeat, pods_running
+from tests.contract.k3s.cluster import all_services_reachable, container, fetch_from_pod, heartbeat, pods_running
 from tests.contract.k3s.nodes import power_on, until
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 
 
 def test_pods_reach_each_other_by_name_across_nodes(talking: Node) -> None:
-    until(lambda: everyone_reaches_everyone(talking), what="every pod reaching every service")
+    until(lambda: all_services_reachable(talking), what="every pod reaching every service")
 
 
 def test_local_path_is_the_default_storage(talking: Node) -> None:
@@ -49,17 +49,17 @@ def test_a_network_policy_is_enforced(talking: Node) -> None:
     talking.apply(
         {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "shut"}, "spec": shut}
     )
-    until(lambda: ask(talking, "on-w1", "http://on-w2.default/") != "on-w2", what="the policy")
-    assert ask(talking, "on-w2", "http://on-w1.default/") == "on-w1"
+    until(lambda: fetch_from_pod(talking, "on-w1", "http://on-w2.default/") != "on-w2", what="the policy")
+    assert fetch_from_pod(talking, "on-w2", "http://on-w1.default/") == "on-w1"
     talking.ok("k3s", "kubectl", "delete", "networkpolicy/shut")
-    until(lambda: everyone_reaches_everyone(talking), what="every pod reaching every service")
+    until(lambda: all_services_reachable(talking), what="every pod reaching every service")
 
 
-def test_everything_comes_back_after_a_power_cut(talking: Node, cluster: Cluster) -> None:
+def test_cluster_recovers_from_a_power_cut_of_all_nodes(talking: Node, cluster: Cluster) -> None:
     before = {node.name: heartbeat(talking, node.name) for node in cluster.nodes}
     for node in cluster.nodes:
         node.power_off()
     power_on(*cluster.nodes)
     until(lambda: talking.ready_nodes() == set(before), what="three ready nodes")
     until(lambda: all(heartbeat(talking, name) > beat for name, beat in before.items()), what="their heartbeats")
-    until(lambda: everyone_reaches_everyone(talking), what="every pod reaching every service")
+    until(lambda: all_services_reachable(talking), what="every pod reaching every service")

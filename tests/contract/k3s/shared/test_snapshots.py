@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
 
 
-def test_a_snapshot_is_named_private_and_listed(server: Node) -> None:
+def test_on_demand_snapshot_is_private_listed_and_deletable(server: Node) -> None:
     server.save_snapshot()
     name = server.sh(f"ls {SNAPSHOTS} | grep ^on-demand-")
     assert re.fullmatch(r"on-demand-srv1-\d{10}", name)
@@ -42,7 +42,7 @@ def test_pruning_keeps_the_newest_of_one_prefix(server: Node) -> None:
     assert any(name.startswith("other-") for name in remaining)
 
 
-def test_the_schedule_keeps_the_newest_of_its_own(server: Node) -> None:
+def test_schedule_prunes_only_scheduled_snapshots(server: Node) -> None:
     server.save_snapshot("--name", "by-hand")
 
     def scheduled() -> list[str]:

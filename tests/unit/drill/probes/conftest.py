@@ -7,16 +7,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.drill.probes.ledger import DATABASE, SETUP, TABLE
+from drkit.drill.probes.write_ledger import DATABASE, SETUP_STATEMENTS, TABLE
 from drkit.lab import postgres as servers
-from drkit.lab.workload.certificate import self_signed
-from drkit.postgres.starting import unprivileged
+from drkit.lab.workload.templates import generate_certificate
+from drkit.postgres.programs import unprivileged
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from drkit.lab.postgres import LabPostgres
+
 
 TLS_NAME = "primary.test"
 
@@ -25,7 +26,7 @@ TLS_NAME = "primary.test"
 def tls(lab_directory: Path) -> tuple[Path, Path]:
     """Write a certificate and key for ``TLS_NAME``, with the permissions that PostgreSQL requires."""
     files = lab_directory / "probed.crt", lab_directory / "probed.key"
-    for file, content in zip(files, self_signed([TLS_NAME]), strict=True):
+    for file, content in zip(files, generate_certificate([TLS_NAME]), strict=True):
         file.write_text(content)
         file.chmod(0o600)
         if (user := unprivileged()) is not None:
@@ -43,7 +44,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
         with running.dsn("postgres").connect() as connection:
             connection.execute(f"create database {DATABASE}")
         with running.dsn(DATABASE).connect() as connection:
-            for statement in SETUP:
+            for statement in SETUP_STATEMENTS:
                 connection.execute(statement)
         yield running
 

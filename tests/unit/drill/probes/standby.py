@@ -6,11 +6,11 @@ import shutil
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from drkit import process
-from drkit.drill.probes.ledger import DATABASE
+from drkit.common import process
+from drkit.drill.probes.write_ledger import DATABASE
 from drkit.lab.ports import free_port
 from drkit.postgres.connection import Dsn, libpq_environment
-from drkit.postgres.starting import unprivileged, wait_until_ready
+from drkit.postgres.programs import unprivileged, wait_until_ready
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

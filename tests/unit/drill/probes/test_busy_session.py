@@ -7,25 +7,26 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from drkit.drill.judge.judge import judge
-from drkit.drill.probes.timetable import Timetable, unheard
-from drkit.drill.record import OK, SESSION_BUSY, Asked, Begin, Entry, NotAsked, read
-from drkit.drill.values import TCP, Probe
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
+from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, RecordEntry, SkippedRequest, read_record
+from drkit.drill.resolved_scenario import TCP, Probe
 from drkit.drill.verdict import EXCEEDED, KEPT
-from tests.unit.drill.probes.asking import asked
-from tests.unit.drill.probes.targets import Target, postgresql
-from tests.unit.drill.probes.test_schedule import series, spoken, written
-from tests.unit.drill.records import Story
+from tests.unit.drill.probes.fake_servers import Target, postgresql
+from tests.unit.drill.probes.probe_runner import run_probes
+from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
+from tests.unit.drill.record_builder import RecordBuilder
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.drill.verdict import Series, Verdict
-
-EVERY, TIMEOUT, ANSWER = 0.1, 1.5, 0.35
+    from drkit.drill.verdict import ProbeSeries, Verdict
 
 
-class Slow:
+EVERY, TIMEOUT, LATENCY = 0.1, 1.5, 0.35
+
+
+class SlowEcho:
     """An echo server that delays each line.
 
     Attributes:
@@ -33,68 +34,71 @@ class Slow:
         max_in_flight: the highest number of concurrent requests seen on one connection.
     """
 
-    def __init__(self, seconds: float = ANSWER) -> None:
-        self.seconds, self.at_once = seconds, 0
+    def __init__(self, seconds: float = LATENCY) -> None:
+        self.seconds, self.max_in_flight = seconds, 0
 
     async def answer(self, _: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while line := await reader.readuntil(b"\n"):
             await asyncio.sleep(self.seconds)
             waiting = bytes(reader._buffer)  # type: ignore[attr-defined]
-            self.at_once = max(self.at_once, 1 + waiting.count(b"\n"))
+            self.max_in_flight = max(self.max_in_flight, 1 + waiting.count(b"\n"))
             writer.write(line)
             await writer.drain()
 
 
-def unasked(path: Path) -> list[NotAsked]:
-    return [entry for entry in read(path) if isinstance(entry, NotAsked)]
+def skipped_requests(path: Path) -> list[SkippedRequest]:
+    return [entry for entry in read_record(path) if isinstance(entry, SkippedRequest)]
 
 
-def judged(path: Path, fault_at: float = 0.5) -> Verdict:
+def judge_requests(path: Path, fault_at: float = 0.5) -> Verdict:
     """Judge the recorded requests in a drill whose fault follows the first response of both series."""
-    entries = [entry for entry in read(path) if isinstance(entry, Asked | NotAsked)]
-    results = [entry for entry in entries if isinstance(entry, Asked)]
-    fault_at = max(fault_at, *(min(measured.at for measured in series(results, session=is_session)) for is_session in (False, True)))
+    entries = [entry for entry in read_record(path) if isinstance(entry, ProbeResult | SkippedRequest)]
+    results = [entry for entry in entries if isinstance(entry, ProbeResult)]
+    fault_at = max(
+        fault_at,
+        *(min(measured.at for measured in select_series(results, session=is_session)) for is_session in (False, True)),
+    )
     until = max(entry.at for entry in entries)
-    builder = Story(steady=0.3, fault_at=fault_at, lasts=until - fault_at - 0.5, after=0.5)
+    builder = RecordBuilder(steady=0.3, fault_at=fault_at, lasts=until - fault_at - 0.5, after=0.5)
     builder.probes.append(Probe("p", TCP, "a port", EVERY, TIMEOUT, 0.5, session=True))
-    drill_entries = [_undated(entry, fault_at) for entry in builder.entries()]
-    return judge([*drill_entries, *map(_in_time, entries)])
+    drill_entries = [_after_warm_up(entry, fault_at) for entry in builder.entries()]
+    return judge_record([*drill_entries, *map(_without_lateness, entries)])
 
 
-def _undated(entry: Entry, fault_at: float) -> Entry:
+def _after_warm_up(entry: RecordEntry, fault_at: float) -> RecordEntry:
     """Move an entry past the warm-up, so that failures of the first requests do not count."""
-    return entry if isinstance(entry, Begin) else replace(entry, at=max(entry.at, fault_at * 0.9))
+    return entry if isinstance(entry, BeginEntry) else replace(entry, at=max(entry.at, fault_at * 0.9))
 
 
-def _in_time(entry: Asked | NotAsked) -> Entry:
+def _without_lateness(entry: ProbeResult | SkippedRequest) -> RecordEntry:
     """Remove the scheduling delay of the test host from an entry."""
-    return replace(entry, sent=entry.due) if isinstance(entry, Asked) else replace(entry, at=entry.due)
+    return replace(entry, sent=entry.due) if isinstance(entry, ProbeResult) else replace(entry, at=entry.due)
 
 
-def session(verdict: Verdict) -> Series:
+def session_series(verdict: Verdict) -> ProbeSeries:
     return next(measured for measured in verdict.series if measured.session)
 
 
-def _ask(slow: Slow, path: Path) -> None:
+def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
     """Probe the server until the session has eight responses."""
 
     async def scenario() -> None:
         async with (
             Target(slow.answer) as target,
-            asked(path, {"p": spoken(target)}, every=EVERY, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probing,
         ):
-            await probing.until(lambda: len(probing.answers(session=True)) >= 8)
+            await probing.until(lambda: len(probing.results(session=True)) >= 8)
 
     asyncio.run(scenario())
 
 
-def test_a_slow_session_is_asked_one_question_at_a_time(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", Slow()
-    _ask(slow, path)
-    results = series([entry for entry in read(path) if isinstance(entry, Asked)], session=True)
-    skipped = unasked(path)
+def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
+    path, slow = tmp_path / "record", SlowEcho()
+    _probe_slow_server(slow, path)
+    results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
+    skipped = skipped_requests(path)
     assert {result.outcome for result in results} == {OK}, "a queue would have failed all of them after a few"
-    assert slow.at_once == 1
+    assert slow.max_in_flight == 1
     assert all(one.at <= other.sent for one, other in pairwise(results)), "none left before the one before it was done"
     worst = max(result.at - result.sent for result in results)
     assert max(result.at - result.due for result in results) < worst + EVERY, "no waiting is added up"
@@ -106,45 +110,47 @@ def test_a_slow_session_is_asked_one_question_at_a_time(tmp_path: Path) -> None:
     assert len(skipped) >= 2 * (len(results) - 1)
 
 
-def test_a_session_that_is_merely_slow_is_no_outage(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", Slow()
-    _ask(slow, path)
-    verdict = judged(path)
-    measured = session(verdict)
+def test_slow_session_is_not_an_outage(tmp_path: Path) -> None:
+    path, slow = tmp_path / "record", SlowEcho()
+    _probe_slow_server(slow, path)
+    verdict = judge_requests(path)
+    measured = session_series(verdict)
     assert (verdict.outcome, verdict.reasons, measured.outages) == (KEPT, (), ())
-    assert measured.not_asked == len(unasked(path)) > measured.sent
-    assert any(f"{measured.not_asked} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes)
-    assert measured.latency_p50 > ANSWER + EVERY, "half of all had to wait for an answer, and then for their own"
+    assert measured.not_asked == len(skipped_requests(path)) > measured.sent
+    assert any(
+        f"{measured.not_asked} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes
+    )
+    assert measured.latency_p50 > LATENCY + EVERY, "half of all had to wait for an answer, and then for their own"
 
 
-def test_a_session_whose_answer_is_later_than_its_timeout_is_out(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", Slow(0.01)
+def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
+    path, slow = tmp_path / "record", SlowEcho(0.01)
 
     async def scenario() -> None:
         async with (
             Target(slow.answer) as target,
-            asked(path, {"p": spoken(target)}, every=EVERY, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probing,
         ):
-            await probing.next(OK, 10)
+            await probing.wait_for_outcome(OK, 10)
             slow.seconds = 60.0
-            await probing.until(lambda: [result for result in probing.answers(session=True) if result.outcome != OK])
-            await probing.until(lambda: [result for result in probing.answers(session=False) if result.outcome != OK])
+            await probing.until(lambda: [result for result in probing.results(session=True) if result.outcome != OK])
+            await probing.until(lambda: [result for result in probing.results(session=False) if result.outcome != OK])
             slow.seconds = 0.01
-            await probing.next(OK, 10)
+            await probing.wait_for_outcome(OK, 10)
 
     asyncio.run(scenario())
-    results = series([entry for entry in read(path) if isinstance(entry, Asked)], session=True)
+    results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
     failed = [result for result in results if result.outcome != OK]
-    verdict = judged(path, fault_at=failed[0].due - EVERY)
-    (outage,) = session(verdict).outages
+    verdict = judge_requests(path, fault_at=failed[0].due - EVERY)
+    (outage,) = session_series(verdict).outages
     assert outage.first_failure == failed[0].due
     assert outage.last_failure == failed[-1].due
     assert outage.failed == len(failed) <= 3, "the others were not asked, and are not failures"
     assert verdict.outcome == EXCEEDED, "of new connections every one hung, and they are judged as before"
-    assert [request for request in unasked(path) if failed[0].due < request.due < failed[0].at]
+    assert [request for request in skipped_requests(path) if failed[0].due < request.due < failed[0].at]
 
 
-def test_a_write_that_was_not_asked_was_not_tried(tmp_path: Path) -> None:
+def test_skipped_write_does_not_count_as_attempted(tmp_path: Path) -> None:
     path = tmp_path / "record"
 
     async def slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -154,17 +160,17 @@ def test_a_write_that_was_not_asked_was_not_tried(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with (
             Target(slowly) as target,
-            asked(path, {"p": written(target)}, every=0.05, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": write_client(target)}, every=0.05, timeout=TIMEOUT) as probing,
         ):
-            await probing.next(OK, 5)
+            await probing.wait_for_outcome(OK, 5)
 
     asyncio.run(scenario())
-    entries = list(read(path))
-    skipped = unasked(path)
+    entries = list(read_record(path))
+    skipped = skipped_requests(path)
     assert skipped, "while the session was opened"
-    rows = [entry.row for entry in entries if isinstance(entry, Asked)]
+    rows = [entry.row for entry in entries if isinstance(entry, ProbeResult)]
     table = Timetable("p", session=True, first=0.0, every=0.05, row=(1, 2))
     assert not {table.row_of(request.number) for request in skipped} & set(rows)
-    numbers = {entry.number for entry in entries if isinstance(entry, Asked | NotAsked) and entry.session}
-    lost = list(unheard(entries, [table], 0.05 * max(numbers)))
+    numbers = {entry.number for entry in entries if isinstance(entry, ProbeResult | SkippedRequest) and entry.session}
+    lost = list(unrecorded_writes(entries, [table], 0.05 * max(numbers)))
     assert lost == [], "what was not asked is heard of"

@@ -16,21 +16,22 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit import process
-from drkit.drill.probes.ledger import DATABASE, TABLE
-from drkit.drill.probes.prober import start
-from drkit.drill.probes.wanted import Asking, Control, Place, Sql, Tcp
-from drkit.drill.record import OK, UNKNOWN, Asked, NotAsked, Recorder, Used, read
-from drkit.drill.values import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
-from drkit.errors import ProberFailed
-from tests.lab.processes import alive, command_line, environment
+from drkit.common import process
+from drkit.common.errors import ProberFailed
+from drkit.drill.probes.prober import start_prober
+from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
+from drkit.drill.probes.write_ledger import DATABASE, TABLE
+from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
+from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
+from tests.lab.processes import command_line, environment, is_alive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
 
-PATIENCE = 60.0
+
+WAIT_SECONDS = 60.0
 
 
 @pytest.fixture
@@ -39,103 +40,119 @@ def recorder(tmp_path: Path) -> Iterator[Recorder]:
         yield writer
 
 
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not holds():
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
 
 
-def answers(path: Path, probe: str) -> list[Asked]:
-    return [entry for entry in read(path) if isinstance(entry, Asked) and entry.probe == probe]
+def read_results(path: Path, probe: str) -> list[ProbeResult]:
+    return [entry for entry in read_record(path) if isinstance(entry, ProbeResult) and entry.probe == probe]
 
 
-def control(every: float = 0.05) -> Asking:
-    return Asking(Probe("control", CONTROL, "the prober's parent", every, 5.0, None, session=True), Control())
+def control(every: float = 0.05) -> ConfiguredProbe:
+    return ConfiguredProbe(
+        Probe("control", CONTROL, "the prober's parent", every, 5.0, None, session=True), ControlRequest()
+    )
 
 
-def writing(server: LabPostgres) -> Asking:
+def write_probe(server: LabPostgres) -> ConfiguredProbe:
     probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, None, session=True)
-    return Asking(probe, Sql(server.address(DATABASE), "run"))
+    return ConfiguredProbe(probe, SqlRequest(server.address(DATABASE), "run"))
 
 
-def test_it_asks_until_it_is_stopped(recorder: Recorder) -> None:
-    with start(recorder.path, recorder.start, [control()]) as prober:
-        assert 0 < prober.begun() <= recorder.at()
-        initial = answers(recorder.path, "control")
-        until(lambda: len(answers(recorder.path, "control")) > len(initial) + 10)
-        until(lambda: [entry for entry in read(recorder.path) if isinstance(entry, Used) and entry.wall_seconds > 1])
-        prober.see()
-    final = answers(recorder.path, "control")
+def test_prober_records_every_request_until_stopped(recorder: Recorder) -> None:
+    with start_prober(recorder.path, recorder.start, [control()]) as prober:
+        assert 0 < prober.wait_until_started() <= recorder.at()
+        initial = read_results(recorder.path, "control")
+        until(lambda: len(read_results(recorder.path, "control")) > len(initial) + 10)
+        until(
+            lambda: [
+                entry
+                for entry in read_record(recorder.path)
+                if isinstance(entry, ProberUsage) and entry.wall_seconds > 1
+            ]
+        )
+        prober.check_alive()
+    final = read_results(recorder.path, "control")
     assert {result.outcome for result in final} == {OK}
-    requests = [entry for entry in read(recorder.path) if isinstance(entry, Asked | NotAsked)]
+    requests = [entry for entry in read_record(recorder.path) if isinstance(entry, ProbeResult | SkippedRequest)]
     for session in (False, True):
         numbers = sorted(request.number for request in requests if request.session == session)
         assert numbers == list(range(len(numbers)))
-    usage = [entry for entry in read(recorder.path) if isinstance(entry, Used)]
+    usage = [entry for entry in read_record(recorder.path) if isinstance(entry, ProberUsage)]
     assert all(sample.cpu_seconds > 0 and sample.wall_seconds >= 1 for sample in usage)
 
 
-def test_an_acknowledged_write_outlives_the_prober(recorder: Recorder, probed: LabPostgres) -> None:
-    prober = start(recorder.path, recorder.start, [control(), writing(probed)])
-    until(lambda: len(answers(recorder.path, "w")) > 30)
+def test_every_write_is_accounted_for_after_sigkill(recorder: Recorder, probed: LabPostgres) -> None:
+    prober = start_prober(recorder.path, recorder.start, [control(), write_probe(probed)])
+    until(lambda: len(read_results(recorder.path, "w")) > 30)
     os.kill(prober.pid, signal.SIGKILL)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
-        until(prober.see)
+        until(prober.check_alive)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
         prober.stop()
     with probed.dsn(DATABASE).connect() as connection:
         stored = {number for (number,) in connection.execute(f"select number from {TABLE}")}
-    requests = answers(recorder.path, "w")
+    requests = read_results(recorder.path, "w")
     acknowledged = {request.row for request in requests if request.outcome == OK}
     assert len(acknowledged) > 30
     assert acknowledged <= stored
     assert stored <= acknowledged | {request.row for request in requests if request.outcome == UNKNOWN}
-    busy = [2 * entry.number + 1 for entry in read(recorder.path) if isinstance(entry, NotAsked) and entry.probe == "w"]
+    busy = [
+        2 * entry.number + 1
+        for entry in read_record(recorder.path)
+        if isinstance(entry, SkippedRequest) and entry.probe == "w"
+    ]
     rows = sorted([*(request.row for request in requests if request.row is not None), *busy])
     assert rows == list(range(len(rows))), "each row that may have been tried has one line"
 
 
-def test_a_prober_that_is_starved_shows_it(recorder: Recorder) -> None:
-    with start(recorder.path, recorder.start, [control()]) as prober:
-        until(lambda: len(answers(recorder.path, "control")) > 5)
+def test_stalled_prober_records_its_lateness(recorder: Recorder) -> None:
+    with start_prober(recorder.path, recorder.start, [control()]) as prober:
+        until(lambda: len(read_results(recorder.path, "control")) > 5)
         os.kill(prober.pid, signal.SIGSTOP)
         time.sleep(0.5)  # the length of the stall
         os.kill(prober.pid, signal.SIGCONT)
-        until(lambda: max(result.sent - result.due for result in answers(recorder.path, "control")) > 0.4)
-    numbers = sorted(result.number for result in answers(recorder.path, "control") if not result.session)
+        until(lambda: max(result.sent - result.due for result in read_results(recorder.path, "control")) > 0.4)
+    numbers = sorted(result.number for result in read_results(recorder.path, "control") if not result.session)
     assert numbers == list(range(len(numbers)))
 
 
-def test_no_secret_is_seen(recorder: Recorder, probed: LabPostgres) -> None:
+def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, probed: LabPostgres) -> None:
     """The user name equals the password here, so the server's error message contains it."""
     dsn = probed.address(DATABASE, user="secret-word", password="secret-word")
     probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
-    with start(recorder.path, recorder.start, [Asking(probe, Sql(dsn, "run"))]) as prober:
+    with start_prober(recorder.path, recorder.start, [ConfiguredProbe(probe, SqlRequest(dsn, "run"))]) as prober:
         process_info = command_line(prober.pid), environment(prober.pid)
-        until(lambda: answers(recorder.path, "r"))
+        until(lambda: read_results(recorder.path, "r"))
     assert "secret-word" not in str(process_info)
-    assert "28P01" in answers(recorder.path, "r")[0].said
+    assert "28P01" in read_results(recorder.path, "r")[0].said
     assert "secret-word" not in recorder.path.read_text()
 
 
-def test_what_cannot_be_asked_is_said_at_the_start(recorder: Recorder) -> None:
+def test_unsupported_probe_fails_at_startup(recorder: Recorder) -> None:
     probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
     with pytest.raises(ProberFailed, match="target_session_attrs"):
-        start(recorder.path, recorder.start, [Asking(probe, Sql("host=a target_session_attrs=primary", "run"))])
+        start_prober(
+            recorder.path,
+            recorder.start,
+            [ConfiguredProbe(probe, SqlRequest("host=a target_session_attrs=primary", "run"))],
+        )
 
 
-def test_a_record_that_cannot_be_written_ends_it(tmp_path: Path) -> None:
+def test_unwritable_record_stops_prober(tmp_path: Path) -> None:
     with pytest.raises(ProberFailed, match="exited with status 1"):
-        start(tmp_path / "nowhere" / "record", time.monotonic(), [control()])
+        start_prober(tmp_path / "nowhere" / "record", time.monotonic(), [control()])
 
 
-def test_it_dies_with_its_parent(tmp_path: Path) -> None:
+def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     """An orphaned prober would keep writing to the database."""
     script = f"""
         import time
         from pathlib import Path
-        from drkit.drill.probes.prober import start
+        from drkit.drill.probes.prober import start_prober as start
         from tests.unit.drill.probes.test_prober import control
         prober = start(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])
         print(prober.pid, flush=True)
@@ -146,26 +163,28 @@ def test_it_dies_with_its_parent(tmp_path: Path) -> None:
     try:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())
-        assert alive(pid)
+        assert is_alive(pid)
         parent.kill()
-        until(lambda: not alive(pid))
+        until(lambda: not is_alive(pid))
     finally:
         process.stop(parent)
 
 
 @contextmanager
-def few_descriptors() -> Iterator[None]:
+def default_descriptor_limit() -> Iterator[None]:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
     yield
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_all_hang_and_none_is_late_for_want_of_descriptors(recorder: Recorder) -> None:
-    with few_descriptors(), socket.create_server(("127.0.0.1", 0), backlog=4096) as silent:
-        address = Place("127.0.0.1", silent.getsockname()[1])
+def test_many_hanging_requests_do_not_exhaust_descriptors(recorder: Recorder) -> None:
+    with default_descriptor_limit(), socket.create_server(("127.0.0.1", 0), backlog=4096) as silent:
+        address = ProbeAddress("127.0.0.1", silent.getsockname()[1])
         probe = Probe("t", TCP, "a port that says nothing", 0.004, 6.0, None)
-        with start(recorder.path, recorder.start, [Asking(probe, Tcp(address, "a", "a")), control()]):
-            until(lambda: len(answers(recorder.path, "t")) > 100)
-    assert {result.said for result in answers(recorder.path, "t")} == {"timeout"}
-    assert {result.outcome for result in answers(recorder.path, "control")} == {OK}
+        with start_prober(
+            recorder.path, recorder.start, [ConfiguredProbe(probe, TcpRequest(address, "a", "a")), control()]
+        ):
+            until(lambda: len(read_results(recorder.path, "t")) > 100)
+    assert {result.said for result in read_results(recorder.path, "t")} == {"timeout"}
+    assert {result.outcome for result in read_results(recorder.path, "control")} == {OK}

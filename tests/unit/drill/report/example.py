@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.drill import record
-from drkit.drill.record import FAILED, OK, UNKNOWN, Asked, Begin, Event, Phase
-from drkit.drill.values import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
+from drkit.drill.record import FAILED, OK, UNKNOWN, BeginEntry, ClusterEvent, FaultPhase, ProbeResult
+from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
 from drkit.drill.verdict import (
     BALANCER,
     DETECTION,
@@ -18,19 +18,20 @@ from drkit.drill.verdict import (
     OTHER,
     PROMOTION,
     RECONNECTION,
-    FaultSeen,
-    Happened,
-    Ledger,
+    FaultTimes,
+    Milestone,
     Outage,
-    Part,
-    Series,
+    OutagePart,
+    ProbeSeries,
     Verdict,
+    WriteSummary,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.drill.record import Entry
+    from drkit.drill.record import RecordEntry
+
 
 RUN = "20261122T024500Z-worker-with-primary-down"
 SCENARIO = "worker-with-primary-down"
@@ -70,17 +71,17 @@ def _outcome(probe: Probe, number: int, due: float) -> str:
     return UNKNOWN if probe is WRITE and due < first + 1 else FAILED
 
 
-def asked(probe: Probe, *, session: bool = False) -> Iterator[Asked]:
+def probe_requests(probe: Probe, *, session: bool = False) -> Iterator[ProbeResult]:
     for number in range(round(LENGTH / probe.every)):
         due = round(number * probe.every, 6)
         outcome = _outcome(probe, number, due)
         latency = (0.004 if session else 0.011) + 0.0007 * ((number * 7919) % 17) + (0.2 if number % 211 == 70 else 0)
         latency = 2.0 if outcome != OK else latency
         error = "" if outcome == OK else "timeout" if number % 5 else "refused"
-        yield Asked(round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session, error)
+        yield ProbeResult(round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session, error)
 
 
-def events() -> list[Event]:
+def events() -> list[ClusterEvent]:
     """Return the cluster events that a watcher would record."""
     timeline = [
         (40.8, record.NODE_NOT_READY, "k3s-w2", {}),
@@ -99,25 +100,33 @@ def events() -> list[Event]:
         (107.0, record.TARGET_HEALTHY, "k3s-w2:443", {}),
         (112.4, record.POD_READY, "postgres/main-db-1", {"node": "k3s-w2"}),
     ]
-    return [Event(at, event_kind, subject, details) for at, event_kind, subject, details in timeline]
+    return [ClusterEvent(at, event_kind, subject, details) for at, event_kind, subject, details in timeline]
 
 
-def entries() -> list[Entry]:
+def entries() -> list[RecordEntry]:
     """Return the complete record in chronological order."""
-    body: list[Entry] = [*asked(PAGE), *asked(WRITE), *asked(WRITE, session=True), *asked(API), *asked(CONTROL)]
+    body: list[RecordEntry] = [
+        *probe_requests(PAGE),
+        *probe_requests(WRITE),
+        *probe_requests(WRITE, session=True),
+        *probe_requests(API),
+        *probe_requests(CONTROL),
+    ]
     phases = ((29.2, record.ARMED), (FAULT, record.SENT), (30.4, record.ACKNOWLEDGED), (31.2, record.CONFIRMED))
-    body += [Phase(at, 0, phase) for at, phase in phases]
-    body += [Phase(94.1, 0, record.UNDOING), Phase(UNDONE, 0, record.UNDONE)]
-    begin = Begin(0.0, RUN, "2026-11-22T02:45:00.000Z", DRILL.as_json(), "0", "docfast", lab=True, predicted=PREDICTED)
+    body += [FaultPhase(at, 0, phase) for at, phase in phases]
+    body += [FaultPhase(94.1, 0, record.UNDOING), FaultPhase(UNDONE, 0, record.UNDONE)]
+    begin = BeginEntry(
+        0.0, RUN, "2026-11-22T02:45:00.000Z", DRILL.as_json(), "0", "docfast", lab=True, predicted=PREDICTED
+    )
     return [begin, *sorted([*body, *events()], key=lambda entry: entry.at)]
 
 
-def _series(probe: Probe, *, session: bool = False) -> Series:
-    requests = list(asked(probe, session=session))
+def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
+    requests = list(probe_requests(probe, session=session))
     outages = _outages(probe, requests)
     longest = outages[0].seconds if outages else 0.0
     expected = PREDICTED.get(probe.name, {})
-    return Series(
+    return ProbeSeries(
         probe.name,
         probe.kind,
         probe.where,
@@ -138,11 +147,11 @@ def _series(probe: Probe, *, session: bool = False) -> Series:
     )
 
 
-def _outages(probe: Probe, all_of: list[Asked]) -> tuple[Outage, ...]:
+def _outages(probe: Probe, requests: list[ProbeResult]) -> tuple[Outage, ...]:
     if probe.name not in _OUTAGES:
         return ()
     first, end = _OUTAGES[probe.name]
-    within = [request for request in all_of if first - 1e-6 <= request.due < end - 1e-6]
+    within = [request for request in requests if first - 1e-6 <= request.due < end - 1e-6]
     failed = [request for request in within if request.outcome != OK]
     counts = (len(failed), len(within), len(within) - len(failed))
     return (Outage(first, failed[-1].due, end, round(end - first, 3), probe.every, *counts, _PARTS[probe.name]),)
@@ -150,14 +159,14 @@ def _outages(probe: Probe, all_of: list[Asked]) -> tuple[Outage, ...]:
 
 _PARTS = {
     PAGE.name: (
-        Part(BALANCER, 30.6, 44.6, "the load balancer took k3s-w2:443 for unhealthy after 3 checks"),
-        Part(RECONNECTION, 44.6, 44.8, "first of 10 successes in a row"),
+        OutagePart(BALANCER, 30.6, 44.6, "the load balancer took k3s-w2:443 for unhealthy after 3 checks"),
+        OutagePart(RECONNECTION, 44.6, 44.8, "first of 10 successes in a row"),
     ),
     WRITE.name: (
-        Part(DETECTION, 30.4, 46.1, "node k3s-w2 not ready after 10.8 s; failing over after 16.1 s"),
-        Part(PROMOTION, 46.1, 47.9, "main-db-2 promoted"),
-        Part(RECONNECTION, 47.9, 52.6, "the pooler answered from 10.42.1.5"),
-        Part(OTHER, 52.6, 54.2, "nothing was seen"),
+        OutagePart(DETECTION, 30.4, 46.1, "node k3s-w2 not ready after 10.8 s; failing over after 16.1 s"),
+        OutagePart(PROMOTION, 46.1, 47.9, "main-db-2 promoted"),
+        OutagePart(RECONNECTION, 47.9, 52.6, "the pooler answered from 10.42.1.5"),
+        OutagePart(OTHER, 52.6, 54.2, "nothing was seen"),
     ),
 }
 
@@ -165,7 +174,7 @@ _PARTS = {
 def kept() -> Verdict:
     """Return a verdict with all windows met and no lost writes."""
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))
-    writes = [request for session in (False, True) for request in asked(WRITE, session=session)]
+    writes = [request for session in (False, True) for request in probe_requests(WRITE, session=session)]
     return Verdict(
         RUN,
         SCENARIO,
@@ -175,14 +184,14 @@ def kept() -> Verdict:
         KEPT,
         (),
         ("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
-        (FaultSeen("power-off", "k3s-w2", FAULT, 30.4, 31.2, UNDONE, "the server is off, says its provider"),),
+        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, UNDONE, "the server is off, says its provider"),),
         (
-            Happened(PROMOTED, "main-db-2", 47.9, 17.9),
-            Happened(RESCHEDULED, "docfast/web-6c5d9-tt7kd", 51.9, 21.9),
+            Milestone(PROMOTED, "main-db-2", 47.9, 17.9),
+            Milestone(RESCHEDULED, "docfast/web-6c5d9-tt7kd", 51.9, 21.9),
         ),
         series,
         (
-            Ledger(
+            WriteSummary(
                 WRITE.name,
                 sum(write.outcome == OK for write in writes),
                 sum(write.outcome == FAILED for write in writes),
@@ -220,7 +229,7 @@ def invalid() -> Verdict:
     return replace(verdict, outcome=INVALID, reasons=reasons, faults=faults)
 
 
-def month() -> list[Verdict]:
+def nightly_verdicts() -> list[Verdict]:
     """Return 13 verdicts that include a tightened window, an invalid run and exceeded windows."""
     lengths = (12.1, 13.4, 11.8, 14.2, 12.9, 31.0, 12.2, 13.8, 12.4, 14.9, 12.0, 13.1, 12.7)
     verdicts = []
@@ -231,7 +240,9 @@ def month() -> list[Verdict]:
             window = 14.0 if index == 0 and night >= 9 else series[index].window or 0.0
             outage = replace(series[index].outages[0], seconds=round(seconds * factor, 1))
             beyond = round(outage.seconds - window, 3)
-            series[index] = replace(series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=beyond)
+            series[index] = replace(
+                series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=beyond
+            )
         worst = max(measured.beyond or 0.0 for measured in series[:2])
         outcome = EXCEEDED if worst > 0 and verdict.outcome == KEPT else verdict.outcome
         day = f"202611{night + 10:02}T024500Z"

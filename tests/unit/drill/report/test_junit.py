@@ -11,16 +11,17 @@ import pytest
 from junitparser import Error, Failure, JUnitXml, Skipped
 from junitparser import TestCase as Case
 
-from drkit.drill.report import junit
-from drkit.drill.report.suite import Unrun
+from drkit.drill.report import report_files
+from drkit.drill.report.verdict_text import SkippedScenario
 from drkit.drill.verdict import KEPT
 from tests.unit.drill.report import example
-from tests.unit.drill.report.test_text import EVIL
+from tests.unit.drill.report.test_verdict_text import EVIL
 
 if TYPE_CHECKING:
     from drkit.drill.verdict import Verdict
 
-_FORM: dict[str, tuple[tuple[str, ...], frozenset[str], frozenset[str]]] = {
+
+_SCHEMA: dict[str, tuple[tuple[str, ...], frozenset[str], frozenset[str]]] = {
     "testsuites": (("testsuite",), frozenset(), frozenset({"name", "time", "tests", "failures", "errors"})),
     "testsuite": (
         ("properties", "testcase", "system-out", "system-err"),
@@ -45,13 +46,13 @@ Taken from the junit-4 schema of the Jenkins xunit plugin, the strictest in use.
 """
 
 
-def _check(element: ET.Element) -> None:
-    children, required, allowed = _FORM[element.tag]
+def _check_schema(element: ET.Element) -> None:
+    children, required, allowed = _SCHEMA[element.tag]
     assert required <= element.attrib.keys() <= required | allowed
     positions = [children.index(child.tag) for child in element]
     assert all(before <= after for before, after in pairwise(positions))
     for child in element:
-        _check(child)
+        _check_schema(child)
 
 
 def _cases(xml: str) -> list[Case]:
@@ -63,9 +64,9 @@ def _results(xml: str, kind: type[Error | Failure | Skipped]) -> list[str]:
 
 
 @pytest.mark.parametrize("made", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
-def test_it_has_the_form_that_readers_know(made: Verdict) -> None:
-    root = ET.fromstring(junit.xml([made, made], [Unrun("disk-full", "refused")]))  # noqa: S314 - our own XML
-    _check(root)
+def test_xml_follows_schema_and_counts_agree(made: Verdict) -> None:
+    root = ET.fromstring(report_files.render_junit([made, made], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
+    _check_schema(root)
     suites = root.findall("testsuite")
     for suite in suites:
         assert int(suite.get("tests", "")) == len(suite.findall("testcase"))
@@ -75,8 +76,8 @@ def test_it_has_the_form_that_readers_know(made: Verdict) -> None:
         assert int(root.get(count, "")) == sum(int(suite.get(count, "")) for suite in suites)
 
 
-def test_each_demand_is_a_case() -> None:
-    assert [case.name for case in _cases(junit.xml([example.kept()]))] == [
+def test_each_requirement_is_a_test_case() -> None:
+    assert [case.name for case in _cases(report_files.render_junit([example.kept()]))] == [
         "the drill as a whole",
         "page/docfast.example within 15 s",
         "sql-write/main-db within 40 s",
@@ -89,31 +90,33 @@ def test_each_demand_is_a_case() -> None:
     ]
 
 
-def test_what_was_not_met_fails() -> None:
-    exceeded, lost = junit.xml([example.exceeded()]), junit.xml([example.lost()])
+def test_unmet_requirements_are_failures() -> None:
+    exceeded, lost = report_files.render_junit([example.exceeded()]), report_files.render_junit([example.lost()])
     assert _results(exceeded, Failure) == ["the drill as a whole", "page/docfast.example within 10 s"]
     assert _results(lost, Failure) == ["the drill as a whole", "no acknowledged write lost"]
     assert 'message="14.2 ± 0.1 s, exceeded by 4.2 s"' in exceeded
 
 
-def test_an_invalid_drill_proves_nothing() -> None:
-    xml = junit.xml([example.invalid()])
+def test_invalid_drill_is_an_error_with_skipped_cases() -> None:
+    xml = report_files.render_junit([example.invalid()])
     assert _results(xml, Error) == ["the drill as a whole"]
     assert len(_results(xml, Skipped)) == len(_cases(xml)) - 1
 
 
-def test_what_the_judge_calls_bad_is_never_green() -> None:
+def test_failing_verdict_fails_even_without_requirements() -> None:
     for verdict in (example.exceeded(), example.lost(), example.invalid()):
-        xml = junit.xml([replace(verdict, expect=(), hold=(), series=())])
+        xml = report_files.render_junit([replace(verdict, expect=(), hold=(), series=())])
         assert _results(xml, Failure) + _results(xml, Error)
-    assert not _results(junit.xml([replace(example.kept(), outcome=KEPT)]), Failure)
+    assert not _results(report_files.render_junit([replace(example.kept(), outcome=KEPT)]), Failure)
 
 
-def test_a_scenario_that_was_not_run_is_an_error() -> None:
-    assert _results(junit.xml([], [Unrun("disk-full", "no verified backup")]), Error) == ["the drill as a whole"]
+def test_scenario_that_did_not_run_is_an_error() -> None:
+    assert _results(report_files.render_junit([], [SkippedScenario("disk-full", "no verified backup")]), Error) == [
+        "the drill as a whole"
+    ]
 
 
-def test_names_cannot_break_the_document() -> None:
+def test_markup_and_control_characters_are_escaped() -> None:
     verdict = example.lost()
     evil = replace(
         verdict,
@@ -123,7 +126,7 @@ def test_names_cannot_break_the_document() -> None:
         series=(replace(verdict.series[0], probe=EVIL, beyond=1.0),),
         ledgers=(replace(verdict.ledgers[0], probe=EVIL, two_primaries=EVIL),),
     )
-    xml = junit.xml([evil], [Unrun(EVIL, EVIL)])
-    _check(ET.fromstring(xml))  # noqa: S314 - our own XML
+    xml = report_files.render_junit([evil], [SkippedScenario(EVIL, EVIL)])
+    _check_schema(ET.fromstring(xml))  # noqa: S314 - our own XML
     assert "\x1b" not in xml
     assert any("<script>alert(1)</script>&" in str(case.name) for case in _cases(xml))

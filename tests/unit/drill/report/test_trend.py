@@ -13,15 +13,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
-from drkit.drill.judge.judge import judge
-from drkit.drill.report import demands, files, trend, trend_page, words
-from drkit.drill.report.suite import Total
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.report import report_files, trend, wording
+from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import INVALID, KEPT, Verdict
-from tests import pages
-from tests.unit.drill import records
+from tests import html_checks
+from tests.unit.drill import record_builder
 from tests.unit.drill.report import example
-from tests.unit.drill.report.test_page import MEASURE
-from tests.unit.drill.report.test_text import EVIL
+from tests.unit.drill.report.test_verdict_page import MEASURE
+from tests.unit.drill.report.test_verdict_text import EVIL
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,10 +37,10 @@ def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:
 
 
 @given(st.lists(st.tuples(st.floats(0.1, 100), st.booleans()), min_size=1, max_size=12), st.randoms())
-def test_median_and_worst_are_of_the_last_valid_runs(runs: list[tuple[float, bool]], random: object) -> None:
+def test_median_and_worst_use_last_five_valid_runs(runs: list[tuple[float, bool]], random: object) -> None:
     verdicts = [_run(number, seconds, valid=valid) for number, (seconds, valid) in enumerate(runs)]
     random.shuffle(verdicts)  # type: ignore[attr-defined]  # hypothesis gives a random.Random
-    line = trend.of(example.SCENARIO, verdicts).lines[0]
+    line = trend.build_trend(example.SCENARIO, verdicts).lines[0]
     counted = [seconds for seconds, valid in runs if valid][-5:]
     assert line.of == len(counted)
     assert line.median == (median(counted) if counted else None)
@@ -48,8 +48,10 @@ def test_median_and_worst_are_of_the_last_valid_runs(runs: list[tuple[float, boo
     assert [point.seconds for point in line.points] == [seconds for seconds, _ in runs]
 
 
-def test_other_scenarios_and_unjudged_probes_are_left_out() -> None:
-    result = trend.of(example.SCENARIO, [*example.month(), replace(example.kept(), scenario="another")])
+def test_other_scenarios_and_probes_without_window_are_excluded() -> None:
+    result = trend.build_trend(
+        example.SCENARIO, [*example.nightly_verdicts(), replace(example.kept(), scenario="another")]
+    )
     assert len(result.runs) == 13
     assert [line.probe for line in result.lines] == [
         "page/docfast.example",
@@ -59,47 +61,59 @@ def test_other_scenarios_and_unjudged_probes_are_left_out() -> None:
     ]
 
 
-def test_a_terminal_shows_each_run() -> None:
-    lines = [" ".join(line.split()) for line in trend.text(trend.of(example.SCENARIO, example.month()))]
+def test_text_trend_lists_runs_median_and_worst() -> None:
+    lines = [
+        " ".join(line.split())
+        for line in trend.render_trend(trend.build_trend(example.SCENARIO, example.nightly_verdicts()))
+    ]
     assert lines[0].startswith("worker-with-primary-down on docfast: 13 runs: 10 kept, 2 exceeded, 1 invalid")
     assert any("exceeded 31.0 ± 0.1 s exceeded 52.7 ± 0.2 s exceeded 23.8 ± 0.2 s no outage" in line for line in lines)
     assert lines[-3:-1] == ["median 13.1 s 22.3 s 23.8 s 0.0 s", "worst 14.9 s 25.3 s 23.8 s 0.0 s"]
 
 
-def test_windows_of_stand_ins_are_labelled() -> None:
-    verdicts = [replace(verdict, stand_ins=("CloudNativePG's operator",)) for verdict in example.month()]
+def test_trend_with_stand_ins_has_disclaimer() -> None:
+    verdicts = [replace(verdict, stand_ins=("CloudNativePG's operator",)) for verdict in example.nightly_verdicts()]
     label = "these windows neither prove nor refute what is claimed of the reference cluster"
-    assert trend.text(trend.of(example.SCENARIO, verdicts))[1] == f"stand-ins: CloudNativePG's operator: {label}"
-    assert label in trend_page.html(trend.of(example.SCENARIO, verdicts))
-    assert label not in trend_page.html(trend.of(example.SCENARIO, example.month()))
+    assert (
+        trend.render_trend(trend.build_trend(example.SCENARIO, verdicts))[1]
+        == f"stand-ins: CloudNativePG's operator: {label}"
+    )
+    assert label in trend.render_trend_page(trend.build_trend(example.SCENARIO, verdicts))
+    assert label not in trend.render_trend_page(trend.build_trend(example.SCENARIO, example.nightly_verdicts()))
 
 
-def test_a_trend_has_a_page() -> None:
-    verdicts = [*example.month(), replace(example.kept(), run=EVIL, started=EVIL)]
+def test_trend_page_is_self_contained_and_escaped() -> None:
+    verdicts = [*example.nightly_verdicts(), replace(example.kept(), run=EVIL, started=EVIL)]
     series = tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdicts[-1].series)
-    html = trend_page.html(trend.of(example.SCENARIO, [*verdicts, replace(verdicts[-1], series=series)]))
+    html = trend.render_trend_page(
+        trend.build_trend(example.SCENARIO, [*verdicts, replace(verdicts[-1], series=series)])
+    )
     assert "\x1b" not in html
-    assert any("<script>alert(1)</script>&" in data for data in pages.self_contained(html).shown)
+    assert any("<script>alert(1)</script>&" in data for data in html_checks.self_contained(html).texts)
 
 
-@pages.browser_needed
+@html_checks.browser_needed
 @pytest.mark.parametrize(("nights", "width"), [(1, 1280), (13, 820), (130, 1280)])
-def test_a_browser_shows_a_trend_so(tmp_path: Path, width: int, nights: int) -> None:
-    verdicts = (example.month() * 10)[:nights]
+def test_trend_layout_has_no_overlap_or_overflow_in_browser(tmp_path: Path, width: int, nights: int) -> None:
+    verdicts = (example.nightly_verdicts() * 10)[:nights]
     verdicts = [
-        replace(verdict, run=f"{verdict.run}-{number}", started=f"2026-{1 + number // 28:02}-{1 + number % 28:02}T02:45:00Z")
+        replace(
+            verdict, run=f"{verdict.run}-{number}", started=f"2026-{1 + number // 28:02}-{1 + number % 28:02}T02:45:00Z"
+        )
         for number, verdict in enumerate(verdicts)
     ]
-    layout = pages.measured(trend_page.html(trend.of(example.SCENARIO, verdicts)), MEASURE, width, tmp_path)
+    layout = html_checks.evaluate_in_browser(
+        trend.render_trend_page(trend.build_trend(example.SCENARIO, verdicts)), MEASURE, width, tmp_path
+    )
     assert layout.pop("texts") > 20
     assert layout == {"doubled": [], "outside": [], "unseen": [], "wide": False, "cut": []}
 
 
-def test_reports_lie_beside_the_record(tmp_path: Path) -> None:
+def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     path = tmp_path / f"{example.RUN}.jsonl"
     path.write_bytes(b"".join(map(record.to_line, example.entries())))
     verdict = example.lost()
-    written = files.write(path, verdict)
+    written = report_files.write_reports(path, verdict)
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
@@ -107,37 +121,39 @@ def test_reports_lie_beside_the_record(tmp_path: Path) -> None:
         f"{example.RUN}.verdict.json",
     ]
     assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page, written.junit))
-    assert files.read(written.verdict) == verdict
-    document = json.loads(json.dumps(files.document(verdict, written)))
+    assert report_files.read_verdict(written.verdict) == verdict
+    document = json.loads(json.dumps(report_files.verdict_json(verdict, written)))
     assert document["files"]["page"] == str(written.page)
     assert (document["outcome"], document["exit_code"]) == ("lost", 21)
     assert "77 of 1500" in written.page.read_text(encoding="utf-8")
 
 
-def test_a_broken_file_does_not_hide_the_others(tmp_path: Path) -> None:
-    for number, verdict in enumerate(example.month()):
+def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> None:
+    for number, verdict in enumerate(example.nightly_verdicts()):
         (tmp_path / f"{number}.verdict.json").write_text(json.dumps(verdict.as_json()), encoding="utf-8")
     (tmp_path / "cut.verdict.json").write_text('{"run": ', encoding="utf-8")
     (tmp_path / "odd.verdict.json").write_text(
         json.dumps({**example.kept().as_json(), "outcome": "fine"}), encoding="utf-8"
     )
-    verdicts, errors = files.past(tmp_path)
+    verdicts, errors = report_files.read_verdicts(tmp_path)
     assert len(verdicts) == 13
     assert [error.split(" has no verdict")[0] for error in errors] == ["cut.verdict.json", "odd.verdict.json"]
-    page = files.write_trend(tmp_path, trend.of(example.SCENARIO, verdicts))
+    page = report_files.write_trend(tmp_path, trend.build_trend(example.SCENARIO, verdicts))
     assert page.name == "worker-with-primary-down.trend.html"
-    as_json, xml = files.write_total(tmp_path, "20261122T024500Z-nightly", Total("nightly", tuple(verdicts)))
+    as_json, xml = report_files.write_suite(
+        tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts))
+    )
     assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
     assert xml.name == "20261122T024500Z-nightly.junit.xml"
 
 
-def test_what_the_judge_says_of_a_record_is_reported_whole(tmp_path: Path) -> None:
-    builder = records.typical()
+def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None:
+    builder = record_builder.typical_drill()
     path = builder.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
-    verdict = judge(record.read(path))
-    written = files.write(path, verdict)
-    assert files.read(written.verdict) == verdict
-    assert [(requirement.name, requirement.met) for requirement in demands.of(verdict)][-3:] == [
+    verdict = judge_record(record.read_record(path))
+    written = report_files.write_reports(path, verdict)
+    assert report_files.read_verdict(written.verdict) == verdict
+    assert [(requirement.name, requirement.met) for requirement in wording.list_requirements(verdict)][-3:] == [
         ("promoted", True),
         ("no acknowledged write lost", True),
         ("one primary", True),
@@ -148,9 +164,11 @@ def test_what_the_judge_says_of_a_record_is_reported_whole(tmp_path: Path) -> No
     assert "load balancer check 14.1 s" in written.page.read_text(encoding="utf-8")
 
 
-def test_an_outage_that_did_not_end_is_never_called_kept() -> None:
-    verdict = judge(records.Story().probe("page/a", "http", every=0.1, window=15, out=[(55, 5)]).entries())
-    assert words.verdict(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
-    assert words.by_how_much(verdict.series[0]) == "ongoing at the end"
-    assert not demands.of(verdict)[0].met
-    assert not trend.of(verdict.scenario, [verdict]).lines[0].points[0].kept
+def test_unfinished_outage_is_never_reported_as_passing() -> None:
+    verdict = judge_record(
+        record_builder.RecordBuilder().probe("page/a", "http", every=0.1, window=15, outages=[(55, 5)]).entries()
+    )
+    assert wording.verdict_headline(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
+    assert wording.format_margin(verdict.series[0]) == "ongoing at the end"
+    assert not wording.list_requirements(verdict)[0].met
+    assert not trend.build_trend(verdict.scenario, [verdict]).lines[0].points[0].kept

@@ -10,19 +10,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.config.times import hours
-from drkit.drill.faults.port import Prepared
-from drkit.drill.lease import Held
+from drkit.cluster.lease import LeaseHolder
+from drkit.common.config.time_formats import parse_daily_window
+from drkit.common.errors import UsageError
+from drkit.drill.cluster_health import HealthProblem
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
 from drkit.drill.safety import refusals as reasons
-from drkit.drill.safety.facts import Backup, Budget, Facts, Member
-from drkit.drill.safety.refusals import FINAL, FORCEABLE, Refusal, check_names, overridden, refusals, standing
-from drkit.drill.values import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
-from drkit.drill.whole import Problem
-from drkit.errors import UsageError
+from drkit.drill.safety.refusals import (
+    FORCEABLE,
+    NOT_FORCEABLE,
+    BackupAge,
+    BudgetStatus,
+    EtcdMemberHealth,
+    Preconditions,
+    Refusal,
+    blocking_refusals,
+    check_forceable,
+    find_refusals,
+    overridden_refusals,
+)
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
-SERVERS = tuple(Member(f"s{number}", well=True) for number in (1, 2, 3))
-WELL = Facts(NOON, lab=True, watchdog="local", members=SERVERS)
+SERVERS = tuple(EtcdMemberHealth(f"s{number}", healthy=True) for number in (1, 2, 3))
+HEALTHY_LAB = Preconditions(NOON, lab=True, watchdog="local", members=SERVERS)
 
 
 def drill(*faults: tuple[str, str, float, float]) -> Drill:
@@ -30,79 +41,104 @@ def drill(*faults: tuple[str, str, float, float]) -> Drill:
     return Drill("worker-down", "a worker is lost", 5, (), tuple(Injection(*fault) for fault in faults), 5, 60)
 
 
-def one(fault: str = "isolate", target: str = "w1") -> Drill:
+def single_fault(fault: str = "isolate", target: str = "w1") -> Drill:
     return drill((fault, target, 0, 30))
 
 
-def names(wanted: Drill, facts: Facts, *prepared: Prepared) -> list[str]:
-    hits = prepared or tuple(Prepared(hits=(injection.target,)) for injection in wanted.injections)
-    return [refusal.name for refusal in refusals(wanted, replace(facts, prepared=hits))]
+def refusal_names(planned: Drill, facts: Preconditions, *prepared: FaultAssessment) -> list[str]:
+    hits = prepared or tuple(FaultAssessment(affected_nodes=(injection.target,)) for injection in planned.injections)
+    return [refusal.name for refusal in find_refusals(planned, replace(facts, assessments=hits))]
 
 
-def said(wanted: Drill, facts: Facts, *prepared: Prepared) -> str:
+def refusal_message(planned: Drill, facts: Preconditions, *prepared: FaultAssessment) -> str:
     """Return the message of the only refusal."""
-    hits = prepared or tuple(Prepared(hits=(injection.target,)) for injection in wanted.injections)
-    (refusal,) = refusals(wanted, replace(facts, prepared=hits))
+    hits = prepared or tuple(FaultAssessment(affected_nodes=(injection.target,)) for injection in planned.injections)
+    (refusal,) = find_refusals(planned, replace(facts, assessments=hits))
     return refusal.sentence
 
 
-def test_nothing_is_said_against_a_drill_of_one_worker() -> None:
-    assert names(one(), WELL) == []
-    assert names(one("power-off"), WELL, Prepared(hits=("w1",), dies=True, watched=True)) == []
+def test_single_worker_fault_in_healthy_lab_is_allowed() -> None:
+    assert refusal_names(single_fault(), HEALTHY_LAB) == []
+    assert (
+        refusal_names(
+            single_fault("power-off"),
+            HEALTHY_LAB,
+            FaultAssessment(affected_nodes=("w1",), powers_off=True, needs_watchdog=True),
+        )
+        == []
+    )
 
 
-def test_a_real_cluster_takes_what_it_was_told_to() -> None:
-    real = replace(WELL, lab=False)
-    assert names(one(), real) == ["not-allowed"]
-    assert names(one(), replace(real, allowed=("worker-down",))) == []
-    (refusal,) = refusals(one(), replace(real, prepared=(Prepared(),)))
-    assert standing([refusal], FORCEABLE) == (refusal,)
+def test_real_cluster_requires_allowlist_even_with_force() -> None:
+    real = replace(HEALTHY_LAB, lab=False)
+    assert refusal_names(single_fault(), real) == ["not-allowed"]
+    assert refusal_names(single_fault(), replace(real, allowed=("worker-down",))) == []
+    (refusal,) = find_refusals(single_fault(), replace(real, assessments=(FaultAssessment(),)))
+    assert blocking_refusals([refusal], FORCEABLE) == (refusal,)
 
 
-def test_a_scenario_for_labs_alone_is_never_a_real_clusters() -> None:
-    planned = replace(one(), lab_only=True)
-    assert names(planned, WELL) == []
-    assert "for labs only" in said(planned, replace(WELL, lab=False, allowed=("worker-down",)))
+def test_lab_only_scenario_is_refused_despite_allowlist() -> None:
+    planned = replace(single_fault(), lab_only=True)
+    assert refusal_names(planned, HEALTHY_LAB) == []
+    assert "for labs only" in refusal_message(planned, replace(HEALTHY_LAB, lab=False, allowed=("worker-down",)))
 
 
-def test_a_fault_that_cannot_be_done() -> None:
-    assert said(one(), WELL, Prepared("there is no nft")) == "isolate of w1: there is no nft"
+def test_impossible_fault_is_refused_with_reason() -> None:
+    assert (
+        refusal_message(single_fault(), HEALTHY_LAB, FaultAssessment("there is no nft"))
+        == "isolate of w1: there is no nft"
+    )
 
 
-def test_drkit_takes_no_power_from_itself() -> None:
-    disruptive = Prepared(hits=("w1",), dies=True), Prepared(hits=("w1",), disturbs_hosts=True)
+def test_node_running_drkit_is_never_taken_down() -> None:
+    disruptive = (
+        FaultAssessment(affected_nodes=("w1",), powers_off=True),
+        FaultAssessment(affected_nodes=("w1",), disrupts_ssh=True),
+    )
     for prepared in disruptive:
-        assert names(one(), replace(WELL, here="w1"), prepared) == ["impossible"]
-        assert names(one(), replace(WELL, here="w2"), prepared) == []
-    assert names(one(), replace(WELL, here="w1"), Prepared(hits=("w1",))) == []
+        assert refusal_names(single_fault(), replace(HEALTHY_LAB, local_node="w1"), prepared) == ["impossible"]
+        assert refusal_names(single_fault(), replace(HEALTHY_LAB, local_node="w2"), prepared) == []
+    assert (
+        refusal_names(single_fault(), replace(HEALTHY_LAB, local_node="w1"), FaultAssessment(affected_nodes=("w1",)))
+        == []
+    )
 
 
-def test_a_service_that_its_probes_do_not_reach() -> None:
-    blocked = replace(WELL, silent=("postgres/main-db-rw does not answer s1",))
-    assert said(one(), blocked) == "postgres/main-db-rw does not answer s1"
-    assert standing(refusals(one(), replace(blocked, prepared=(Prepared(),))), FORCEABLE)
+def test_unreachable_service_is_refused_even_with_force() -> None:
+    blocked = replace(HEALTHY_LAB, unreachable=("postgres/main-db-rw does not answer s1",))
+    assert refusal_message(single_fault(), blocked) == "postgres/main-db-rw does not answer s1"
+    assert blocking_refusals(
+        find_refusals(single_fault(), replace(blocked, assessments=(FaultAssessment(),))), FORCEABLE
+    )
 
 
-def test_somebody_else_works_on_the_cluster() -> None:
-    held = Held("host-1", "drill other", "2026-03-01T11:00:00Z", "2026-03-01T11:59:59Z")
-    message = said(one(), replace(WELL, held=held))
+def test_held_lease_is_reported_with_operation_and_start_time() -> None:
+    held = LeaseHolder("host-1", "drill other", "2026-03-01T11:00:00Z", "2026-03-01T11:59:59Z")
+    message = refusal_message(single_fault(), replace(HEALTHY_LAB, lease_holder=held))
     assert "drill other" in message
     assert "2026-03-01T11:00:00Z" in message
 
 
-def test_a_restore_that_is_at_work() -> None:
-    facts = replace(WELL, restores=("target spare, by process 7",), prepared=(Prepared(hits=("w1",)),))
-    refused = refusals(one(), facts)
+def test_running_restore_is_refused_unless_forced() -> None:
+    facts = replace(
+        HEALTHY_LAB, restores=("target spare, by process 7",), assessments=(FaultAssessment(affected_nodes=("w1",)),)
+    )
+    refused = find_refusals(single_fault(), facts)
     assert [(refusal.name, refusal.sentence) for refusal in refused] == [
         ("restoring", "a restore is in progress: target spare, by process 7")
     ]
-    assert standing(refused, ["restoring"]) == ()
+    assert blocking_refusals(refused, ["restoring"]) == ()
 
 
-def test_a_cluster_that_is_not_whole() -> None:
-    problems = tuple(Problem(f"node w{number}", "is not ready") for number in range(8))
-    assert said(one(), replace(WELL, problems=problems[:1])) == "the cluster is not healthy: node w0 is not ready"
-    assert said(one(), replace(WELL, problems=problems)).endswith("node w4 is not ready; and 3 more")
+def test_unhealthy_cluster_is_refused_with_first_problems() -> None:
+    problems = tuple(HealthProblem(f"node w{number}", "is not ready") for number in range(8))
+    assert (
+        refusal_message(single_fault(), replace(HEALTHY_LAB, problems=problems[:1]))
+        == "the cluster is not healthy: node w0 is not ready"
+    )
+    assert refusal_message(single_fault(), replace(HEALTHY_LAB, problems=problems)).endswith(
+        "node w4 is not ready; and 3 more"
+    )
 
 
 @pytest.mark.parametrize(
@@ -120,27 +156,33 @@ def test_a_cluster_that_is_not_whole() -> None:
         ("fill-disk", ("s2",), SERVERS, True),
     ],
 )
-def test_etcd_keeps_its_quorum(fault: str, unwell: tuple[str, ...], members: tuple[Member, ...], refused: bool) -> None:
+def test_fault_must_preserve_etcd_quorum(
+    fault: str, unwell: tuple[str, ...], members: tuple[EtcdMemberHealth, ...], refused: bool
+) -> None:
     """A single-member cluster is exempt, because it has no majority to lose."""
-    current = tuple(Member(member.name, member.name not in unwell) for member in members)
-    assert names(one(fault, "s1"), replace(WELL, members=current)) == ["quorum"] * refused
+    current = tuple(EtcdMemberHealth(member.name, member.name not in unwell) for member in members)
+    assert refusal_names(single_fault(fault, "s1"), replace(HEALTHY_LAB, members=current)) == ["quorum"] * refused
 
 
-def test_a_cluster_without_quorum_is_not_the_workers_fault() -> None:
-    members = (Member("s1", well=True), Member("s2", well=False), Member("s3", well=False))
-    assert names(one(), replace(WELL, members=members)) == []
+def test_worker_fault_ignores_etcd_quorum() -> None:
+    members = (
+        EtcdMemberHealth("s1", healthy=True),
+        EtcdMemberHealth("s2", healthy=False),
+        EtcdMemberHealth("s3", healthy=False),
+    )
+    assert refusal_names(single_fault(), replace(HEALTHY_LAB, members=members)) == []
 
 
-def test_two_servers_at_the_same_time() -> None:
+def test_overlapping_server_faults_count_together_for_quorum() -> None:
     both = drill(("isolate", "s1", 0, 30), ("restart-service", "s2", 10, 5))
-    assert names(both, WELL) == ["quorum", "several-nodes"]
+    assert refusal_names(both, HEALTHY_LAB) == ["quorum", "several-nodes"]
     assert "without s1, s2 there are 1 healthy members left of 3, and 2 are needed" in next(
-        refusal.sentence for refusal in refusals(both, replace(WELL, prepared=_hits(both)))
+        refusal.sentence for refusal in find_refusals(both, replace(HEALTHY_LAB, assessments=_hits(both)))
     )
 
 
-def _hits(wanted: Drill) -> tuple[Prepared, ...]:
-    return tuple(Prepared(hits=(injection.target,)) for injection in wanted.injections)
+def _hits(planned: Drill) -> tuple[FaultAssessment, ...]:
+    return tuple(FaultAssessment(affected_nodes=(injection.target,)) for injection in planned.injections)
 
 
 @pytest.mark.parametrize(
@@ -154,26 +196,29 @@ def _hits(wanted: Drill) -> tuple[Prepared, ...]:
         ([("isolate", "w1", 0, 70), ("isolate", "w1", 40, 10), ("isolate", "w2", 40, 30)], False),
     ],
 )
-def test_one_node_at_a_time(faults: list[tuple[str, str, float, float]], refused: bool) -> None:
-    assert names(drill(*faults), WELL) == ["several-nodes"] * refused
+def test_faults_on_different_nodes_must_not_overlap(faults: list[tuple[str, str, float, float]], refused: bool) -> None:
+    assert refusal_names(drill(*faults), HEALTHY_LAB) == ["several-nodes"] * refused
 
 
 @pytest.mark.parametrize(("pause", "refused"), [(0.0, True), (59.0, True), (60.0, False)])
-def test_a_machine_that_was_off_is_back_only_when_it_has_booted(pause: float, refused: bool) -> None:
+def test_boot_time_counts_toward_overlap(pause: float, refused: bool) -> None:
     both = drill(("power-off", "s1", 0, 30), ("power-off", "s2", 30 + pause, 30))
-    hits = tuple(Prepared(hits=(injection.target,), dies=True, watched=True) for injection in both.injections)
-    assert names(both, WELL, *hits) == ["quorum", "several-nodes"] * refused
+    hits = tuple(
+        FaultAssessment(affected_nodes=(injection.target,), powers_off=True, needs_watchdog=True)
+        for injection in both.injections
+    )
+    assert refusal_names(both, HEALTHY_LAB, *hits) == ["quorum", "several-nodes"] * refused
 
 
-def test_a_fault_that_hits_several_nodes_by_itself() -> None:
-    assert said(one(), WELL, Prepared(hits=("w2", "w1"))).endswith("w1, w2")
+def test_single_fault_on_several_nodes_is_refused() -> None:
+    assert refusal_message(single_fault(), HEALTHY_LAB, FaultAssessment(affected_nodes=("w2", "w1"))).endswith("w1, w2")
 
 
-def test_deleted_pods_take_no_node_with_them() -> None:
-    pods = one("delete-pod")
-    assert names(pods, WELL, Prepared(hits=("w2", "w1"))) == []
+def test_pod_deletions_do_not_count_as_node_faults() -> None:
+    pods = single_fault("delete-pod")
+    assert refusal_names(pods, HEALTHY_LAB, FaultAssessment(affected_nodes=("w2", "w1"))) == []
     both = drill(("delete-pod", "w1", 0, 30), ("isolate", "w2", 10, 5))
-    assert names(both, WELL) == []
+    assert refusal_names(both, HEALTHY_LAB) == []
 
 
 @given(
@@ -181,101 +226,116 @@ def test_deleted_pods_take_no_node_with_them() -> None:
         st.tuples(st.just("isolate"), st.sampled_from(["w1", "w2"]), st.integers(0, 50), st.integers(1, 50)), max_size=4
     )
 )
-def test_overlapping_is_what_a_clock_sees(faults: list[tuple[str, str, float, float]]) -> None:
+def test_overlap_detection_matches_second_by_second_simulation(faults: list[tuple[str, str, float, float]]) -> None:
     begins = [sum(fault[2] for fault in faults[: number + 1]) for number in range(len(faults))]
     targets_per_second = (
         {target for (_, target, _, lasts), begin in zip(faults, begins, strict=True) if begin <= second < begin + lasts}
         for second in range(300)
     )
-    assert names(drill(*faults), WELL) == ["several-nodes"] * any(len(targets) > 1 for targets in targets_per_second)
+    assert refusal_names(drill(*faults), HEALTHY_LAB) == ["several-nodes"] * any(
+        len(targets) > 1 for targets in targets_per_second
+    )
 
 
 @pytest.mark.parametrize(
     ("backup", "told"),
     [
-        (Backup(), None),
-        (Backup(NOON - timedelta(hours=26), limit=26 * 3600), None),
-        (Backup(NOON - timedelta(hours=26, seconds=1), limit=26 * 3600), "is 26 h 0 min old: more than 26 h 0 min"),
-        (Backup(limit=26 * 3600), "there is no recovery point"),
-        (Backup(said="the vault does not answer", limit=26 * 3600), "the vault does not answer"),
-        (Backup(said="the vault does not answer"), None),
+        (BackupAge(), None),
+        (BackupAge(NOON - timedelta(hours=26), limit=26 * 3600), None),
+        (BackupAge(NOON - timedelta(hours=26, seconds=1), limit=26 * 3600), "is 26 h 0 min old: more than 26 h 0 min"),
+        (BackupAge(limit=26 * 3600), "there is no recovery point"),
+        (BackupAge(error="the vault does not answer", limit=26 * 3600), "the vault does not answer"),
+        (BackupAge(error="the vault does not answer"), None),
     ],
 )
-def test_a_backup_is_young_enough_and_verified(backup: Backup, told: str | None) -> None:
-    facts = replace(WELL, backup=backup)
-    assert names(one(), facts) == ([] if told is None else ["backup-age"])
+def test_old_or_missing_backup_is_refused_if_limit_is_set(backup: BackupAge, told: str | None) -> None:
+    facts = replace(HEALTHY_LAB, backup=backup)
+    assert refusal_names(single_fault(), facts) == ([] if told is None else ["backup-age"])
     if told is not None:
-        assert told in said(one(), facts)
+        assert told in refusal_message(single_fault(), facts)
 
 
-def test_outside_of_the_hours() -> None:
-    assert names(one(), replace(WELL, hours=hours("11:00-13:00"))) == []
-    assert said(one(), replace(WELL, hours=hours("01:00-05:00"))) == (
+def test_drill_outside_allowed_hours_is_refused() -> None:
+    assert refusal_names(single_fault(), replace(HEALTHY_LAB, hours=parse_daily_window("11:00-13:00"))) == []
+    assert refusal_message(single_fault(), replace(HEALTHY_LAB, hours=parse_daily_window("01:00-05:00"))) == (
         "it is 2026-03-01T12:00:00Z, and drills may begin at 01:00-05:00 UTC (drills.hours)"
     )
 
 
 @pytest.mark.parametrize(("watchdog", "refused"), [("", True), ("local", False), ("w1", False)])
-def test_who_undoes_what_befalls_a_dead_host(watchdog: str, refused: bool) -> None:
+def test_provider_fault_requires_watchdog(watchdog: str, refused: bool) -> None:
     """If the configured watchdog is itself affected, another host takes over."""
-    facts = replace(WELL, watchdog=watchdog)
-    prepared = Prepared(hits=("w1",), dies=True, watched=True)
-    assert names(one("power-off"), facts, prepared) == ["no-watchdog"] * refused
-    assert names(one(), replace(WELL, watchdog="")) == []
+    facts = replace(HEALTHY_LAB, watchdog=watchdog)
+    prepared = FaultAssessment(affected_nodes=("w1",), powers_off=True, needs_watchdog=True)
+    assert refusal_names(single_fault("power-off"), facts, prepared) == ["no-watchdog"] * refused
+    assert refusal_names(single_fault(), replace(HEALTHY_LAB, watchdog="")) == []
 
 
-def test_probes_need_a_node_to_go_through() -> None:
+def test_tunneled_probes_require_an_unaffected_node() -> None:
     write, colocated = (Probe(via, SQL_WRITE, "", 0.2, 2, 10, options={"via": via}) for via in ("spared", "hit"))
     page = Probe("page", HTTP, "", 0.2, 2, 10)
-    planned = replace(one(), probes=(write, page, colocated))
-    isolation = Prepared(hits=("w1",), disturbs_hosts=True)
-    assert said(planned, replace(WELL, nodes=("w1",)), isolation).endswith("none is left to tunnel spared through")
-    assert names(planned, replace(WELL, nodes=("w1", "w2")), isolation) == []
-    assert names(planned, replace(WELL, nodes=("w1",))) == []
-    assert names(replace(planned, probes=(page, colocated)), replace(WELL, nodes=("w1",)), isolation) == []
+    planned = replace(single_fault(), probes=(write, page, colocated))
+    isolation = FaultAssessment(affected_nodes=("w1",), disrupts_ssh=True)
+    assert refusal_message(planned, replace(HEALTHY_LAB, nodes=("w1",)), isolation).endswith(
+        "none is left to tunnel spared through"
+    )
+    assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1", "w2")), isolation) == []
+    assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1",))) == []
+    assert (
+        refusal_names(replace(planned, probes=(page, colocated)), replace(HEALTHY_LAB, nodes=("w1",)), isolation) == []
+    )
 
 
-def test_a_budget_that_a_drain_would_break_is_told() -> None:
-    satisfied, blocking = Budget("a/kept", 1, {"w1": 1}), Budget("a/broken", 0, {"w1": 2, "w2": 5})
-    (refusal,) = refusals(one("drain"), replace(WELL, budgets=(satisfied, blocking), prepared=(Prepared(hits=("w1",)),)))
+def test_budget_that_blocks_drain_is_a_warning() -> None:
+    satisfied, blocking = BudgetStatus("a/kept", 1, {"w1": 1}), BudgetStatus("a/broken", 0, {"w1": 2, "w2": 5})
+    (refusal,) = find_refusals(
+        single_fault("drain"),
+        replace(HEALTHY_LAB, budgets=(satisfied, blocking), assessments=(FaultAssessment(affected_nodes=("w1",)),)),
+    )
     assert (refusal.name, refusal.warns) == ("disruption-budget", True)
     assert "a/broken allows 0 disruptions and covers 2 pods on the node" in refusal.sentence
-    assert standing([refusal], ()) == overridden([refusal], FORCEABLE) == ()
-    assert names(one(), replace(WELL, budgets=(blocking,))) == []
+    assert blocking_refusals([refusal], ()) == overridden_refusals([refusal], FORCEABLE) == ()
+    assert refusal_names(single_fault(), replace(HEALTHY_LAB, budgets=(blocking,))) == []
 
 
-EVERY = [Refusal(name, "", may_be_forced=name in FORCEABLE) for name in (*FORCEABLE, *FINAL)]
+ALL_REFUSALS = [Refusal(name, "", may_be_forced=name in FORCEABLE) for name in (*FORCEABLE, *NOT_FORCEABLE)]
 
 
-@given(found=st.lists(st.sampled_from(EVERY)), forced=st.sets(st.sampled_from(FORCEABLE)))
-def test_force_overrides_what_it_names(found: list[Refusal], forced: set[str]) -> None:
-    remaining, waived = standing(found, forced), overridden(found, forced)
-    assert sorted([*remaining, *waived], key=lambda refusal: refusal.name) == sorted(found, key=lambda refusal: refusal.name)
+@given(found=st.lists(st.sampled_from(ALL_REFUSALS)), forced=st.sets(st.sampled_from(FORCEABLE)))
+def test_force_overrides_only_named_refusals(found: list[Refusal], forced: set[str]) -> None:
+    remaining, waived = blocking_refusals(found, forced), overridden_refusals(found, forced)
+    assert sorted([*remaining, *waived], key=lambda refusal: refusal.name) == sorted(
+        found, key=lambda refusal: refusal.name
+    )
     assert {refusal.name for refusal in waived} <= forced
     assert not any(refusal.may_be_forced and refusal.name in forced for refusal in remaining)
 
 
-def test_commits_that_no_replica_has_are_told_before_they_are_lost() -> None:
-    planned = replace(one("power-off"), expect=(PROMOTED,), hold=(NOTHING_LOST,))
-    facts = replace(WELL, prepared=(Prepared(hits=("w1",)),), asynchronous={"shop/db": "w2", "postgres/main-db": "w1"})
-    (refusal,) = refusals(planned, facts)
+def test_asynchronous_replication_of_affected_primary_is_a_warning() -> None:
+    planned = replace(single_fault("power-off"), expect=(PROMOTED,), hold=(NOTHING_LOST,))
+    facts = replace(
+        HEALTHY_LAB,
+        assessments=(FaultAssessment(affected_nodes=("w1",)),),
+        asynchronous={"shop/db": "w2", "postgres/main-db": "w1"},
+    )
+    (refusal,) = find_refusals(planned, facts)
     assert (refusal.name, refusal.warns) == ("asynchronous", True)
     assert refusal.sentence.startswith("postgres/main-db acknowledges")
-    assert refusals(replace(planned, expect=()), facts) == ()
-    assert refusals(replace(planned, hold=()), facts) == ()
+    assert find_refusals(replace(planned, expect=()), facts) == ()
+    assert find_refusals(replace(planned, hold=()), facts) == ()
 
 
-@pytest.mark.parametrize("name", [*FINAL, reasons.BUDGET, reasons.ASYNCHRONOUS, "nonsense", ""])
-def test_what_cannot_be_forced_is_said(name: str) -> None:
+@pytest.mark.parametrize("name", [*NOT_FORCEABLE, reasons.BUDGET, reasons.ASYNCHRONOUS, "nonsense", ""])
+def test_unknown_or_unforceable_name_is_a_usage_error(name: str) -> None:
     with pytest.raises(UsageError) as caught:
-        check_names(["quorum", name])
+        check_forceable(["quorum", name])
     assert caught.value.hint
 
 
-def test_what_can_be_forced() -> None:
-    check_names([*FORCEABLE, reasons.ALL])
+def test_all_forceable_names_are_accepted() -> None:
+    check_forceable([*FORCEABLE, reasons.ALL])
 
 
-def test_reasons_have_one_name_each() -> None:
-    all_names: list[Any] = [*FORCEABLE, *FINAL, reasons.BUDGET, reasons.ASYNCHRONOUS]
+def test_refusal_names_are_unique() -> None:
+    all_names: list[Any] = [*FORCEABLE, *NOT_FORCEABLE, reasons.BUDGET, reasons.ASYNCHRONOUS]
     assert len(set(all_names)) == len(all_names)

@@ -10,32 +10,32 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.checks import rights
-from drkit.cluster.api import connect
-from drkit.cluster.transport import PROMPT
+from drkit.cli.checks import cluster_checks
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.common.errors import ProviderFailed
 from drkit.drill import record
-from drkit.drill.record import Event, Recorder
-from drkit.drill.watch import servers
-from drkit.drill.watch.follow import KINDS
-from drkit.drill.watch.watcher import Watcher
-from drkit.errors import ProviderFailed
-from drkit.providers.port import HEALTHY, UNHEALTHY, TargetHealth
+from drkit.drill.record import ClusterEvent, Recorder
+from drkit.drill.watch import watcher
+from drkit.drill.watch.watcher import WATCHED_KINDS, ClusterWatcher
+from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
 from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from drkit.cluster.kube import Object
+    from drkit.cluster.kube.api import Object
+
 
 NODES = resource("nodes", "Node", namespaced=False)
 PODS = resource("pods", "Pod")
 SLICES = resource("endpointslices", "EndpointSlice", "discovery.k8s.io")
 CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")
-PATIENCE = 20.0
+WAIT_SECONDS = 20.0
 
 
-def serves(api: MemoryApi) -> MemoryApi:
+def add_watched_kinds(api: MemoryApi) -> MemoryApi:
     api.resources = [NAMESPACES, NODES, PODS, SLICES, CLUSTERS]
     api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
     return api
@@ -45,8 +45,8 @@ def serves(api: MemoryApi) -> MemoryApi:
 def api() -> Iterator[MemoryApi]:
     """Serve a cluster with one node. Grant only the permissions for drills."""
     with memory_api() as server:
-        serves(server).add(NODES, node(ready=True))
-        server.granted = rights.read(rights.DRILLS)
+        add_watched_kinds(server).add(NODES, node(ready=True))
+        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
         yield server
 
 
@@ -57,44 +57,44 @@ def node(name: str = "w1", *, ready: bool) -> Object:
     }
 
 
-class Watched:
+class EventLog:
     """The events in a record that is still being written."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def events(self, *what: str) -> list[Event]:
+    def events(self, *kinds: str) -> list[ClusterEvent]:
         """Return the events of the given kinds so far (default: all)."""
-        recorded = [entry for entry in record.read(self.path) if isinstance(entry, Event)]
-        return [event for event in recorded if not what or event.what in what]
+        recorded = [entry for entry in record.read_record(self.path) if isinstance(entry, ClusterEvent)]
+        return [event for event in recorded if not kinds or event.what in kinds]
 
-    def wait(self, what: str, number: int = 1) -> Event:
+    def wait(self, kind: str, number: int = 1) -> ClusterEvent:
         """Wait for the ``number``-th event of a kind and return it."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_SECONDS
         while time.monotonic() < deadline:
-            matching = self.events(what)
+            matching = self.events(kind)
             if len(matching) >= number:
                 return matching[number - 1]
             threading.Event().wait(0.01)
-        raise AssertionError(f"no {what} but {self.events()}")
+        raise AssertionError(f"no {kind} but {self.events()}")
 
 
 @contextmanager
-def watching(
+def run_watcher(
     directory: Path,
     apis: Sequence[MemoryApi],
     targets: Callable[[], list[TargetHealth]] | None = None,
-) -> Iterator[Watched]:
+) -> Iterator[EventLog]:
     """Run a watcher, and yield its event log once the initial listing is complete."""
     path = directory / "record.jsonl"
-    connected = [connect(server.access, PROMPT) for server in apis]
-    with Recorder(path, time.monotonic()) as recorder, Watcher(recorder, connected, targets, 0.05) as watcher:
-        assert watcher.missing(PATIENCE) == ()
-        yield Watched(path)
+    connected = [connect(server.access, FAIL_FAST_LIMITS) for server in apis]
+    with Recorder(path, time.monotonic()) as recorder, ClusterWatcher(recorder, connected, targets, 0.05) as watcher:
+        assert watcher.wait_for_sync(WAIT_SECONDS) == ()
+        yield EventLog(path)
 
 
-def test_changes_are_in_the_record_at_once(api: MemoryApi, tmp_path: Path) -> None:
-    with watching(tmp_path, [api]) as log:
+def test_changes_are_recorded_immediately_with_cluster_timestamp(api: MemoryApi, tmp_path: Path) -> None:
+    with run_watcher(tmp_path, [api]) as log:
         api.put(NODES, node(ready=False))
         event = log.wait(record.NODE_NOT_READY)
         assert (event.who, event.stamp, event.more) == ("w1", "since False", {})
@@ -103,9 +103,9 @@ def test_changes_are_in_the_record_at_once(api: MemoryApi, tmp_path: Path) -> No
         assert len(log.events()) == 2
 
 
-def test_every_kind_is_followed(api: MemoryApi, tmp_path: Path) -> None:
+def test_every_kind_is_watched(api: MemoryApi, tmp_path: Path) -> None:
     metadata: dict[str, Any] = {"namespace": "a", "name": "one"}
-    with watching(tmp_path, [api]) as log:
+    with run_watcher(tmp_path, [api]) as log:
         api.put(NODES, node("w2", ready=True))
         api.put(PODS, {"metadata": metadata})
         api.put(SLICES, {"metadata": dict(metadata), "endpoints": [{"addresses": ["10.42.1.5"]}]})
@@ -114,31 +114,31 @@ def test_every_kind_is_followed(api: MemoryApi, tmp_path: Path) -> None:
             log.wait(event_kind)
 
 
-def test_a_watch_that_is_cut_off_begins_again(api: MemoryApi, tmp_path: Path) -> None:
-    with watching(tmp_path, [api]) as log:
-        until(lambda: len(api.watches) == len(KINDS))
+def test_interrupted_watch_resumes_and_reports_missed_changes(api: MemoryApi, tmp_path: Path) -> None:
+    with run_watcher(tmp_path, [api]) as log:
+        until(lambda: len(api.watches) == len(WATCHED_KINDS))
         began = time.monotonic()
         api.cut_watches()
         with api.lock:  # change the node without a watch event
             api.objects[NODES.path] = [node(ready=False)]
         event = log.wait(record.NODE_NOT_READY)
-        assert 0 < float(event.more[record.WITHIN]) < time.monotonic() - began + servers.EVERY + 1
+        assert 0 < float(event.more[record.WITHIN]) < time.monotonic() - began + watcher.PING_SECONDS + 1
 
 
-def test_an_api_that_is_silent_is_lost_and_comes_back(
+def test_unresponsive_api_is_reported_lost_and_recovered(
     api: MemoryApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servers, "SILENCE_SECONDS", 1.0)
-    monkeypatch.setattr(servers, "PING_SECONDS", 0.1)
-    with watching(tmp_path, [api]) as log:
-        until(lambda: len(api.watches) == len(KINDS))  # the change below sends no watch event
-        api.present.clear()
+    monkeypatch.setattr(watcher, "SILENCE_SECONDS", 1.0)
+    monkeypatch.setattr(watcher, "PING_SECONDS", 0.1)
+    with run_watcher(tmp_path, [api]) as log:
+        until(lambda: len(api.watches) == len(WATCHED_KINDS))  # the change below sends no watch event
+        api.responsive.clear()
         lost = log.wait(record.API_LOST)
         assert lost.who == api.url
         assert float(lost.more[record.WITHIN]) >= 1.0
         with api.lock:
             api.objects[NODES.path] = [node(ready=False)]
-        api.present.set()
+        api.responsive.set()
         back = log.wait(record.API_BACK)
         event = log.wait(record.NODE_NOT_READY)
         assert float(event.more[record.WITHIN]) >= event.at - lost.at
@@ -147,63 +147,63 @@ def test_an_api_that_is_silent_is_lost_and_comes_back(
         assert record.WITHIN not in log.wait(record.NODE_READY).more
 
 
-def test_another_server_takes_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(servers, "SILENCE_SECONDS", 1.0)
-    monkeypatch.setattr(servers, "PING_SECONDS", 0.1)
+def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "SILENCE_SECONDS", 1.0)
+    monkeypatch.setattr(watcher, "PING_SECONDS", 0.1)
     with ExitStack() as stack:
-        both = [serves(stack.enter_context(memory_api())) for _ in range(2)]
+        both = [add_watched_kinds(stack.enter_context(memory_api())) for _ in range(2)]
         for server in both:
             server.add(NODES, node(ready=True))
-        log = stack.enter_context(watching(tmp_path, both))
-        both[0].present.clear()
+        log = stack.enter_context(run_watcher(tmp_path, both))
+        both[0].responsive.clear()
         assert log.wait(record.API_LOST).who == both[0].url
         for server in both:
             server.put(NODES, node(ready=False))
         log.wait(record.NODE_NOT_READY)
         assert not log.events(record.API_BACK)
-        both[0].present.set()
+        both[0].responsive.set()
         assert log.wait(record.API_BACK).who == both[0].url
         assert len(log.events(record.NODE_NOT_READY)) == 1
 
 
-def test_a_kind_that_may_not_be_watched_is_listed(api: MemoryApi, tmp_path: Path) -> None:
+def test_forbidden_watch_falls_back_to_polling(api: MemoryApi, tmp_path: Path) -> None:
     api.fail("nodes.*watch=true", times=1000, status=403)
-    with watching(tmp_path, [api]) as log:
+    with run_watcher(tmp_path, [api]) as log:
         assert "403" in log.wait(record.WATCH_TROUBLE).more["said"]
         api.put(NODES, node(ready=False))
         assert float(log.wait(record.NODE_NOT_READY).more[record.WITHIN]) > 0
         assert [event.who for event in log.events(record.WATCH_TROUBLE)] == ["nodes"]
 
 
-def test_a_cluster_without_database_clusters(tmp_path: Path) -> None:
+def test_missing_cloudnativepg_resource_is_not_an_error(tmp_path: Path) -> None:
     with memory_api() as api:
-        serves(api).resources.remove(CLUSTERS)
-        with watching(tmp_path, [api]) as log:
+        add_watched_kinds(api).resources.remove(CLUSTERS)
+        with run_watcher(tmp_path, [api]) as log:
             assert not log.events()
 
 
-def test_changes_that_were_forgotten_are_found_by_listing(api: MemoryApi, tmp_path: Path) -> None:
-    with watching(tmp_path, [api]) as log:
-        api.forgotten = 1_000_000
+def test_expired_resource_version_triggers_relist(api: MemoryApi, tmp_path: Path) -> None:
+    with run_watcher(tmp_path, [api]) as log:
+        api.compacted_version = 1_000_000
         api.cut_watches()
         api.put(NODES, node(ready=False))
         log.wait(record.NODE_NOT_READY)
-        api.forgotten = 0
+        api.compacted_version = 0
         api.put(NODES, node(ready=True))
         log.wait(record.NODE_READY)
 
 
-def test_nobody_answers(tmp_path: Path) -> None:
+def test_watcher_reports_unreachable_api_and_stops_cleanly(tmp_path: Path) -> None:
     with memory_api() as stopped:
         access = stopped.access
     with Recorder(tmp_path / "record.jsonl", time.monotonic()) as recorder:
-        with Watcher(recorder, [connect(access, PROMPT)]) as watcher:
-            assert watcher.missing(0.1) == tuple(kind.name for kind in KINDS)
-            assert Watched(tmp_path / "record.jsonl").wait(record.API_LOST).who == access.server
+        with ClusterWatcher(recorder, [connect(access, FAIL_FAST_LIMITS)]) as watcher:
+            assert watcher.wait_for_sync(0.1) == tuple(kind.name for kind in WATCHED_KINDS)
+            assert EventLog(tmp_path / "record.jsonl").wait(record.API_LOST).who == access.server
         assert not [thread for thread in threading.enumerate() if thread.name.startswith("follow")]
 
 
-def test_a_balancers_targets_are_followed(api: MemoryApi, tmp_path: Path) -> None:
+def test_load_balancer_targets_are_polled_and_errors_reported_once(api: MemoryApi, tmp_path: Path) -> None:
     responses = [[TargetHealth("w1", 443, HEALTHY)]]
 
     def poll_targets() -> list[TargetHealth]:
@@ -211,7 +211,7 @@ def test_a_balancers_targets_are_followed(api: MemoryApi, tmp_path: Path) -> Non
             raise ProviderFailed("it does not answer")
         return responses[0]
 
-    with watching(tmp_path, [api], poll_targets) as log:
+    with run_watcher(tmp_path, [api], poll_targets) as log:
         responses[0] = [TargetHealth("w1", 443, UNHEALTHY)]
         event = log.wait(record.TARGET_UNHEALTHY)
         assert event.who == "w1:443"
@@ -224,10 +224,10 @@ def test_a_balancers_targets_are_followed(api: MemoryApi, tmp_path: Path) -> Non
         assert last_response
 
 
-def test_a_record_that_cannot_be_written_ends_nothing(api: MemoryApi) -> None:
+def test_watcher_survives_full_disk(api: MemoryApi) -> None:
     full = Recorder(Path("/dev/full"), time.monotonic())
-    with full, Watcher(full, [connect(api.access, PROMPT)]) as watcher:
-        assert watcher.missing(PATIENCE) == ()
+    with full, ClusterWatcher(full, [connect(api.access, FAIL_FAST_LIMITS)]) as watcher:
+        assert watcher.wait_for_sync(WAIT_SECONDS) == ()
         api.put(NODES, node(ready=False))
         requests = len(api.requests)
         while len(api.requests) < requests + 2:

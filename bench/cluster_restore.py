@@ -1,0 +1,54 @@
+"""Benchmark of the recovery time after the loss of every node, including verification.
+
+``drkit lab rehearse`` restores the lab cluster with its sample workload to new servers of the Hetzner stand-in.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import TYPE_CHECKING
+
+from bench.backup_tools import run
+from bench.figures import SECONDS, Figure
+from bench.labs import DRKIT, lab_environment
+from bench.meter import Program
+from drkit.common.errors import DrkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bench.figures import Results
+    from bench.testbed import Testbed
+
+
+MODES = ("etcd", "manifests")
+_TARGET_SECONDS = 300.0
+
+
+def measure(testbed: Testbed, results: Results, rounds: int) -> None:
+    """Rehearse a restore ``rounds`` times in both modes, each time in a new lab."""
+    name, env = f"bench-{os.getpid()}", lab_environment(testbed)
+    for _ in range(rounds):
+        for mode in MODES:
+            rehearsal = Program([DRKIT, "lab", "rehearse", "--name", name, "--mode", mode, "--json"], env)
+            try:
+                measured = testbed.meter.run([(rehearsal,)], testbed.directory)
+                report = json.loads(measured.output)
+                if not report["proofs_equal"]:
+                    raise DrkitError(f"mode {mode}: the restored data does not match its fingerprints")
+            finally:
+                run([DRKIT, "lab", "down", "--name", name], env)
+            results.add(f"rehearsal, mode {mode}", "drkit", measured, mode=mode, rto_seconds=report["rto_seconds"])
+
+
+def figures(results: Results) -> Sequence[Figure]:
+    """Return the recovery times, excluding the rehearsal's setup and cleanup."""
+    durations = {
+        mode: [record["rto_seconds"] for record in results.raw if record.get("mode") == mode] for mode in MODES
+    }
+    return [
+        Figure(f"cluster restore, mode {mode}: until healthy and verified", SECONDS, values, _TARGET_SECONDS)
+        for mode, values in durations.items()
+        if values
+    ]

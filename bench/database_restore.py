@@ -1,0 +1,95 @@
+"""Benchmark of restoring one database: drkit against pg_restore and borgmatic."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from bench.backup_tools import Borgmatic, Drkit, default_compression
+from bench.meter import Program
+from bench.testbed import DATABASES, PASSPHRASE, SPARE, borg, dump_to_file
+from drkit.common.errors import DrkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from bench.figures import Figure, Results
+    from bench.meter import Pipeline
+    from bench.testbed import Testbed
+
+
+RESTORE = "restore"
+FROM_FILE, FROM_FILE_ANALYZED = "pg_restore from a file", "pg_restore from a file, analyze"
+FROM_VAULT = "borg extract | pg_restore"
+BORGMATIC = "borgmatic restore"
+_TARGET = 1.1
+_DATABASE = DATABASES[0]
+
+
+def measure(testbed: Testbed, results: Results, rounds: int) -> None:
+    """Measure each restore method. All load the same rows into a new or empty database."""
+    drkit, borgmatic = Drkit(testbed), Borgmatic(testbed, default_compression())
+    dump = testbed.directory / "one.dump"
+    for tool in (drkit, borgmatic):
+        tool.reset()
+        tool.backup()
+    dump_to_file(testbed, _DATABASE, dump)
+    methods: dict[str, Callable[[], list[Pipeline]]] = {
+        "drkit": lambda: [(drkit.program("restore", "--to", SPARE, "--only", f"database/{_DATABASE}", "--json"),)],
+        FROM_FILE: lambda: [(_pg_restore(testbed, str(dump)),)],
+        FROM_VAULT: lambda: [_from_vault(testbed, drkit)],
+        FROM_FILE_ANALYZED: lambda: [(_pg_restore(testbed, str(dump)),), (_analyze(testbed),)],
+        BORGMATIC: lambda: [(borgmatic.restore(_DATABASE),)],
+    }
+    for number in range(1, rounds + 1):
+        print(f"restore, round {number} of {rounds}", flush=True)
+        for method, jobs in methods.items():
+            _measure_restore(testbed, results, method, jobs())
+    dump.unlink()
+
+
+def _measure_restore(testbed: Testbed, results: Results, method: str, jobs: Sequence[Pipeline]) -> None:
+    if method == "drkit":
+        testbed.drop(SPARE)  # drkit creates the database itself
+    elif method == BORGMATIC:
+        testbed.recreate(_DATABASE)  # borgmatic restores into the original database
+    else:
+        testbed.recreate(SPARE)
+    testbed.checkpoint()
+    measured = testbed.meter.run(jobs, testbed.directory)
+    steps = json.loads(measured.output)["steps"] if method == "drkit" else []
+    results.add(RESTORE, method, measured, **({"steps": steps} if steps else {}))
+    _check_row_count(testbed, _DATABASE if method == BORGMATIC else SPARE)
+
+
+def _pg_restore(testbed: Testbed, *file: str) -> Program:
+    argv = [testbed.client("pg_restore"), "--exit-on-error", "-d", SPARE, *file]
+    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq()})
+
+
+def _analyze(testbed: Testbed) -> Program:
+    argv = [testbed.client("psql"), "--no-psqlrc", "--quiet", "--dbname", SPARE, "--command", "analyze"]
+    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq()})
+
+
+def _from_vault(testbed: Testbed, drkit: Drkit) -> Pipeline:
+    env = {**drkit.borg_environment(), "BORG_PASSPHRASE": PASSPHRASE}
+    archive = f"{testbed.box.url(drkit.name)}::{drkit.common.tar(_DATABASE)}"
+    return Program([borg(), "extract", "--stdout", archive], env), _pg_restore(testbed)
+
+
+def _check_row_count(testbed: Testbed, database: str) -> None:
+    with testbed.postgres.dsn(database).connect() as connection:
+        row = connection.execute("select count(*) from accounts").fetchone()
+    if row is None or row[0] != testbed.rows:
+        raise DrkitError(f"{database} has {row} rows after the restore, expected {testbed.rows}")
+
+
+def figures(results: Results) -> Sequence[Figure]:
+    """Return the time ratios and the durations."""
+    summary = results.ratio(RESTORE, "drkit", FROM_FILE, title=f"restore: drkit / {FROM_FILE}", target=_TARGET)
+    for against in (FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
+        summary += results.ratio(RESTORE, "drkit", against, title=f"restore: drkit / {against}")
+    for method in ("drkit", FROM_FILE, FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
+        summary += results.times(RESTORE, method, title=f"restore: {method}")
+    return summary

@@ -1,0 +1,132 @@
+"""Benchmark of applying exported objects to a new cluster: drkit against raw requests and kubectl.
+
+Each run gets a new, real control plane on loopback: etcd without fsync, API server and controller manager.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from bench.backup_tools import ROOT
+from bench.configmaps import ConfigMapGenerator
+from bench.export_once import export
+from bench.figures import MEGABYTES, Figure
+from bench.meter import Program
+from drkit.cluster.manifests import read_export
+from drkit.common.errors import DrkitError
+from drkit.lab.control_plane import control_plane
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from bench.figures import Results
+    from bench.meter import Measurement
+    from bench.testbed import Testbed
+    from drkit.cluster.manifests.apply_order import TypedObject
+    from drkit.lab.control_plane import ControlPlane
+
+
+APPLY, MANY, FIFTH = "apply", "apply of many", "apply of a fifth"
+BARE = "8 bare PATCH requests at once"
+KUBECTL = "kubectl apply --server-side"
+_TARGET = 2.0
+"""Half the rate of bare requests."""
+_TARGET_MEGABYTES = 200.0
+_NAMESPACE_PREFIX = "bench-"
+_KUBECTL_DIVISOR = 5
+
+
+@contextmanager
+def _new_control_plane() -> Iterator[ControlPlane]:
+    with TemporaryDirectory(prefix="drkit-bench-plane-") as directory, control_plane(Path(directory)) as running:
+        yield running
+
+
+class _ExportFiles:
+    """An export of ``count`` objects, in the input format of each compared tool."""
+
+    def __init__(self, directory: Path, count: int) -> None:
+        directory.mkdir()
+        self.count = count
+        self.archive, self.details = directory / "archive", directory / "details.json"
+        self.lines, self.fifth = directory / "lines", directory / "fifth.json"
+        with _new_control_plane() as plane:
+            ConfigMapGenerator(plane.access).fill(range(count))
+            details = export(plane.access, self.archive)
+        self.details.write_text(json.dumps(details), encoding="utf-8")
+        with self.archive.open("rb") as archive:
+            self._write(list(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))))
+
+    def _write(self, exported: Sequence[TypedObject]) -> None:
+        namespaces = [(kind, obj) for kind, obj in exported if obj["metadata"]["name"].startswith(_NAMESPACE_PREFIX)]
+        objects = [
+            (kind, obj) for kind, obj in exported if obj["metadata"].get("namespace", "").startswith(_NAMESPACE_PREFIX)
+        ]
+        objects = [(kind, obj) for kind, obj in objects if kind.plural == "configmaps"]
+        with self.lines.open("w", encoding="utf-8") as file:
+            for kind, obj in [*namespaces, *objects]:
+                metadata = obj["metadata"]
+                file.write(f"{kind.object_path(metadata.get('namespace', ''), metadata['name'])}\n{json.dumps(obj)}\n")
+        items = [obj for _, obj in [*namespaces, *objects[: self.count // _KUBECTL_DIVISOR]]]
+        self.fifth.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}), encoding="utf-8")
+
+
+def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_count: int) -> None:
+    """Compare the tools on ``count`` objects, then measure drkit's memory on ``large_count``.
+
+    kubectl runs once, on a fifth of the objects.
+    """
+    files = _ExportFiles(testbed.directory / "apply-some", count)
+    for _ in range(rounds):
+        results.add(APPLY, "drkit", _apply_with_drkit(testbed, files))
+        results.add(APPLY, BARE, _apply_with_raw_requests(testbed, files))
+    results.add(FIFTH, KUBECTL, _apply_with_kubectl(testbed, files))
+    results.add(MANY, "drkit", _apply_with_drkit(testbed, _ExportFiles(testbed.directory / "apply-many", large_count)))
+
+
+def _apply_with_drkit(testbed: Testbed, files: _ExportFiles) -> Measurement:
+    with _new_control_plane() as plane:
+        measured = _run_module(
+            testbed, plane, "bench.apply_once", str(plane.kubeconfig), str(files.archive), str(files.details)
+        )
+    if int(measured.output) < files.count:
+        raise DrkitError(f"drkit applied only {measured.output.strip()} of {files.count} objects")
+    return measured
+
+
+def _apply_with_raw_requests(testbed: Testbed, files: _ExportFiles) -> Measurement:
+    with _new_control_plane() as plane:
+        return _run_module(testbed, plane, "bench.apply_bare", str(plane.kubeconfig), str(files.lines))
+
+
+def _run_module(testbed: Testbed, plane: ControlPlane, *words: str) -> Measurement:
+    env = {**testbed.environment("apply"), "PYTHONPATH": str(ROOT)}
+    return _run(testbed, plane, Program([sys.executable, "-m", *words], env))
+
+
+def _apply_with_kubectl(testbed: Testbed, files: _ExportFiles) -> Measurement:
+    with _new_control_plane() as plane:
+        argv = [str(plane.programs / "kubectl"), f"--kubeconfig={plane.kubeconfig}", "apply", "--server-side"]
+        return _run(
+            testbed, plane, Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard=True)
+        )
+
+
+def _run(testbed: Testbed, plane: ControlPlane, program: Program) -> Measurement:
+    return testbed.meter.with_servers(plane.pids).run([(program,)], testbed.directory)
+
+
+def figures(results: Results) -> Sequence[Figure]:
+    """Return the time ratio, the durations and the peak memory."""
+    summary = results.ratio(APPLY, "drkit", BARE, title=f"apply: drkit / {BARE}", target=_TARGET)
+    for case, tool in ((APPLY, "drkit"), (APPLY, BARE), (FIFTH, KUBECTL), (MANY, "drkit")):
+        summary += results.times(case, tool, title=f"{case}: {tool}")
+    peaks = [run.own_peak / 1e6 for run in results.runs(MANY, "drkit")]
+    if peaks:
+        summary.append(Figure("apply of many objects: peak memory", MEGABYTES, peaks, _TARGET_MEGABYTES))
+    return summary

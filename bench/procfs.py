@@ -1,0 +1,76 @@
+"""Process ancestry, CPU time and peak memory, read from proc(5)."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+
+_TICKS = os.sysconf("SC_CLK_TCK")
+
+
+@dataclass(frozen=True)
+class Process:
+    """A process as described by ``/proc/<pid>/stat``."""
+
+    pid: int
+    parent: int
+    name: str
+    seconds: float
+    """User and system CPU time, including that of reaped children."""
+
+
+def _read_stat(pid: int) -> Process | None:
+    try:
+        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    # The name is in parentheses and may contain any character, including parentheses.
+    head, _, rest = text.rpartition(")")
+    fields = rest.split()
+    ticks = sum(int(field) for field in fields[11:15])
+    return Process(pid, int(fields[1]), head.partition("(")[2], ticks / _TICKS)
+
+
+def process_tree(root: int) -> list[Process]:
+    """Return ``root`` followed by its descendants, or an empty list if ``root`` has exited."""
+    processes = [
+        process
+        for entry in Path("/proc").iterdir()
+        if entry.name.isdigit() and (process := _read_stat(int(entry.name)))
+    ]
+    children = defaultdict(list)
+    for process in processes:
+        children[process.parent].append(process)
+    members = [process for process in processes if process.pid == root]
+    for process in members:
+        members += children[process.pid]
+    return members
+
+
+def tree_cpu_seconds(root: int) -> float:
+    """Return the CPU time of ``root`` and its descendants, including reaped ones."""
+    return sum(process.seconds for process in process_tree(root))
+
+
+def machine_cpu_seconds() -> float:
+    """Return the CPU time that all processes and the kernel have used since boot."""
+    fields = Path("/proc/stat").read_text(encoding="ascii").split(maxsplit=8)[1:8]
+    user, nice, system, _idle, _waiting, interrupts, soft_interrupts = map(int, fields)
+    return (user + nice + system + interrupts + soft_interrupts) / _TICKS
+
+
+def peak_memory(pid: int) -> int:
+    """Return a process's peak resident memory since exec in bytes, or 0 if the process has exited.
+
+    ``ru_maxrss`` is unsuitable: it is the maximum over a child and all its descendants, and starts at the parent's size
+    at the fork.
+    """
+    try:
+        for line in Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace").splitlines():
+            if line.startswith("VmHWM:"):
+                return int(line.split()[1]) * 1024
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+    return 0

@@ -1,0 +1,283 @@
+"""Facts that are read from k3s servers over SSH: arguments, datastore type, etcd usage and certificates."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
+
+from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
+from drkit.backup.datastore import detect
+from drkit.cluster import k3s
+from drkit.cluster.kube import fields
+from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.connect import connect_node
+from drkit.common import safe_yaml
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.process import DeadlineExceeded, tail
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from datetime import datetime
+
+    from cryptography.x509 import Certificate as Parsed
+
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.nodes.inventory import ClusterMember
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.config.sections import ClusterConfig
+
+
+_METRIC: Final = re.compile(r"^(etcd_[a-z_]+)(?:\{[^}]*\})? ([0-9.eE+-]+)$", re.MULTILINE)
+_SIZE_METRIC: Final = "etcd_mvcc_db_total_size_in_bytes"
+_IN_USE_METRIC: Final = "etcd_mvcc_db_total_size_in_use_in_bytes"
+_QUOTA_METRIC: Final = "etcd_server_quota_backend_bytes"
+_ETCD_TLS_PATH: Final = "tls/etcd/"
+_CA_SUFFIX: Final = "-ca.crt"
+_CA_COPY_SUFFIX: Final = ".nochain.crt"
+"""k3s keeps a second copy of each CA without its chain."""
+_OBSOLETE_CERTIFICATE: Final = "/client-cloud-controller.crt"
+"""Left over from k3s before 1.21.2 (k3s #3470). It is neither used nor renewed."""
+_MAX_CHAIN_LENGTH: Final = 8
+"""A CA file has four certificates after a rotation."""
+_LISTENER_FILE: Final = "dynamic-cert.json"
+"""The serving certificate of k3s, stored as a Secret (rancher/dynamiclistener: storage/file/file.go)."""
+AUTHORITY: Final = "-authority"
+"""CAs have their own kinds because they last ten years and a restart does not renew them."""
+
+_TLS_DIRECTORY: Final = "/var/lib/rancher/k3s/server/tls"
+_CERTIFICATE_FILES: Final = (
+    f"{_TLS_DIRECTORY}/*.crt",
+    f"{_TLS_DIRECTORY}/etcd/*.crt",
+    f"{_TLS_DIRECTORY}/dynamic-cert.json",
+)
+_CONFIG_FILES: Final = (
+    *k3s.unit_paths(k3s.SERVER_UNIT),
+    *k3s.environment_paths(k3s.SERVER_UNIT),
+    k3s.CONFIG,
+    k3s.drop_in_pattern(k3s.CONFIG),
+)
+_METRICS_SCRIPT: Final = f"""
+curl --silent --fail --max-time 5 http://127.0.0.1:2381/metrics ||
+exec curl --silent --show-error --fail --max-time 10 --cacert {_TLS_DIRECTORY}/etcd/server-ca.crt \\
+    --cert {_TLS_DIRECTORY}/etcd/client.crt --key {_TLS_DIRECTORY}/etcd/client.key https://127.0.0.1:2379/metrics
+"""
+"""The embedded etcd serves metrics on a loopback port, and on its client port with a client certificate."""
+_DEADLINE_SECONDS: Final = 30.0
+_MAX_WORKERS: Final = 4
+
+_AUDITED_OPTIONS: Final = frozenset(
+    {
+        "kube-controller-manager-arg",
+        "kube-apiserver-arg",
+        "kubelet-arg",
+        "etcd-arg",
+        "vpn-auth",
+        "vpn-auth-file",
+        "flannel-backend",
+        "flannel-external-ip",
+        "node-external-ip",
+    }
+)
+_SECRET_OPTIONS: Final = frozenset({"vpn-auth"})
+_MASK: Final = "********"
+
+
+def parse_etcd_usage(node: str, metrics: str) -> EtcdUsage | None:
+    """Return a member's database usage from etcd's metrics, or None if the size is missing."""
+    values = {name: float(value) for name, value in _METRIC.findall(metrics)}
+    if _SIZE_METRIC not in values:
+        return None
+    return EtcdUsage(
+        node, int(values[_SIZE_METRIC]), int(values.get(_IN_USE_METRIC, 0)), int(values.get(_QUOTA_METRIC, 0))
+    )
+
+
+def parse_certificates(node: str, files: Mapping[str, bytes]) -> Iterator[CertificateInfo]:
+    """Yield the first certificate of each k3s certificate file. The rest of a file is its chain."""
+    for path, text in sorted(files.items()):
+        kind, location = "etcd" if _ETCD_TLS_PATH in path else "k3s", f"{node}: {path}"
+        if path.endswith(_LISTENER_FILE):
+            yield from _parse_listener_certificate(location, text)
+        elif path.endswith(_CA_SUFFIX):
+            chain = _load_pem(text)[:_MAX_CHAIN_LENGTH]
+            yield from (
+                CertificateInfo(kind + AUTHORITY, location, _trusted_until(authority, chain)) for authority in chain[:1]
+            )
+        elif not path.endswith((_CA_COPY_SUFFIX, _OBSOLETE_CERTIFICATE)):
+            yield from _describe_certificates(kind, location, text)[:1]
+
+
+def _parse_listener_certificate(location: str, text: bytes) -> Iterator[CertificateInfo]:
+    with suppress(ValueError, RecursionError):
+        yield from _describe_certificates(
+            "k3s", location, base64.b64decode(fields.text(json.loads(text), "data", "tls.crt"))
+        )[:1]
+
+
+def tls_secret_names(ingresses: Iterable[Object]) -> set[tuple[str, str]]:
+    """Return the namespace and name of each TLS Secret that the Ingresses refer to."""
+    return {
+        (fields.namespace(ingress), name)
+        for ingress in ingresses
+        for tls in fields.items(ingress, "spec", "tls")
+        if (name := fields.text(tls, "secretName"))
+    }
+
+
+def parse_tls_secret(secret: Object) -> Iterator[CertificateInfo]:
+    """Yield the leaf certificate of a TLS Secret, if it has one."""
+    with suppress(ValueError):
+        text = base64.b64decode(fields.text(secret, "data", "tls.crt"))
+        yield from _describe_certificates("ingress", f"Secret {fields.namespace(secret)}/{fields.name(secret)}", text)[
+            :1
+        ]
+
+
+def _describe_certificates(kind: str, location: str, text: bytes) -> list[CertificateInfo]:
+    return [
+        CertificateInfo(kind, location, cert.not_valid_after_utc, cert.not_valid_before_utc) for cert in _load_pem(text)
+    ]
+
+
+def _load_pem(text: bytes) -> list[Parsed]:
+    from cryptography import x509  # noqa: PLC0415 - slow import
+
+    try:
+        return x509.load_pem_x509_certificates(text)
+    except ValueError:
+        return []
+
+
+def _trusted_until(authority: Parsed, chain: Sequence[Parsed]) -> datetime:
+    """Return the expiry of a CA or of its longest-lived issuer in the chain, whichever is earlier.
+
+    After a rotation, the file also holds the old root, which cross-signs the new self-signed root (k3s:
+    contrib/util/rotate-default-ca-certs.sh).
+    """
+    others = [cert for cert in chain if cert is not authority]
+    issuer_expiries = [
+        _trusted_until(cert, others) for cert in others if cert.subject == authority.issuer != authority.subject
+    ]
+    return min(authority.not_valid_after_utc, max(issuer_expiries, default=authority.not_valid_after_utc))
+
+
+def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
+    """Return the snapshot with the facts of all servers added. Unreachable servers are reported in it."""
+    machines = inventory.merge_members(cluster.servers, snapshot.objects("nodes"))
+    servers = [machine for machine in machines if machine.is_server]
+    with ThreadPoolExecutor(_MAX_WORKERS, "servers") as pool:
+        results = list(pool.map(partial(_inspect_server, cluster=cluster), servers))
+    k3s_args = {machine.name: result.k3s_args for machine, result in zip(servers, results, strict=True)}
+    problems = [result.problem for result in results if result.problem]
+    kinds = {result.datastore for result in results if result.datastore}
+    snapshot = replace(
+        snapshot,
+        k3s_args=k3s_args,
+        datastore=kinds.pop() if len(kinds) == 1 else "",
+        etcd=tuple(result.etcd for result in results if result.etcd),
+        certificates=tuple(certificate for result in results for certificate in result.certificates),
+    )
+    reason = "; ".join(problems) or "no server was queried"
+    missing = [] if snapshot.datastore else [DATASTORE]
+    # etcd metrics are only expected from the embedded etcd.
+    missing += [] if snapshot.etcd or snapshot.datastore not in {"", "embedded-etcd"} else [ETCD]
+    missing += [] if snapshot.certificates else [CERTIFICATES]
+    # Audit the servers that responded, but report the others so that they do not appear healthy.
+    return (
+        snapshot.with_unknown(missing, reason)
+        if missing
+        else replace(snapshot, limitations=(*snapshot.limitations, *problems))
+    )
+
+
+def with_k3s_args(snapshot: AuditSnapshot, hosts: Iterable[Node]) -> AuditSnapshot:
+    """Return the snapshot with the k3s arguments of the hosts added. Unreachable hosts are skipped."""
+    by_node = {}
+    for node in hosts:
+        with suppress(DrkitError, DeadlineExceeded):
+            by_node[node.name] = parse_k3s_args(detect.read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
+    return replace(snapshot, k3s_args=by_node)
+
+
+@dataclass
+class _ServerInspection:
+    """The facts of one server; partial if ``problem`` is set."""
+
+    k3s_args: tuple[str, ...] = ()
+    datastore: str = ""
+    etcd: EtcdUsage | None = None
+    certificates: tuple[CertificateInfo, ...] = ()
+    problem: str = ""
+
+
+def _inspect_server(machine: ClusterMember, cluster: ClusterConfig) -> _ServerInspection:
+    result = _ServerInspection()
+    node = connect_node(machine.name, machine.address, cluster.ssh)
+    try:
+        result.k3s_args = parse_k3s_args(detect.read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
+        result.datastore = str(detect.detect_datastore(detect.inspect_server(node)))
+        result.certificates = tuple(
+            parse_certificates(machine.name, detect.read_matching_files(node, _CERTIFICATE_FILES))
+        )
+        if result.datastore == "embedded-etcd":
+            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node, ("sh", "-c", _METRICS_SCRIPT)))
+    except (DrkitError, DeadlineExceeded) as error:
+        message = error.message if isinstance(error, DrkitError) else str(error)
+        result.problem = message if machine.name in message else f"{machine.name}: {message}"
+    return result
+
+
+def _fetch_metrics(node: Node, argv: Sequence[str]) -> str:
+    result = node.run(argv, deadline=_DEADLINE_SECONDS)
+    if result.status != 0:
+        raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
+    return result.stdout.decode(errors="replace")
+
+
+def parse_k3s_args(files: Mapping[str, bytes], unit: str) -> tuple[str, ...]:
+    """Return a k3s service's arguments from its configuration files, followed by those of its command line.
+
+    Only the options that the audit uses are returned, which leaves out tokens and URLs with passwords.
+
+    Args:
+        files: contents of the unit, environment and configuration files, by absolute path.
+
+    Raises:
+        SourceFailed: a file cannot be parsed.
+    """
+    args = [
+        arg
+        for path in (k3s.CONFIG, *k3s.find_drop_ins(files, k3s.CONFIG))
+        for arg in _config_file_args(path, files.get(path, b""))
+    ]
+    rest = iter(k3s.parse_service(files, unit).argv)
+    for arg in rest:
+        key, equals, value = arg.removeprefix("--").partition("=")
+        if arg.startswith("--") and key in _AUDITED_OPTIONS:
+            args.append(_format_arg(key, value if equals else next(rest, "")))
+    return tuple(args)
+
+
+def _format_arg(key: str, value: Any) -> str:
+    return f"--{key}={_MASK if key in _SECRET_OPTIONS else value}"
+
+
+def _config_file_args(path: str, text: bytes) -> Iterator[str]:
+    try:
+        document = safe_yaml.load(text, YAML(typ="safe", pure=True)) if text.strip() else {}
+    except (YAMLError, ValueError) as error:
+        raise SourceFailed(f"cannot parse {path}: {type(error).__name__}") from None
+    for key, value in document.items() if isinstance(document, dict) else ():
+        name = str(key).rstrip("+")  # "key+" appends to the value from earlier files
+        for item in value if isinstance(value, list) else [value]:
+            if name in _AUDITED_OPTIONS:
+                yield _format_arg(name, item)

@@ -1,0 +1,72 @@
+"""Audit rules: pure functions over a cluster snapshot, one family per file."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from drkit.audit.rules import (
+    backups,
+    certificate_expiry,
+    control_plane,
+    disruption_budgets,
+    etcd_health,
+    exposed_secrets,
+    failure_timing,
+    load_balancing,
+    network_exposure,
+    patch_drift,
+    pod_placement,
+    postgres_availability,
+    single_replicas,
+    volume_durability,
+)
+from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding, RuleInput
+
+if TYPE_CHECKING:
+    from drkit.audit.audit_snapshot import AuditSnapshot
+    from drkit.audit.settings.timing_model import TimingSettings
+
+
+RULES: Final[tuple[AuditRule, ...]] = (
+    *control_plane.RULES,
+    *etcd_health.RULES,
+    *single_replicas.RULES,
+    *pod_placement.RULES,
+    *failure_timing.RULES,
+    *disruption_budgets.RULES,
+    *patch_drift.RULES,
+    *load_balancing.RULES,
+    *postgres_availability.RULES,
+    *postgres_availability.SYNCHRONOUS_RULES,
+    *volume_durability.RULES,
+    *network_exposure.RULES,
+    *certificate_expiry.RULES,
+    *exposed_secrets.RULES,
+    *backups.RULES,
+)
+
+
+@dataclass(frozen=True)
+class RuleResult:
+    """The findings of a rule, or the reason why it was not checked."""
+
+    rule: AuditRule
+    findings: tuple[Finding, ...] = ()
+    skip_reason: str = ""
+
+
+def check_rules(snapshot: AuditSnapshot, settings: TimingSettings) -> tuple[RuleResult, ...]:
+    """Check all rules and return the results by severity, then in the order of ``RULES``.
+
+    A rule whose input is unavailable is reported as not checked, because an empty result would look like a pass.
+    """
+    context = RuleInput(snapshot, settings)
+    results = []
+    for rule in RULES:
+        unknown = [snapshot.unknown[part] for part in rule.needs if part in snapshot.unknown]
+        if unknown:
+            results.append(RuleResult(rule, skip_reason="; ".join(unknown)))
+        else:
+            results.append(RuleResult(rule, tuple(rule.check(context))))
+    return tuple(sorted(results, key=lambda result: SEVERITIES.index(result.rule.severity)))

@@ -1,0 +1,241 @@
+"""Rules for the number, location and version of control-plane servers, and for the datastore."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.audit.audit_snapshot import DATASTORE, PROVIDER, is_etcd_member, is_server
+from drkit.audit.rules.rule import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    MEDIUM,
+    AuditRule,
+    Finding,
+    Fix,
+    RuleInput,
+    runbook_path,
+    shell_command,
+)
+from drkit.audit.settings.kubernetes_timing import read_server_version
+from drkit.cluster.kube import fields
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object
+
+
+_RUNBOOK: Final = runbook_path("control-plane")
+_MIN_HA_SERVERS: Final = 3
+_MAX_KUBELET_SKEW: Final = 3
+"""How many minor versions a kubelet may be behind the API server (kubernetes.io/releases/version-skew-policy)."""
+_ZONE_LABEL: Final = "topology.kubernetes.io/zone"
+_TOKEN_PLACEHOLDER: Final = "<content of /var/lib/rancher/k3s/server/token>"  # noqa: S105 - not a secret
+
+
+def _join_config(context: RuleInput) -> dict[str, str]:
+    """Return the k3s configuration with which a new server joins the cluster."""
+    for node in context.snapshot.objects("nodes"):
+        for address in fields.items(node, "status", "addresses"):
+            if is_server(node) and _is_ready(node) and fields.text(address, "type") == "InternalIP":
+                host = fields.text(address, "address")
+                return {"server": f"https://{f'[{host}]' if ':' in host else host}:6443", "token": _TOKEN_PLACEHOLDER}
+    return {"server": "https://<a server>:6443", "token": _TOKEN_PLACEHOLDER}
+
+
+def _is_ready(node: Object) -> bool:
+    return any(
+        fields.text(condition, "type") == "Ready" and fields.text(condition, "status") == "True"
+        for condition in fields.items(node, "status", "conditions")
+    )
+
+
+def _check_single_server(context: RuleInput) -> Iterator[Finding]:
+    if len(context.settings.servers) == 1:
+        yield Finding(
+            f"Node {context.settings.servers[0]}",
+            "the only server: while it is down, the API is unavailable and nothing is scheduled, replaced or promoted",
+            Fix(
+                "add two servers that are configured to join this one; this requires embedded etcd "
+                "(cluster-init) or an external datastore",
+                _join_config(context),
+                "k3s",
+            ),
+            lasting=True,
+        )
+
+
+def _etcd_members(context: RuleInput) -> list[Object]:
+    return [node for node in context.snapshot.objects("nodes") if is_etcd_member(node)]
+
+
+def _check_even_members(context: RuleInput) -> Iterator[Finding]:
+    count = len(_etcd_members(context))
+    if count and count % 2 == 0:
+        yield Finding(
+            "etcd",
+            f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but fail more often",
+            Fix(
+                "add a server that is configured to join the others, or remove one",
+                _join_config(context),
+                "k3s",
+            ),
+            lasting=count == 2,  # noqa: PLR2004 - with two members, losing either stops the cluster
+        )
+
+
+def _check_quorum_margin(context: RuleInput) -> Iterator[Finding]:
+    members = _etcd_members(context)
+    down = [fields.name(node) for node in members if not _is_ready(node)]
+    majority = len(members) // 2 + 1
+    if len(members) >= _MIN_HA_SERVERS and down and len(members) - len(down) <= majority:
+        yield Finding(
+            "etcd",
+            f"{', '.join(sorted(down))} is down: one more failure loses the quorum and stops the cluster",
+            Fix(
+                "repair the node, or delete it and join a replacement server",
+                commands=tuple(shell_command("kubectl", "describe", "node", name) for name in sorted(down)),
+            ),
+            lasting=True,
+        )
+
+
+def _check_node_readiness(context: RuleInput) -> Iterator[Finding]:
+    for node in context.snapshot.objects("nodes"):
+        if not _is_ready(node):
+            yield Finding(
+                f"Node {fields.name(node)}",
+                "not ready: its pods are unavailable or add load to the other nodes",
+                Fix(
+                    f"inspect the node and its log: journalctl --unit {'k3s' if is_server(node) else 'k3s-agent'}",
+                    commands=(shell_command("kubectl", "describe", "node", fields.name(node)),),
+                ),
+                lasting=True,
+            )
+
+
+def _server_location(server: dict[str, Any]) -> str:
+    return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
+
+
+def _node_location(context: RuleInput, node: Object) -> str:
+    """Return a node's location from the provider or the zone label; empty if unknown."""
+    for server in context.snapshot.hetzner_resources("servers"):
+        if fields.text(server, "name") == fields.name(node):
+            return _server_location(server)
+    return fields.labels(node).get(_ZONE_LABEL, "")
+
+
+def _check_single_location(context: RuleInput) -> Iterator[Finding]:
+    servers = [node for node in context.snapshot.objects("nodes") if is_server(node) or is_etcd_member(node)]
+    locations = {_node_location(context, node) for node in servers}
+    if len(servers) >= _MIN_HA_SERVERS and len(locations) == 1 and locations != {""}:
+        yield Finding(
+            "control plane",
+            f"all {len(servers)} servers are in {locations.pop()}: an outage there stops the cluster",
+            Fix("spread the servers over the locations of one network zone; until then, keep a backup elsewhere"),
+            data="everything since the last backup, if the location is lost permanently",
+        )
+
+
+def _check_shared_host(context: RuleInput) -> Iterator[Finding]:
+    servers = [
+        server
+        for server in context.snapshot.hetzner_resources("servers")
+        if fields.text(server, "name") in context.settings.servers
+    ]
+    locations = [_server_location(server) for server in servers]
+    colocated = [server for server in servers if locations.count(_server_location(server)) > 1]
+    if len(servers) >= _MIN_HA_SERVERS and any(
+        fields.number(server, "placement_group", "id") is None for server in colocated
+    ):
+        yield Finding(
+            "control plane",
+            "servers without a placement group of type spread may run on one host and fail together",
+            Fix(
+                "add all servers to one placement group; this requires powering them off, so do one at a time "
+                "and wait until each is Ready again",
+                commands=(" && ".join(_placement_group_commands(colocated)),),
+            ),
+            lasting=True,
+        )
+
+
+def _placement_group_commands(servers: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield commands to be joined with ``&&``, so that a failure never leaves two servers powered off.
+
+    A node stays Ready until its loss is detected, so the commands first wait for the status Unknown. If that wait
+    fails, for example because the kubeconfig points at this server, they power the server on and stop.
+    """
+    group = next((name for server in servers if (name := fields.text(server, "placement_group", "name"))), "")
+    if not group:
+        group = "k3s-servers"
+        yield shell_command("hcloud", "placement-group", "create", "--name", group, "--type", "spread")
+    for server in servers:
+        if not fields.mapping(server, "placement_group"):
+            name = fields.text(server, "name")
+            power_on = shell_command("hcloud", "server", "poweron", name)
+            yield shell_command("hcloud", "server", "shutdown", "--wait", "--wait-timeout", "5m", name)
+            yield shell_command("hcloud", "server", "add-to-placement-group", "--placement-group", group, name)
+            wait_until_down = shell_command(
+                "kubectl", "wait", "--for=condition=Ready=Unknown", f"node/{name}", "--timeout=5m"
+            )
+            yield f"{wait_until_down} || {{ {power_on}; false; }}"
+            yield power_on
+            yield shell_command("kubectl", "wait", "--for=condition=Ready", f"node/{name}", "--timeout=10m")
+
+
+def _check_sqlite(context: RuleInput) -> Iterator[Finding]:
+    if context.snapshot.datastore == "sqlite":
+        yield Finding(
+            "datastore",
+            "SQLite: k3s takes no snapshots of it, and no second server can join",
+            Fix(
+                "move to embedded etcd with cluster-init, or make sure that drkit's backups run",
+                {"cluster-init": True},
+                "k3s",
+            ),
+            data="everything since drkit's last backup",
+        )
+
+
+def _check_version_skew(context: RuleInput) -> Iterator[Finding]:
+    nodes = context.snapshot.objects("nodes")
+    lowest = fields.parse_version(read_server_version(nodes))
+    if lowest is None:
+        return
+    for node in nodes:
+        version_text = fields.text(node, "status", "nodeInfo", "kubeletVersion")
+        version = fields.parse_version(version_text)
+        if version is None:
+            continue
+        problem = ""
+        if is_server(node):
+            problem = "more than one minor version ahead of another server" if version[1] - lowest[1] > 1 else ""
+        elif version[:2] > lowest[:2]:
+            problem = "newer than the API server"
+        elif lowest[1] - version[1] > _MAX_KUBELET_SKEW:
+            problem = "more than three minor versions behind the API server"
+        if problem:
+            yield Finding(
+                f"Node {fields.name(node)}",
+                f"{version_text} is {problem}, which is v{lowest[0]}.{lowest[1]}",
+                Fix("upgrade servers first, one minor version at a time, then agents"),
+            )
+
+
+RULES: Final = (
+    AuditRule("one-server", HIGH, "There is one control-plane server", _RUNBOOK, _check_single_server),
+    AuditRule("etcd-even-members", HIGH, "etcd has an even number of members", _RUNBOOK, _check_even_members),
+    AuditRule(
+        "etcd-without-margin", CRITICAL, "One more failure loses the etcd quorum", _RUNBOOK, _check_quorum_margin
+    ),
+    AuditRule("node-not-ready", HIGH, "A node is not ready", _RUNBOOK, _check_node_readiness),
+    AuditRule("servers-in-one-place", LOW, "All servers are in one location", _RUNBOOK, _check_single_location),
+    AuditRule(
+        "servers-may-share-a-host", MEDIUM, "Servers may share a host", _RUNBOOK, _check_shared_host, (PROVIDER,)
+    ),
+    AuditRule("sqlite", MEDIUM, "The datastore is SQLite", _RUNBOOK, _check_sqlite, (DATASTORE,)),
+    AuditRule("version-skew", HIGH, "k3s versions are too far apart", _RUNBOOK, _check_version_skew),
+)

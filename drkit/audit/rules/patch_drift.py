@@ -1,0 +1,54 @@
+"""Rules for declared patches that are not in effect."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from drkit.audit.audit_snapshot import PATCHES
+from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
+from drkit.cluster.manifests.object_diff import ADDED
+from drkit.cluster.patches.apply import CONFLICT, REFUSED, select_drifted
+from drkit.common.text_format import join_truncated
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.patches.apply import PatchResult
+
+
+_RUNBOOK: Final = runbook_path("patches")
+_MAX_FIELDS_SHOWN: Final = 3
+_APPLY_COMMANDS: Final = ("drkit harden --plan", "drkit harden")
+
+
+def _check_drift(context: RuleInput) -> Iterator[Finding]:
+    for result in select_drifted(context.snapshot.patches):
+        if result.state != REFUSED:
+            advice = "apply the patches; the plan shows each field"
+            if result.state == CONFLICT:
+                advice = (
+                    f"{result.owners}: check this field manager, then set take_over: true in patches[{result.number}]"
+                )
+            yield Finding(result.subject, _describe_drift(result), Fix(advice, commands=_APPLY_COMMANDS))
+
+
+def _describe_drift(result: PatchResult) -> str:
+    if result.change is not None and result.change.change == ADDED:
+        return "declared but not found"
+    return f"differs from the declared patch: {join_truncated(result.fields, _MAX_FIELDS_SHOWN)}"
+
+
+def _check_refused(context: RuleInput) -> Iterator[Finding]:
+    for result in select_drifted(context.snapshot.patches):
+        if result.state == REFUSED:
+            yield Finding(
+                result.subject,
+                f"patches[{result.number}] cannot be applied: {result.reason}",
+                Fix(f"correct patches[{result.number}] in drkit.yaml, then check the plan", commands=_APPLY_COMMANDS),
+            )
+
+
+RULES: Final = (
+    AuditRule("patches-drifted", HIGH, "A declared patch was lost", _RUNBOOK, _check_drift, (PATCHES,)),
+    AuditRule("patches-refused", MEDIUM, "A declared patch cannot be applied", _RUNBOOK, _check_refused, (PATCHES,)),
+)

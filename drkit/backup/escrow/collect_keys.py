@@ -1,0 +1,397 @@
+"""In-memory collection of the secrets and files that go into an escrow bundle."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel
+
+from drkit.backup.datastore.detect import inspect_server
+from drkit.backup.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
+from drkit.cluster import k3s
+from drkit.cluster.kube import connect
+from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.file_archive import read_node_files
+from drkit.common import host_keys
+from drkit.common.config import secrets
+from drkit.common.config.loader import edit_config
+from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, VaultConfig, VaultSsh
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
+from drkit.common.process import DeadlineExceeded
+from drkit.common.redaction import register_secret
+from drkit.points import catalog, signing
+from drkit.points.archive_names import sealed_point_ids, slug
+from drkit.points.archive_reader import open_checked
+from drkit.points.point import SourceCopies
+from drkit.points.signing import load_verifier
+from drkit.vault.configured import open_vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from drkit.common.config.loader import KeyPath
+    from drkit.common.config.model import Config
+    from drkit.vault.borg import BorgVault
+    from drkit.vault.vault import Vault
+
+
+SIGNING_KEY = "signing_key"
+TOKEN = "k3s-token"  # noqa: S105 - a name
+_SERVER_FILES = "server-files"
+
+
+_NOT_REQUESTED = "not requested"
+_IMPLICIT_SSH_KEY = "OpenSSH chooses the key; set it in drkit.yaml to include it"
+_VOLATILE = ("known_hosts", "kubeconfig")
+"""Files that change often without making the escrow outdated."""
+_DESCRIPTIONS = {
+    "passphrase": "the passphrase of a vault",
+    "key": "an SSH private key",
+    "key_file": "a Borg key",
+    "token": "a provider API token",
+    "dsn": "the address of a database, with its password",
+    "known_hosts": "host keys",
+    "kubeconfig": "the cluster's kubeconfig",
+}
+
+_BUNDLED_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
+    (SshConfig, "key"),
+    (SshConfig, "known_hosts"),
+    (VaultSsh, "key"),
+    (VaultSsh, "prune_key"),
+    (VaultSsh, "known_hosts"),
+    (VaultConfig, "key_file"),
+    (ClusterConfig, "kubeconfig"),
+)
+"""All other paths in the configuration are specific to this machine."""
+_UNSAFE_CHARACTERS = re.compile(r"[^A-Za-z0-9_-]+")
+
+
+@dataclass(frozen=True)
+class _Collected:
+    """An item that has no file name yet. ``config_path`` is empty if ``drkit.yaml`` does not mention it."""
+
+    config_path: KeyPath
+    name: str
+    description: str
+    content: bytes
+    essential: bool = True
+    track_changes: bool = True
+
+
+def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
+    """Collect everything that a new machine needs to restore the backups.
+
+    Raises:
+        ConfigurationError: a vault's passphrase cannot be read.
+        DrkitError: a vault cannot be reached or opened, so the escrow might be useless.
+    """
+    vaults = open_vaults(config)
+    collector = _Collector(config)
+    facts = [collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()]
+    for reference in find_secret_references(config):
+        collector.add_reference(reference)
+    public = collector.add_signing_key()
+    collector.add_k3s_token(vaults)
+    return _build_material(config, config_text, facts, public, collector)
+
+
+def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
+    """Collect only the items that need no vault, server or command. Report the others as missing.
+
+    Raises:
+        ConfigurationError: a local key is invalid.
+    """
+    collector = _Collector(config)
+    for name, vault in config.vaults.items():
+        if vault.is_remote and name not in config.shares:
+            collector.add_host_keys(str(name), vault)
+        collector.missing.append(MissingItem(f"vaults.{name}.borg-key", _NOT_REQUESTED))
+    for reference in find_secret_references(config):
+        if reference.config_path[-1] == "key_file" or (
+            isinstance(reference.value, Secret) and reference.value.command is not None
+        ):
+            collector.missing.append(MissingItem(reference.name, _NOT_REQUESTED))
+        else:
+            collector.add_reference(reference)
+    public: tuple[str, ...] = ()
+    if config.signing_key.command is None:
+        public = collector.add_signing_key()
+    collector.missing += [
+        MissingItem(item_name, _NOT_REQUESTED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)
+    ]
+    return _build_material(config, config_text, [], public, collector)
+
+
+def _build_material(
+    config: Config, text: str, facts: list[EscrowedVault], public: tuple[str, ...], collector: _Collector
+) -> KeyMaterial:
+    names = assign_file_names(item.name for item in collector.items)
+    files = {item.config_path: names[item.name] for item in collector.items if item.config_path}
+    # Set even if the signing key is missing: the public keys are looked up next to its path.
+    bundled_config = rewrite_config_paths(text, config, {(SIGNING_KEY,): f"{KEYS}/{SIGNING_KEY}", **files})
+    items = [
+        EscrowItem(
+            CONFIG,
+            "the configuration, with secrets as file paths",
+            CONFIG,
+            bundled_config.encode(),
+            fingerprint_input=_canonical_config(config),
+        )
+    ]
+    items += [
+        EscrowItem(
+            item.name,
+            item.description,
+            names[item.name],
+            item.content,
+            item.essential,
+            item.content if item.track_changes else b"",
+        )
+        for item in collector.items
+    ]
+    return KeyMaterial(config.cluster.name, tuple(facts), public, tuple(items), tuple(collector.missing))
+
+
+def _canonical_config(config: Config) -> bytes:
+    return json.dumps(config.model_dump(mode="json"), sort_keys=True).encode()
+
+
+@dataclass(frozen=True)
+class SecretReference:
+    """A setting in ``drkit.yaml`` that refers to a secret or a file."""
+
+    config_path: KeyPath
+    value: Secret | Path
+
+    @property
+    def name(self) -> str:
+        """The dotted key, such as ``vaults.cluster.passphrase``."""
+        return dotted_key(self.config_path)
+
+
+class _Collector:
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.items: list[_Collected] = []
+        self.missing: list[MissingItem] = []
+
+    def add_vault(self, name: str, config: VaultConfig, vault: BorgVault) -> EscrowedVault:
+        """Add a vault's Borg key and host keys."""
+        if config.is_remote and name not in self._config.shares:
+            self.add_host_keys(name, config)
+        try:
+            info = vault.info()
+        except NoRepository:
+            self.missing.append(MissingItem(f"vaults.{name}.borg-key", "there is no repository yet"))
+            return EscrowedVault(name, config.url)
+        key = register_secret(vault.export_key())
+        config_path: KeyPath = () if info.uses_repokey or name in self._config.shares else ("vaults", name, "key_file")
+        self._add(
+            f"vaults.{name}.borg-key", f"the passphrase-protected Borg key of vault {name}", key.encode(), config_path
+        )
+        points = sealed_point_ids(slug(self._config.cluster.name), (archive.name for archive in vault.archives()))
+        return EscrowedVault(name, config.url, info.repository_id, info.encryption, max(points, default=""))
+
+    def add_host_keys(self, name: str, config: VaultConfig) -> None:
+        """Add only this vault's host keys: the rest of known_hosts is irrelevant and changes often."""
+        config_path = ("vaults", name, "ssh", "known_hosts")
+        lines = "".join(f"{key.line}\n" for key in host_keys.known_host_keys(config.url, config.ssh))
+        if lines:
+            self._add(".".join(config_path), f"the host keys of the vault {name}", lines.encode(), config_path)
+        elif config.ssh.known_hosts is None:
+            self.missing.append(MissingItem(".".join(config_path), "the vault's host key is not in known_hosts"))
+        if config.ssh.key is None:
+            self.missing.append(MissingItem(f"vaults.{name}.ssh.key", _IMPLICIT_SSH_KEY))
+
+    def add_reference(self, place: SecretReference) -> None:
+        if place.config_path[0] == SIGNING_KEY or any(item.config_path == place.config_path for item in self.items):
+            return
+        key = str(place.config_path[-1])
+        if isinstance(place.value, Secret):
+            read = partial(_read_secret, place.value, place.name)
+        else:
+            read = partial(_read_file, place.value, place.name)
+        try:
+            content = read()
+        except ConfigurationError as error:
+            self.missing.append(MissingItem(place.name, error.message))
+            return
+        self._add(
+            place.name,
+            _DESCRIPTIONS.get(key, "a secret"),
+            content,
+            place.config_path,
+            essential=place.config_path[0] == "vaults" or key == "token",
+            track_changes=key not in _VOLATILE,
+        )
+
+    def add_signing_key(self) -> tuple[str, ...]:
+        """Add the signing key and the trusted public keys, and return the public keys."""
+        public = tuple(sorted(load_verifier(self._config).keys))
+        signer = signing.existing_signer(self._config)
+        if signer is None:
+            self.missing.append(MissingItem(SIGNING_KEY, "not found on this machine; the first backup creates it"))
+        else:
+            private = secrets.fetch(self._config.signing_key, SIGNING_KEY)
+            self._add(SIGNING_KEY, "the key that signs recovery points", f"{private}\n".encode(), (SIGNING_KEY,))
+        if public:
+            lines = "".join(f"{key}\n" for key in public).encode()
+            self._add(f"{SIGNING_KEY}.pub", "the public keys that verify recovery points", lines)
+        return public
+
+    def add_k3s_token(self, vaults: Mapping[str, BorgVault]) -> None:
+        """Add the token from the newest recovery point that has one, or else from a server."""
+        cluster = self._config.cluster
+        if cluster.kubeconfig is None and not cluster.servers:
+            return
+        if cluster.ssh.key is None:
+            self.missing.append(MissingItem("cluster.ssh.key", _IMPLICIT_SSH_KEY))
+        try:
+            token = token_from_backup(self._config, vaults) or _token_from_servers(self._config)
+        except (DrkitError, DeadlineExceeded) as error:
+            self.missing.append(MissingItem(TOKEN, str(error)))
+            return
+        if not token:
+            self.missing.append(MissingItem(TOKEN, "not found in any recovery point or on any server"))
+            return
+        register_secret(token)
+        register_secret(k3s.token_password(token))
+        self._add(TOKEN, "the k3s token, required to restore the datastore", f"{token}\n".encode())
+
+    def _add(
+        self,
+        name: str,
+        description: str,
+        content: bytes,
+        config_path: KeyPath = (),
+        *,
+        essential: bool = True,
+        track_changes: bool = True,
+    ) -> None:
+        self.items.append(_Collected(config_path, name, description, content, essential, track_changes))
+
+
+def _read_secret(secret: Secret, name: str) -> bytes:
+    return f"{secrets.fetch(secret, name)}\n".encode()
+
+
+def _read_file(file: Path, name: str) -> bytes:
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(MAX_ITEM_BYTES + 1)
+    except OSError as error:
+        raise ConfigurationError(f"{name}: {file} cannot be read: {error.strerror}") from error
+    if len(content) > MAX_ITEM_BYTES:
+        raise ConfigurationError(f"{name}: {file} is larger than {MAX_ITEM_BYTES} bytes")
+    return content
+
+
+def token_from_backup(config: Config, vaults: Mapping[str, Vault]) -> str:
+    """Return the k3s token from the newest point with server files, or an empty string.
+
+    Raises:
+        VerificationFailed: the server files do not match their descriptor.
+    """
+    try:
+        contents = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config))
+    except NoRepository:
+        return ""
+    for point in contents.points:
+        copies = SourceCopies(point.usable(point.summary.complete_sources))
+        if token := copies.with_fallback(partial(_find_token, copies, vaults), lambda _: None):
+            return token
+    return ""
+
+
+def _find_token(copies: SourceCopies, vaults: Mapping[str, Vault]) -> str:
+    for source in copies.values():
+        if source.kind != _SERVER_FILES:
+            continue
+        with open_checked(vaults[source.vault], source) as reader:
+            files = {path: file.content for path, file in read_node_files(reader).items()}
+        settings = k3s.parse_settings(files)
+        token = files.get(f"{settings.server_directory}/token", b"").decode(errors="replace").strip() or settings.token
+        if token:
+            return token
+    return ""
+
+
+def _token_from_servers(config: Config) -> str:
+    api = connect.connect_cluster(config.cluster)
+    for machine in inventory.cluster_machines(config.cluster, api):
+        if machine.is_server:
+            server = inspect_server(inventory.connect_machine(config.cluster, machine))
+            if server.token or server.settings.token:
+                return server.token or server.settings.token
+    return ""
+
+
+def dotted_key(config_path: KeyPath) -> str:
+    """Join a configuration path with dots."""
+    return ".".join(map(str, config_path))
+
+
+def find_secret_references(config: Config) -> list[SecretReference]:
+    """Return all settings that refer to a secret or a bundled file, including defaults."""
+    # A share of a vault uses the credentials of that vault.
+    return [
+        reference
+        for reference in _walk_config(config, ())
+        if reference.config_path[0] != "vaults" or reference.config_path[1] not in config.shares
+    ]
+
+
+def _walk_config(value: Any, path: KeyPath) -> Iterator[SecretReference]:
+    if isinstance(value, Secret):
+        yield SecretReference(path, value)
+    elif isinstance(value, BaseModel):
+        for name in type(value).model_fields:
+            child = getattr(value, name)
+            if isinstance(child, Path):
+                if any(isinstance(value, kind) and name == field for kind, field in _BUNDLED_FILE_SETTINGS):
+                    yield SecretReference((*path, name), child)
+            else:
+                yield from _walk_config(child, (*path, name))
+    elif isinstance(value, dict):
+        for key, child in value.items():
+            yield from _walk_config(child, (*path, str(key)))
+    elif isinstance(value, list):
+        for index, child in enumerate(value):
+            yield from _walk_config(child, (*path, index))
+
+
+def assign_file_names(names: Iterable[str]) -> dict[str, str]:
+    """Return a unique path in the bundle for each item name."""
+    paths: dict[str, str] = {}
+    for name in names:
+        safe_name = ".".join(_UNSAFE_CHARACTERS.sub("-", part).strip("-") or "x" for part in name.split("."))[:150]
+        taken, number = set(paths.values()), 1
+        path = f"{KEYS}/{safe_name}"
+        while path in taken:
+            number += 1
+            path = f"{KEYS}/{safe_name}-{number}"
+        paths[name] = path
+    return paths
+
+
+def rewrite_config_paths(text: str, config: Config, files: Mapping[KeyPath, str]) -> str:
+    """Return the text of ``drkit.yaml`` with each setting in ``files`` pointing into the bundle."""
+    secret_paths = {
+        reference.config_path for reference in find_secret_references(config) if isinstance(reference.value, Secret)
+    }
+    changes: dict[KeyPath, Any] = {
+        path: {"file": file} if path in secret_paths else file for path, file in files.items()
+    }
+    # A relative vault path would resolve differently in the bundle.
+    changes |= {
+        ("vaults", str(name), "url"): vault.url
+        for name, vault in config.vaults.items()
+        if not vault.is_remote and name not in config.shares
+    }
+    return edit_config(text, changes)

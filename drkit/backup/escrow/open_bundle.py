@@ -1,0 +1,235 @@
+"""Decryption of an escrow bundle into memory or a directory, and the check that it opens the vaults."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.escrow import bundle, paper_copy
+from drkit.backup.escrow.bundle import CONFIG
+from drkit.backup.escrow.collect_keys import find_secret_references
+from drkit.common import state
+from drkit.common.config import loader
+from drkit.common.config.sections import DnsName, Secret
+from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty, VerificationFailed, WrongKey
+from drkit.points import archive_names, catalog, descriptor
+from drkit.points.signing import Verifier
+from drkit.vault.configured import open_vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.backup.escrow.bundle import Bundle
+    from drkit.common.config.model import Config
+    from drkit.vault.borg import BorgVault
+
+
+_MAX_BUNDLE_BYTES = 32 * 1024 * 1024
+
+_NO_REPOSITORY = "there is no repository yet"
+
+
+def read_encrypted_bundle(file: Path) -> bytes:
+    """Read an encrypted bundle from a bundle file or from the transcribed lines of a paper copy.
+
+    Raises:
+        ConfigurationError: the file cannot be read.
+        VerificationFailed: the file is not a bundle, or lines were misread.
+    """
+    try:
+        with file.open("rb") as stream:
+            text = stream.read(_MAX_BUNDLE_BYTES + 1)
+    except OSError as error:
+        raise ConfigurationError(f"--bundle {file}: cannot be read: {error.strerror}") from error
+    if len(text) > _MAX_BUNDLE_BYTES:
+        raise VerificationFailed(f"{file} is larger than {_MAX_BUNDLE_BYTES} bytes, the limit for a bundle")
+    if bundle.is_encrypted(text):
+        return text
+    plain = text.decode(errors="replace")
+    if not paper_copy.is_paper_copy(plain):
+        raise VerificationFailed(
+            f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a paper copy"
+        )
+    return paper_copy.decode_paper_lines(plain).encode()
+
+
+def decrypt_bundle(file: Path, identity: Path) -> Bundle:
+    """Decrypt and unpack a bundle with an age identity or an SSH private key.
+
+    Raises:
+        WrongKey: the identity matches no recipient.
+        VerificationFailed: the file is damaged or is not a bundle.
+    """
+    return bundle.unpack_bundle(bundle.decrypt(read_encrypted_bundle(file), identity))
+
+
+@contextmanager
+def load_config_in_memory(escrow: Bundle) -> Iterator[Config]:
+    """Yield the bundle's configuration, with its files available in memory only.
+
+    drkit, Borg and ssh open the files by paths under ``/proc``, which disappear with this process.
+
+    Raises:
+        VerificationFailed: a vault passphrase is not in the bundle.
+    """
+    with ExitStack() as stack:
+        paths = {name: _create_memory_file(stack, content) for name, content in escrow.files.items()}
+        config = loader.parse_config(Path(CONFIG), escrow.config, lambda path: paths.get(str(path), path))
+        # Bundles are not authenticated, so passphrase commands in them must not be run.
+        bundled = set(paths.values())
+        for name, vault in config.vaults.items():
+            _require_bundled(f"vaults.{name}.passphrase", vault.passphrase, bundled)
+        yield config
+
+
+def _create_memory_file(stack: ExitStack, content: bytes) -> Path:
+    handle = os.memfd_create("drkit-escrow", os.MFD_CLOEXEC)
+    stack.callback(os.close, handle)
+    os.fchmod(handle, 0o600)  # ssh refuses keys that other users can read
+    written = 0
+    while written < len(content):
+        written += os.write(handle, content[written:])
+    return Path(f"/proc/{os.getpid()}/fd/{handle}")
+
+
+def _require_bundled(name: str, secret: Secret, bundled: set[Path]) -> None:
+    if secret.file not in bundled:
+        raise VerificationFailed(f"{name} is not in the bundle", "export a new bundle: drkit keys export")
+
+
+def configured_commands(escrow: Bundle) -> tuple[str, ...]:
+    """Return the commands that the bundle's configuration would run, each with its setting.
+
+    A public key is enough to forge a bundle, so the user must review these commands.
+
+    Raises:
+        VerificationFailed: a passphrase is a command, whereas ``drkit keys export`` stores it as a file.
+    """
+    config = loader.parse_config(Path(CONFIG), escrow.config, lambda path: path)
+    for vault, vault_config in config.vaults.items():
+        if vault_config.passphrase.command is not None:
+            raise VerificationFailed(
+                f"vaults.{vault}.passphrase is a command, not a file in the bundle; nothing was written",
+                "this bundle may be forged: use another copy. If it is yours and was exported incomplete,"
+                " extract it by hand: age --decrypt -i IDENTITY BUNDLE | tar -xz",
+            )
+    commands = [
+        (reference.name, reference.value.command)
+        for reference in find_secret_references(config)
+        if isinstance(reference.value, Secret)
+    ]
+    commands += [
+        (f"clusters.{target}.dns", record.command)
+        for target, settings in config.clusters.items()
+        for record in settings.dns
+        if isinstance(record, DnsName)
+    ]
+    return tuple(f"{name}: {shlex.join(command)}" for name, command in commands if command is not None)
+
+
+def extract_bundle(escrow: Bundle, directory: Path) -> None:
+    """Atomically write the decrypted files into a directory that only its owner can access.
+
+    Raises:
+        TargetNotEmpty: the directory is not empty.
+        ConfigurationError: the directory cannot be written.
+    """
+    directory = directory.absolute()
+    if directory.exists() and any(directory.iterdir()):
+        raise TargetNotEmpty(f"{directory} is not empty; nothing was written", "choose a new directory")
+    partial = directory.with_name(f".{directory.name}.partial")
+    try:
+        shutil.rmtree(partial, ignore_errors=True)  # left by a killed run
+        partial.mkdir(mode=0o700, parents=True)
+        for name, content in escrow.files.items():
+            path = partial / name
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                file.write(content)
+                file.flush()
+                os.fsync(file.fileno())
+        partial.replace(directory)
+        state.sync_directory(directory.parent)
+    except OSError as error:
+        raise ConfigurationError(f"--into {directory}: cannot be written: {error.strerror}") from error
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+
+
+@dataclass(frozen=True)
+class BundleCheck:
+    """The result of opening one vault with a bundle, and the point whose descriptor was verified."""
+
+    vault: str
+    url: str
+    said: str
+    point: str = ""
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def verify_bundle(escrow: Bundle) -> list[BundleCheck]:
+    """Open every vault and verify its newest descriptor, using only the keys in the bundle.
+
+    Raises:
+        WrongKey: a passphrase, Borg key or public key no longer matches a vault.
+        VerificationFailed: a descriptor has a bad signature, or a vault is older than the bundle.
+        DrkitError: a vault cannot be reached with the bundle's SSH key and host keys.
+    """
+    with load_config_in_memory(escrow) as config:
+        cluster = archive_names.slug(config.cluster.name)
+        verifier = Verifier(frozenset(config.trusted_keys) | escrow.public_keys)
+        checks = [
+            _check_vault(vault, escrow.borg_keys.get(name, ""), cluster, verifier)
+            for name, vault in open_vaults(config).items()
+        ]
+    for check in checks:
+        expected = escrow.newest_points.get(check.vault, "")
+        if check.point < expected:
+            raise VerificationFailed(
+                f"vault {check.vault} had recovery point {expected} when the bundle was exported;"
+                f" its newest one is now {check.point or 'none'}",
+                "if you rolled it back or dropped the point: drkit keys export; else: drkit runbook vault-rolled-back",
+            )
+    return checks
+
+
+def _check_vault(vault: BorgVault, key: str, cluster: str, verifier: Verifier) -> BundleCheck:
+    url = vault.repository.url
+    try:
+        info = vault.info()
+    except NoRepository:
+        return BundleCheck(vault.name, url, _NO_REPOSITORY)
+    if vault.export_key().split() != key.split():
+        raise WrongKey(
+            f"vault {vault.name} ({url}): the Borg key in the bundle differs from the vault's current key",
+            "the passphrase was changed after the export; run: drkit keys export",
+        )
+    point = _verify_newest_descriptor(vault, cluster, verifier)
+    result = "its newest descriptor is intact and signed" if point else "it holds no recovery point yet"
+    return BundleCheck(
+        vault.name, url, f"opened by the bundle's passphrase and key ({info.encryption}); {result}", point
+    )
+
+
+def _verify_newest_descriptor(vault: BorgVault, cluster: str, verifier: Verifier) -> str:
+    """Verify the newest descriptor, bypassing the cache, and return its point id or an empty string."""
+    sealed = {
+        archive.name: parts.point
+        for archive in vault.archives()
+        if (parts := archive_names.parse_archive_name(archive.name))
+        and parts.cluster == cluster
+        and parts.part == archive_names.DESCRIPTOR
+    }
+    if not sealed:
+        return ""
+    name = max(sealed)
+    summary = descriptor.decode_summary(vault.comments([name]).get(name, ""), verifier)
+    descriptor.decode_descriptor(catalog.read_descriptor_text(vault, name), verifier, summary.sha256)
+    return sealed[name]

@@ -1,0 +1,34 @@
+"""Source ``manifests``: every object that the cluster's API can list, as one archive."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.cluster.manifests.export import ManifestExport
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from drkit.backup.sources.source import SourceStream
+    from drkit.cluster.kube.api import KubeApi
+
+
+@dataclass(frozen=True)
+class ManifestsSource:
+    """An export of all objects in a cluster."""
+
+    api: KubeApi
+    name: str = "manifests"
+    kind: str = "manifests"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "manifests.tar"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        export = ManifestExport(self.api)
+        try:
+            yield export
+        finally:
+            export.close()

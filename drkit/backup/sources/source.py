@@ -1,0 +1,60 @@
+"""The interface between a backup source and the backup run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from contextlib import AbstractContextManager
+
+
+class SourceStream(Protocol):
+    """A ``drkit.vault.vault.ArchiveInput`` that also provides metadata for the descriptor."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor to read until EOF."""
+        ...
+
+    def finish(self) -> None:
+        """Raise ``SourceFailed`` unless the data that was read is complete."""
+        ...
+
+    def details(self) -> dict[str, Any]:
+        """Return the source's metadata for the descriptor. Valid after ``finish``.
+
+        A non-empty ``lacking`` entry (unreadable items, with reasons) marks the source as partial.
+        """
+        ...
+
+
+class Source(Protocol):
+    """One thing that is backed up."""
+
+    @property
+    def name(self) -> str:
+        """The name in recovery points, such as ``database/billing``."""
+        ...
+
+    @property
+    def kind(self) -> str:
+        """The kind by which ``--only`` and ``drkit backup`` select, such as ``database``."""
+        ...
+
+    @property
+    def vaults(self) -> Sequence[str]:
+        """The vaults to back up to. The source is read once per vault, never concurrently."""
+        ...
+
+    @property
+    def file_name(self) -> str:
+        """The name of its file in the archive."""
+        ...
+
+    def open(self) -> AbstractContextManager[SourceStream]:
+        """Start reading. Leaving the context stops all processes and removes temporary files.
+
+        Raises:
+            SourceFailed: the source cannot be read.
+        """
+        ...

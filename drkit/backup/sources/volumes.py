@@ -1,0 +1,203 @@
+"""Source ``volumes``: the files of a claim's volume, read on its node. Also finds uncovered volumes."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.sources.cnpg_databases import CnpgDatabaseSource, FailedSource
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.cluster import volume_claims
+from drkit.cluster.nodes import inventory, volume_archive
+from drkit.common.errors import SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.common.streams import TeeReader, filter_output
+from drkit.common.text_format import join_truncated
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Sequence
+    from contextlib import AbstractContextManager
+
+    from drkit.backup.sources.source import Source, SourceStream
+    from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.cluster.nodes.node import Node
+    from drkit.cluster.volume_claims import Claim, UncoveredVolume
+    from drkit.common.config.sections import VolumeSelector
+    from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, Write
+
+
+KIND = "volumes"
+_TIMEOUT_SECONDS = 300.0
+_MAX_SHOWN = 5
+
+
+@dataclass(frozen=True)
+class ClaimSource:
+    """The volume of one PersistentVolumeClaim.
+
+    The volume is located on every read, because a recreated claim may be bound on another node.
+
+    Attributes:
+        node: returns a connection for a node name, or None if the node's address is unknown.
+    """
+
+    claim: Claim
+    api: KubeApi
+    node: Callable[[str], Node | None]
+    vaults: Sequence[str] = ("cluster",)
+    kind: str = KIND
+    file_name: str = "volume.tar"
+
+    @property
+    def name(self) -> str:
+        return f"{KIND}/{'/'.join(self.claim)}"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Start reading the files.
+
+        Raises:
+            SourceFailed: the claim is unbound, its volume is not local, or the node is unreachable.
+        """
+        claim, name, location = self.locate()
+        node = self.node(name)
+        if node is None:
+            raise SourceFailed(f"the volume of {'/'.join(self.claim)} is on {name}, which is not a node of the cluster")
+        started = _node_time(node)
+
+        def prepare(_: ProcessOutput) -> Prepared:
+            return _copy_and_fingerprint
+
+        with filter_output(node.open(volume_archive.archive_command(location.path)), prepare) as stream:
+            yield _Stream(stream, self.name, node, location, started, _volume_details(claim, node, location))
+
+    def locate(self) -> tuple[Object, str, volume_claims.VolumePath]:
+        """Return the claim, the name of its volume's node, and the location on that node.
+
+        Raises:
+            SourceFailed: the claim is unbound, or its volume is not local.
+        """
+        all_claims = {volume_claims.claim_key(item): item for item in _list_all(self.api, volume_claims.CLAIMS)}
+        volumes = {item["metadata"]["name"]: item for item in _list_all(self.api, volume_claims.VOLUMES)}
+        location = volume_claims.locate_volume(self.claim, all_claims, volumes)
+        name = volume_claims.node_names(_list_all(self.api, inventory.NODES)).get(location.node, location.node)
+        return all_claims[self.claim], name, location
+
+
+def _list_all(api: KubeApi, path: str) -> list[Object]:
+    return [item for page in api.pages(path) for item in page["items"]]
+
+
+def _volume_details(claim: Object, node: Node, location: volume_claims.VolumePath) -> dict[str, Any]:
+    spec = claim.get("spec") or {}
+    return {"node": node.name, "path": location.path, "storage_class": str(spec.get("storageClassName") or "")}
+
+
+def _copy_and_fingerprint(incoming: PipeReader, write: Write) -> dict[str, Any]:
+    return volume_archive.list_archive(TeeReader(incoming, write)).details()
+
+
+def _node_time(node: Node) -> str:
+    """Return the node's current Unix time."""
+    return _output_or_empty(node, ["date", "+%s.%N"]).decode(errors="replace").strip()
+
+
+def _output_or_empty(node: Node, argv: list[str]) -> bytes:
+    try:
+        result = node.run(argv, deadline=_TIMEOUT_SECONDS)
+    except DeadlineExceeded as error:
+        raise SourceFailed(f"{node.name}: {error}") from error
+    return result.stdout if result.status == 0 else b""
+
+
+@dataclass(frozen=True)
+class _Stream:
+    """A volume archive that warns of files that changed while they were read."""
+
+    stream: FilteredStream
+    name: str
+    node: Node
+    location: volume_claims.VolumePath
+    started: str
+    facts: dict[str, Any]
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        self.stream.finish()
+        output = _output_or_empty(self.node, volume_archive.changed_files_command(self.location.path, self.started))
+        changed = [path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path]
+        if changed:
+            listed = join_truncated([volume_archive.printable_name(path) for path in changed], _MAX_SHOWN)
+            self.facts["warnings"] = [f"{self.name}: written to while it was read: {listed}"]
+
+    def details(self) -> dict[str, Any]:
+        return {**self.facts, **self.stream.details()}
+
+
+@dataclass(frozen=True)
+class FailedVolumeSource:
+    """A placeholder that reports that the configured claims could not be listed."""
+
+    name: str
+    error: SourceFailed
+    vaults: Sequence[str]
+    kind: str = KIND
+    file_name: str = "volume.tar"
+
+    def open(self) -> AbstractContextManager[SourceStream]:
+        raise self.error
+
+
+def volume_sources(entries: Sequence[VolumeSelector], api: KubeApi, node: Callable[[str], Node | None]) -> list[Source]:
+    """Return the sources for the ``volumes`` setting, or failing placeholders if the API request fails."""
+    try:
+        return list(claim_sources(entries, api, node))
+    except SourceFailed as error:
+        return [FailedVolumeSource(_source_name(entry), error, tuple(entry.vaults)) for entry in entries]
+
+
+def claim_sources(
+    entries: Sequence[VolumeSelector], api: KubeApi, node: Callable[[str], Node | None]
+) -> list[ClaimSource]:
+    """Return a source for each claim that the ``volumes`` setting selects.
+
+    Raises:
+        SourceFailed: the claims cannot be listed.
+    """
+    all_claims = _list_all(api, volume_claims.CLAIMS) if any(entry.claim is None for entry in entries) else []
+    return [
+        ClaimSource(claim, api, node, vaults)
+        for claim, vaults in volume_claims.select_claims(entries, all_claims).items()
+    ]
+
+
+def _source_name(entry: VolumeSelector) -> str:
+    return f"{KIND}/{entry.claim or entry.namespace}"
+
+
+def find_uncovered_volumes(sources: Collection[Source]) -> tuple[list[UncoveredVolume], list[str]]:
+    """Return the volumes that no source backs up, and a warning if they could not be listed.
+
+    Both lists are empty if no source has access to the cluster's API.
+    """
+    kube = next((source.api for source in sources if isinstance(source, ManifestsSource)), None)
+    if kube is None:
+        return [], []
+    # A failed database source still covers its volumes. The failure is reported separately.
+    owners = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
+    covered = None if None in owners else {owner for owner in owners if owner is not None}
+    backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
+    try:
+        return volume_claims.find_uncovered_volumes(
+            _list_all(kube, "/api/v1/persistentvolumes"),
+            _list_all(kube, "/api/v1/persistentvolumeclaims"),
+            _list_all(kube, "/api/v1/pods"),
+            _list_all(kube, "/apis/apps/v1/statefulsets"),
+            covered,
+            backed_up,
+        ), []
+    except SourceFailed as error:
+        return [], [f"cannot determine which volumes are not backed up: {error.message}"]

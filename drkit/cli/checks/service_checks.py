@@ -1,0 +1,173 @@
+"""Checks of supporting services: external databases, metrics, health URLs, scratch server and drill watchdog."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING
+
+from drkit.backup.sources.from_config import read_dsn
+from drkit.cli.checks.runner import CheckNote, CheckSpec
+from drkit.cli.setup.discover import probe_url
+from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import cluster_machines
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common import process
+from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
+from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.watchdog import watchdog_obstacle
+from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios
+from drkit.postgres import programs
+from drkit.postgres.sandbox import command
+from drkit.postgres.scratch import container
+from drkit.providers.hetzner.project import cloud_endpoint
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+
+
+_SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
+
+
+def database_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each database with a connection string: login works and a suitable pg_dump exists."""
+    return [
+        CheckSpec(f"database {database.name}", partial(_check_database, config, database))
+        for database in config.databases
+        if isinstance(database, DsnDatabase)
+    ]
+
+
+def _check_database(config: Config, database: DsnDatabase) -> str:
+    import psycopg
+
+    dsn = read_dsn(database, "databases")
+    try:
+        with dsn.connect() as connection:
+            major = connection.info.server_version // 10000
+    except psycopg.Error as error:
+        raise SourceFailed(
+            f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
+        ) from None
+    program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
+    return f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
+
+
+def metrics_checks(config: Config) -> list[CheckSpec]:
+    """Return checks of the metrics destinations. They only warn, because jobs run without metrics."""
+    checks = []
+    if config.metrics.push is not None:
+        checks.append(CheckSpec("metrics.push", partial(_check_pushgateway, config.metrics.push), warn_only=True))
+    if config.metrics.textfile is not None:
+        checks.append(CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True))
+    return checks
+
+
+def _check_pushgateway(url: str) -> CheckNote:
+    """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
+    response = probe_url(f"{url.rstrip('/')}/-/ready")
+    hint = "" if response.answers else "check that the Pushgateway is running and reachable from this machine"
+    return CheckNote(f"{url}: {response.said}", warning=not response.answers, hint=hint)
+
+
+def _check_textfile(path: Path) -> CheckNote:
+    from drkit.monitor import metric_export
+
+    metric_export.check_textfile_path(path)
+    if not os.access(path.parent, os.W_OK):
+        return CheckNote(f"{path.parent} is not writable", warning=True, hint="give this user write access")
+    return CheckNote(f"{path} is writable")
+
+
+def health_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
+    return [
+        CheckSpec(f"health URL {health.url}", partial(_check_health_url, health.url), warn_only=True)
+        for health in config.health
+    ]
+
+
+def _check_health_url(url: str) -> CheckNote:
+    response = probe_url(url)
+    hint = "" if response.answers else "check the application, or correct the URL under health in drkit.yaml"
+    return CheckNote(response.said, warning=not response.answers, hint=hint)
+
+
+def scratch_checks(config: Config) -> list[CheckSpec]:
+    """Return the check that ``verify --deep`` can start a scratch PostgreSQL server."""
+    return [CheckSpec("scratch PostgreSQL", lambda: _check_scratch_server(config))]
+
+
+def _check_scratch_server(config: Config) -> CheckNote:
+    majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
+    engine = container.engine_version()
+    if not majors:
+        if engine:
+            return CheckNote(f"no server programs; all versions in containers (Docker {engine})")
+        return CheckNote("no server programs, and no container engine", warning=True, hint=_SCRATCH_HINT)
+    try:
+        sandbox = command.find_sandbox()
+    except PreflightFailed as error:
+        if engine:
+            return CheckNote(f"all versions in containers (Docker {engine}), because {error.message}")
+        return CheckNote(f"verify --deep will refuse to run: {error.message}", warning=True, hint=error.hint)
+    installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
+    if not sandbox.contains_signals:
+        return CheckNote(
+            f"{installed}; code in a dump could kill other processes of this user",
+            warning=True,
+            hint="install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
+        )
+    others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
+    return CheckNote(f"{installed}; {others}")
+
+
+def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
+    """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
+    if not config.drills.allow:
+        return [CheckSpec("drills", lambda: CheckNote("no scenario is allowed (drills: allow)", skipped=True))]
+    code = PreflightFailed.exit_code
+    return [
+        CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),
+        CheckSpec("drill watchdog", partial(_check_watchdog, config), timeout_exit_code=code),
+    ]
+
+
+def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
+    available = {entry.name: entry for entry in find_scenarios(file)}
+    unknown = [name for name in config.drills.allow if name not in available]
+    if unknown:
+        raise ConfigurationError(
+            f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
+        )
+    for entry, scenario in load_scenarios(available[name] for name in config.drills.allow):
+        if scenario.lab_only and not config.drills.in_lab:
+            raise ConfigurationError(f"drills.allow: {entry.name} can only run in a lab", "remove it from the list")
+    return ", ".join(config.drills.allow)
+
+
+def _check_watchdog(config: Config) -> CheckNote:
+    host, uses_provider = config.drills.watchdog, config.drills.provider == "hetzner"
+    if host is None:
+        if not uses_provider:
+            return CheckNote("not configured, and not needed without a provider", skipped=True)
+        message = "not configured: drills that power off a node are refused"
+        return CheckNote(
+            message, warning=True, hint="set drills.watchdog to a host with curl and systemd, or to `local`"
+        )
+    if host == LOCAL_WATCHDOG:
+        return CheckNote("this machine")
+    # If the watchdog is a cluster node, use its configured address.
+    addresses = {machine.name: machine.address for machine in cluster_machines(config.cluster, None)}
+    node = connect_node(host, addresses.get(host, host), config.cluster.ssh)
+    try:
+        problem = watchdog_obstacle(node, cloud_endpoint()) if uses_provider else revert_timer.unmet_requirements(node)
+    finally:
+        if isinstance(node, SshNode):
+            node.close()
+    if problem:
+        raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
+    return CheckNote(f"{host}: reachable and able to revert faults")

@@ -1,0 +1,332 @@
+"""The actions of ``drkit restore``: plan, execute, extract, destroy and reap."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import typer
+
+from drkit.backup.sources.from_config import read_dsn
+from drkit.cli.common import CommandSetup, reporter, show_json
+from drkit.cli.restore_options import confirm_destroy, confirm_takeover
+from drkit.common.clock import SystemClock
+from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
+from drkit.common.redaction import mask
+from drkit.points.archive_names import slug
+from drkit.points.missing_archives import missing_points, read_all_recorded_archives, require_point
+from drkit.points.removed_sources import expected_sources_if_any
+from drkit.points.selection import require_configured_vaults
+from drkit.restore import teardown
+from drkit.restore.cluster_restore import ClusterRestore
+from drkit.restore.context import RestoreContext
+from drkit.restore.databases.database_actions import DatabaseRestore
+from drkit.restore.engine import attempt, journal, report_output, restore_report
+from drkit.restore.engine.attempt import execute_plan, running_restores
+from drkit.restore.engine.report_output import report_path, save_report
+from drkit.restore.engine.step_graph import parse_plan
+from drkit.restore.extract_files import extract_sources
+from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, FENCE
+from drkit.restore.plan.database_plan import owner_code_warnings
+from drkit.restore.plan.planner import LATEST, RestorePlanner
+from drkit.restore.servers.infrastructure import resources_for_plan
+from drkit.restore.servers.server_access import TargetMachines, server_steps
+from drkit.restore.teardown import ReapResult, reap_all, reap_target
+from drkit.restore.vault_fallback import VaultFallback
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Target
+    from drkit.common.progress import Reporter
+    from drkit.points.point import SourceCopies
+    from drkit.points.selection import SelectedSource
+    from drkit.restore.engine.executor import RestoreWork
+    from drkit.restore.engine.journal import Journal, RestoreHistory
+    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.restore.plan.planner import RestoreRequest
+
+
+class RestoreCommand:
+    """One invocation of ``drkit restore``."""
+
+    def __init__(self, setup: CommandSetup, to: str, *, as_json: bool, confirm: str) -> None:
+        self._setup, self._to, self._as_json = setup, to, as_json
+        self._confirm = confirm
+
+    def extract(self, request: RestoreRequest, into: Path) -> None:
+        """Write the archives to a directory (``--into``)."""
+        planning = self._create_planner(request)
+        selected = request.select_sources(planning.catalog, request.only, expected_sources_if_any(self._setup.config))
+        require_configured_vaults(selected.chosen, self._setup.vaults)
+        sources = planning.usable_copies(selected.chosen)
+        warnings: list[str] = []
+        with reporter() as progress:
+
+            def warn(warning: str) -> None:
+                warnings.append(warning)
+                progress.warn(warning)
+
+            for warning in (*selected.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected.chosen)):
+                warn(warning)
+            paths = extract_sources(into, sources, self._setup.vaults, progress, warn)
+        if self._as_json:
+            show_json({"files": [str(path) for path in paths], "warnings": warnings})
+        else:
+            print("\n".join(map(str, paths)))
+
+    def destroy(self) -> None:
+        """Delete the resources that the last restore to the target created (``--destroy``)."""
+        self._target()
+        previous = attempt.find_destroyable(self._previous_runs())
+        if previous is None:
+            raise PreflightFailed(f"no restore to {self._to} was started on this machine, so its resources are unknown")
+        run, history = previous
+        if self._has_own_hosts():
+            raise PreflightFailed(
+                f"the hosts of {self._to} are your own: drkit does not delete hosts that it did not create",
+                "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
+                " restore; or continue with --resume",
+            )
+        confirm_destroy(self._setup, self._to, run.restore, history, given=self._confirm)
+        with reporter() as progress:
+            resources = teardown.destroy_restore(self._setup.config, run, self._to, progress)
+        if self._as_json:
+            entries = [
+                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+            ]
+            show_json({"restore": run.restore, "things": entries})
+            return
+        for resource in resources:
+            print(f"{resource.kind} {resource.name}: {resource.outcome}")
+        print(f"restore {run.restore} to {self._to}: {'destroyed' if resources else 'nothing to remove'}")
+
+    def show_plan(self, request: RestoreRequest, *, resume: bool) -> None:
+        """Print the steps, their estimated duration and any missing target settings (``--plan``)."""
+        self._check_options(request)
+        planning = self._create_planner(request)
+        if resume:
+            plan = self._interrupted_run()[1]
+        else:
+            plan, selected = self._create_plan(request, planning)
+            plan = replace(plan, warnings=_advance_warnings(plan, planning, selected))
+        forecast = restore_report.estimate_plan(plan.steps, restore_report.load_recent_samples(), CONCURRENCY_GROUPS)
+        missing = self._missing_settings(plan, planning)
+        if self._as_json:
+            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "lacks": missing}})
+            return
+        for line in report_output.format_plan(plan, forecast):
+            print(mask(line))
+        if missing:
+            print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
+
+    def _missing_settings(self, plan: RestorePlan, planning: RestorePlanner) -> str:
+        """Describe the target settings that are missing to create servers, or return an empty string."""
+        if not server_steps(plan):
+            return ""
+        topology = planning.load_topology(planning.load_details(planning.resolve_sources(plan)))
+        try:
+            with TargetMachines(plan, self._setup.config) as machines:
+                resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
+        except ConfigurationError as error:
+            return f"{error.message} ({error.hint})"
+        return ""
+
+    def execute(self, request: RestoreRequest, *, resume: bool, accept_data_loss: bool) -> None:
+        """Start a restore, or resume an interrupted one."""
+        self._check_options(request)
+        run, interrupted = self._interrupted_run() if resume else (None, None)
+        planning = self._create_planner(request)
+        if interrupted is not None:
+            plan, selected = interrupted, planning.resolve_sources(interrupted)
+        else:
+            plan, selected = self._create_plan(request, planning)
+            self._require_no_unfinished_restore(plan)
+            if not accept_data_loss:
+                _require_volume_backups(plan)
+        if any(step.action == FENCE for step in plan.steps):
+            confirm_takeover(self._setup.config, request, given=self._confirm)
+        with reporter() as progress:
+            for warning in _advance_warnings(plan, planning, selected):
+                progress.warn(warning)
+            copies = planning.load_details(selected)
+            work = VaultFallback(
+                self._create_restore(plan, copies, request, progress), copies, planning.all_copies(selected), progress
+            )
+            report = execute_plan(plan, work, run, SystemClock(), progress, save_report)
+        self._print_report(report)
+
+    def _target(self) -> Target:
+        return get_target(self._setup.config, self._to)
+
+    def _check_options(self, request: RestoreRequest) -> None:
+        if self._target().databases_only and request.has_cluster_options:
+            raise UsageError(
+                "--mode, --namespace, --replace, --old-is-dead, --switch-off, --rehearsal:"
+                f" {self._to} has only databases, so these options do not apply"
+            )
+        if request.replace and not self._target().creates_servers:
+            raise UsageError(f"--replace: target {self._to} uses existing servers, which keep their names")
+
+    def _create_planner(self, request: RestoreRequest) -> RestorePlanner:
+        setup = self._setup
+        # Before the vaults are listed: a backup that ends in between would look missing.
+        recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
+        catalog = setup.read_catalog(from_vault=request.from_vault)
+        missing = missing_points(setup.config.cluster.name, catalog, recorded, setup.verifier)
+        catalog = replace(catalog, missing=missing)
+        for expected in request.expect_points:
+            require_point(catalog, expected)
+        can_detect_rollback = request.expect_points or any(record.archives for record in recorded.values())
+        if catalog.points and request.point == LATEST and not can_detect_rollback:
+            with reporter() as progress:
+                progress.note(
+                    f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
+                    " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
+                )
+        if request.accept_incomplete:
+            catalog = catalog.restrict_to_vaults(setup.vaults)
+        return RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
+
+    def _create_plan(
+        self, request: RestoreRequest, planning: RestorePlanner
+    ) -> tuple[RestorePlan, list[SelectedSource]]:
+        plan_for = planning.plan_cluster if planning.needs_cluster(request, self._to) else planning.plan_databases
+        plan, selected = plan_for(request, self._to)
+        planning.load_details(selected)  # opens the descriptors, so that the plan reports a damaged one
+        warnings = (*plan.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected))
+        return replace(plan, warnings=warnings), selected
+
+    def _previous_runs(self) -> list[tuple[Journal, RestoreHistory]]:
+        """Return the restores to this target that were started on this machine, newest first."""
+        runs = ((run, journal.read_journal(run)) for run in reversed(journal.list_journals(slug(self._to))))
+        return [(run, history) for run, history in runs if history is not None]
+
+    def _interrupted_run(self) -> tuple[Journal, RestorePlan]:
+        previous = attempt.find_resumable(self._previous_runs())
+        if previous is None:
+            raise PreflightFailed(
+                f"no restore to {self._to} was interrupted on this machine", "start one without --resume"
+            )
+        return previous[0], parse_plan(previous[1].plan)
+
+    def _has_own_hosts(self) -> bool:
+        target = self._target()
+        return bool(target.servers) and not target.creates_servers
+
+    def _require_no_unfinished_restore(self, plan: RestorePlan) -> None:
+        """Refuse to create a second cluster next to an unfinished one.
+
+        If a restore is still running, the target's lock reports that later.
+        """
+        if not server_steps(plan) or self._has_own_hosts() or running_restores([self._to]):
+            return
+        previous = attempt.find_conflicting(self._previous_runs())
+        if previous is None:
+            return
+        run, history = previous
+        if history.destroyed:
+            raise PreflightFailed(
+                f"the removal of restore {run.restore} to {self._to} was interrupted", "finish it with --destroy"
+            )
+        raise PreflightFailed(
+            f"the restore {run.restore} to {self._to} was interrupted, and its resources still exist",
+            "continue it with --resume; or, if its servers are not in use, delete them with --destroy",
+        )
+
+    def _create_restore(
+        self, plan: RestorePlan, sources: SourceCopies, request: RestoreRequest, progress: Reporter
+    ) -> RestoreWork:
+        config, vaults = self._setup.config, self._setup.vaults
+        target = self._target()
+        dsns = {database.name: read_dsn(database, f"clusters.{self._to}.databases") for database in target.databases}
+        if plan.mode == "databases":
+            return DatabaseRestore(config, vaults, plan, sources, dsns)
+        allowed = (request.accept_incomplete, request.switch_off)
+        return ClusterRestore(
+            RestoreContext(plan, config, vaults, sources, dsns, request.old_is_dead, SystemClock(), progress, *allowed)
+        )
+
+    def _print_report(self, report: RestoreReport) -> None:
+        if self._as_json:
+            show_json({**report.as_json(), "report": str(report_path(report))})
+            return
+        for line in report_output.format_report(report):
+            print(mask(line))
+
+
+def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSource]) -> list[str]:
+    others = sorted({choice.source.name for choice in selected if choice.source.vault != request.from_vault})
+    if not (request.from_vault and others):
+        return []
+    return [f"not backed up to vault {request.from_vault}, so read from other vaults: {', '.join(others)}"]
+
+
+def _advance_warnings(plan: RestorePlan, planning: RestorePlanner, selected: list[SelectedSource]) -> tuple[str, ...]:
+    """Return the plan's warnings, and the risks that matter only before the restore and stay out of its report."""
+    return (*plan.warnings, *owner_code_warnings(plan, planning.load_details(selected).values()))
+
+
+def _require_volume_backups(plan: RestorePlan) -> None:
+    empty = [volume for step in plan.steps for volume in step.details.get("empty_volumes", ())]
+    if empty:
+        raise PreflightFailed(
+            f"no backup of {', '.join(empty)}: workloads would start with empty volumes; nothing was changed",
+            "to continue with empty volumes, add --accept-data-loss",
+        )
+
+
+def run_reap(config: Config, to: str, *, as_json: bool) -> None:
+    """Remove the expired rehearsals of target ``to``, or of all targets if it is empty. Needs no vault."""
+    now = SystemClock().now()
+    with reporter() as progress:
+        if to:
+            get_target(config, to)
+            result = ReapResult({to: reap_target(config, to, now, progress)}, {}, {})
+        else:
+            result = reap_all(config, now, progress)
+        for target, error in result.skipped.items():
+            progress.note(f"cannot check {target} (no rehearsal was started from this machine): {error.message}")
+        for target, error in result.failed.items():
+            progress.warn(f"{target}: an expired rehearsal may still exist: {error.message}")
+    _print_reap_result(result, as_json=as_json)
+    if result.failed:
+        raise typer.Exit(next(iter(result.failed.values())).exit_code)
+
+
+def _print_reap_result(result: ReapResult, *, as_json: bool) -> None:
+    if as_json:
+        removed = {
+            target: [
+                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+            ]
+            for target, resources in result.removed.items()
+        }
+        errors = {target: error.message for target, error in result.failed.items()}
+        show_json({"reaped": removed, "failed": errors, "not_looked_at": sorted(result.skipped)})
+        return
+    for target, resources in result.removed.items():
+        for resource in resources:
+            print(f"{target}: {resource.kind} {resource.name}: {resource.outcome}")
+    if not any(result.removed.values()) and not result.failed:
+        print("no expired rehearsals")
+
+
+def get_target(config: Config, to: str) -> Target:
+    """Return the target named ``to``.
+
+    Raises:
+        ConfigurationError: the target is not configured.
+    """
+    target = config.clusters.get(to)
+    if target is None:
+        configured = ", ".join(config.clusters) or "none"
+        raise ConfigurationError(
+            f"clusters: there is no target {to} (configured: {configured})",
+            f"add it: clusters: {{{to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: …}}}}}}, for a"
+            " whole cluster; or {databases: [{name: …, dsn: {env: …}}]}",
+        )
+    return target

@@ -1,0 +1,232 @@
+"""Protocols for the Kubernetes API. Objects are raw JSON, because typed models drop unknown fields."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import quote
+
+from drkit.common.errors import KubeRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+
+Object = dict[str, Any]
+FIELD_MANAGER = "drkit"
+_NOT_FOUND = 404
+
+
+APPLICATION: Final = {"app.kubernetes.io/name": "drkit"}
+"""The label on all of drkit's objects."""
+
+
+@dataclass(frozen=True, order=True)
+class Resource:
+    """A resource type, in the version that the API server prefers."""
+
+    group: str
+    """Empty for the core group."""
+    version: str
+    plural: str
+    kind: str
+    namespaced: bool
+    verbs: frozenset[str]
+
+    @property
+    def api_version(self) -> str:
+        return f"{self.group}/{self.version}" if self.group else self.version
+
+    @property
+    def path(self) -> str:
+        """The path that lists the objects of all namespaces."""
+        root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
+        return f"{root}/{self.plural}"
+
+    def object_path(self, namespace: str, name: str) -> str:
+        """Return the API path of one object.
+
+        Raises:
+            ValueError: the name or namespace is invalid.
+        """
+        if name in {"", ".", ".."} or namespace in {".", ".."} or bool(namespace) != self.namespaced:
+            raise ValueError(f"{self.plural} {namespace!r} {name!r}")
+        root, _, plural = self.path.rpartition("/")
+        scope = f"{root}/namespaces/{quote(namespace, safe='')}" if self.namespaced else root
+        return f"{scope}/{plural}/{quote(name, safe='')}"
+
+
+@dataclass(frozen=True)
+class Discovery:
+    """The available resource types, and the error for each unavailable group version."""
+
+    resources: tuple[Resource, ...]
+    failed: Mapping[str, str]
+
+
+class PodProcess(Protocol):
+    """A program running in a container."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor of the program's stdout."""
+        ...
+
+    def write(self, data: bytes) -> None:
+        """Write to the program's stdin."""
+        ...
+
+    def close_stdin(self) -> None:
+        """Send EOF to the program."""
+        ...
+
+    def abort(self) -> None:
+        """Drop the connection: readers get EOF and writers fail. Thread-safe."""
+        ...
+
+    def finish(self) -> None:
+        """Check that the program succeeded and that all of its output arrived.
+
+        Raises:
+            SourceFailed: the program failed or its exit status is unknown. The message includes the end of stderr.
+        """
+        ...
+
+
+class KubeApi(Protocol):
+    """Reads and changes Kubernetes objects.
+
+    All methods raise ``KubeUnreachable`` if there is no response and ``KubeRefused`` for an error status. Transient
+    errors (429, 5xx, a lost connection) are retried a limited number of times first.
+    """
+
+    @property
+    def server(self) -> str:
+        """The server's address, for messages."""
+        ...
+
+    def get(self, path: str) -> Object:
+        """Return the object at ``path``, which may include a query."""
+        ...
+
+    def discover(self) -> Discovery:
+        """Return all resource types, each in one version."""
+        ...
+
+    def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
+        """Yield the pages of a list, each with ``items`` and ``metadata.resourceVersion``.
+
+        Raises:
+            KubeExpired: the continue token expired (410), so the list is incomplete.
+        """
+        ...
+
+    def create(self, path: str, obj: Object) -> Object:
+        """Create an object in the collection at ``path``.
+
+        Fails with 409 if the name is taken. After a lost response and a retry, this call may have taken the name
+        itself.
+        """
+        ...
+
+    def apply(
+        self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
+    ) -> Object:
+        """Apply an object server-side. Fields that ``manager`` applied earlier and now omits are removed.
+
+        Args:
+            take_over: force conflicts with other field managers. Otherwise a conflict fails with 409 and one cause for
+                each field.
+        """
+        ...
+
+    def patch(self, path: str, patch: Object) -> Object:
+        """Apply a JSON merge patch (RFC 7386) and return the object.
+
+        A ``metadata.resourceVersion`` in the patch is a precondition: a mismatch fails with 409.
+        """
+        ...
+
+    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
+        """Delete an object and return whether it existed. Does not wait for finalizers.
+
+        Args:
+            uid: if set, an object with another UID is kept and counts as missing.
+            orphan: keep the object's dependents.
+            grace: overrides a pod's grace period, in seconds. 0 removes the pod without waiting for its kubelet.
+        """
+        ...
+
+    def evict(self, path: str, *, uid: str) -> bool:
+        """Evict the pod with this UID and return whether it existed.
+
+        Fails with 429, without retries, if a disruption budget forbids the eviction.
+        """
+        ...
+
+
+class Watch(Protocol):
+    """An open watch."""
+
+    def changes(self) -> Iterator[tuple[str, Object]]:
+        """Yield the type (``ADDED``, ``MODIFIED`` or ``DELETED``) and object of each event.
+
+        The API server closes watches periodically. The caller must then list again and start a new watch.
+
+        Raises:
+            KubeUnreachable: the connection was lost or aborted.
+            KubeExpired: the resource version is too old.
+        """
+        ...
+
+    def abort(self) -> None:
+        """Drop the connection, which makes ``changes`` fail. Thread-safe."""
+        ...
+
+
+class WatchableApi(KubeApi, Protocol):
+    """A Kubernetes API that supports watches."""
+
+    def watch(self, path: str, version: str) -> AbstractContextManager[Watch]:
+        """Watch the collection at ``path`` for changes after the resource version ``version``."""
+        ...
+
+
+class PodExecutor(Protocol):
+    """Runs programs in pods."""
+
+    def execute(
+        self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
+    ) -> AbstractContextManager[PodProcess]:
+        """Start a program in a container, which must have ``sh`` and ``cat``.
+
+        Args:
+            argv: must not contain secrets.
+            stdin: if false, the program is terminated when the block or drkit exits. If true, the program gets EOF
+                instead and must exit by itself.
+        """
+        ...
+
+
+class KubeClient(KubeApi, PodExecutor, Protocol):
+    """A Kubernetes API that can also run programs in pods."""
+
+
+def get_if_exists(api: KubeApi, path: str) -> Object | None:
+    """Return the object at ``path``, or ``None`` on a 404."""
+    try:
+        return api.get(path)
+    except KubeRefused as error:
+        if error.status == _NOT_FOUND:
+            return None
+        raise
+
+
+def list_if_served(api: KubeApi, path: str) -> Iterator[Object]:
+    """Yield the items of a list, or nothing if the resource type does not exist."""
+    try:
+        for page in api.pages(path):
+            yield from page["items"]
+    except KubeRefused as error:
+        if error.status != _NOT_FOUND:
+            raise

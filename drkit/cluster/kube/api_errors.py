@@ -1,0 +1,130 @@
+"""Classify and describe the errors with which the API server rejects an object.
+
+The server quotes rejected values, which may be secret, so descriptions omit them.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
+
+if TYPE_CHECKING:
+    from drkit.cluster.kube.api import Object, Resource
+    from drkit.common.errors import KubeRefused, StatusCause
+
+
+_FORBIDDEN: Final = 403
+_NOT_FOUND: Final = 404
+_CONFLICT: Final = 409
+_INVALID: Final = 422
+_TOO_MANY_REQUESTS: Final = 429
+_SERVER_ERROR: Final = 500
+_MANAGER_CONFLICT: Final = "FieldManagerConflict"
+_MANAGER: Final = re.compile(r'conflict with "([^"]*)"')
+_TRANSIENT_DENIAL: Final = re.compile(
+    # A terminating namespace, or a quota status or default service account that does not exist yet.
+    r"because it is being terminated|status unknown for quota|error looking up service account"
+)
+_UNKNOWN_FIELD: Final = "failed to create typed patch object"
+"""The server reports a field that its version does not know with status 500."""
+_IMMUTABLE: Final = re.compile(
+    r"immutable|may not change|may not be changed|cannot change|updates to .* are forbidden|cannot be changed"
+)
+_QUOTED_VALUE: Final = re.compile(r"(?:Invalid|Duplicate|Unsupported) value: ")
+_REPLACEABLE: Final = frozenset(
+    {
+        ("", "configmaps"),
+        ("", "podtemplates"),
+        ("", "secrets"),
+        ("apps", "controllerrevisions"),
+        ("networking.k8s.io", "ingressclasses"),
+        ("node.k8s.io", "runtimeclasses"),
+        ("rbac.authorization.k8s.io", "clusterrolebindings"),
+        ("rbac.authorization.k8s.io", "rolebindings"),
+        ("scheduling.k8s.io", "priorityclasses"),
+        ("storage.k8s.io", "csidrivers"),
+        ("storage.k8s.io", "storageclasses"),
+        ("storage.k8s.io", "volumeattributesclasses"),
+    }
+)
+"""Resource types that have no state beyond their manifest."""
+
+
+def may_replace(kind: Resource) -> bool:
+    """Return whether an object may be deleted and recreated to change immutable fields."""
+    return (kind.group, kind.plural) in _REPLACEABLE
+
+
+def is_transient(error: KubeRefused) -> bool:
+    """Return whether a retry may succeed, for example once a dependency or a webhook backend exists."""
+    if error.status == _FORBIDDEN:
+        return _TRANSIENT_DENIAL.search(error.server_message) is not None
+    if error.status >= _SERVER_ERROR:
+        return _UNKNOWN_FIELD not in error.server_message
+    return error.status in {_NOT_FOUND, _CONFLICT, _TOO_MANY_REQUESTS}
+
+
+def is_conflict(error: KubeRefused) -> bool:
+    """Return whether the error is a conflict with other field managers."""
+    return error.status == _CONFLICT and any(cause.reason == _MANAGER_CONFLICT for cause in error.causes)
+
+
+def describe_conflicts(error: KubeRefused) -> str:
+    """Format the conflicts as ``kubectl-patch: .spec.replicas, .spec.paused; …``."""
+    return "; ".join(f"{manager}: {', '.join(paths)}" for manager, paths in _fields_by_manager(error).items())
+
+
+def conflicting_managers(error: KubeRefused) -> frozenset[str]:
+    """Return the names of the field managers in a conflict."""
+    return frozenset(_fields_by_manager(error))
+
+
+def _fields_by_manager(error: KubeRefused) -> dict[str, list[str]]:
+    fields: dict[str, list[str]] = {}
+    for cause in error.causes:
+        match = _MANAGER.match(cause.message)
+        if cause.reason == _MANAGER_CONFLICT and match:
+            fields.setdefault(match[1], []).append(cause.field)
+    return fields
+
+
+def is_immutable_error(error: KubeRefused) -> bool:
+    """Return whether the request tried to change an immutable field."""
+    return error.status == _INVALID and any(_IMMUTABLE.search(cause.message) for cause in error.causes)
+
+
+def changed_immutable_fields(error: KubeRefused, kind: Resource, live: Object, desired: Object) -> tuple[str, ...]:
+    """Return the immutable fields that differ between the stripped live object and the desired one.
+
+    The server often names only ``spec``, so the exact fields are found by comparing the objects.
+    """
+    changed = [
+        change.path
+        for difference in diff_objects([(kind, live)], [(kind, desired)])
+        for change in difference.fields
+        if change.change != REMOVED  # apply does not touch omitted fields
+    ]
+    paths: list[str] = []
+    for cause in error.causes:
+        if _IMMUTABLE.search(cause.message):
+            paths += [path for path in changed if _is_below(path, cause.field)] or [cause.field]
+    return tuple(dict.fromkeys(paths))
+
+
+def _is_below(path: str, field: str) -> bool:
+    return path == field or path.startswith((f"{field}.", f"{field}["))
+
+
+def describe_error(error: KubeRefused) -> str:
+    """Return the server's reasons without the quoted values."""
+    reasons = [_describe_cause(cause) for cause in error.causes if cause.field]
+    return "; ".join(reasons) or error.server_message
+
+
+def _describe_cause(cause: StatusCause) -> str:
+    message = cause.message.partition("\n")[0]
+    # The reason follows the quoted value.
+    reason = message.rpartition(": ")[2] if _QUOTED_VALUE.match(message) else message
+    return f"{cause.field}: {reason}"

@@ -1,0 +1,364 @@
+"""The Kubernetes API client, which implements the protocols of ``drkit.cluster.kube.api`` over HTTP.
+
+Since Kubernetes 1.26, discovery returns one aggregated document (KEP-3352). Older servers return a list of groups,
+which must be queried one by one.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from urllib.parse import unquote, urlencode
+
+from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Resource
+from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
+from drkit.cluster.kube.pod_exec import execute
+from drkit.cluster.kube.streaming import WatchRefused, open_watch
+from drkit.cluster.kube.transport import (
+    DEFAULT_LIMITS,
+    MAX_RESPONSE_BYTES,
+    HttpTransport,
+    KubeResponse,
+    ResponseTooLarge,
+)
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, StatusCause
+from drkit.common.yaml_writer import dump_yaml
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.cluster.kube.pod_exec import WebSocketProcess
+    from drkit.cluster.kube.ssh_tunnel import SshTransport
+    from drkit.cluster.kube.streaming import ObjectWatch
+    from drkit.cluster.kube.transport import ApiEndpoint, RequestLimits
+
+
+PAGE_SIZE: Final = 500
+"""Objects per page, as in kubectl and client-go."""
+MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
+"""A larger page is requested again with fewer objects, to bound memory use."""
+_PAGE_DIVISOR: Final = 8
+_JSON: Final = "application/json"
+_APPLY: Final = "application/apply-patch+yaml"
+_MERGE: Final = "application/merge-patch+json"
+_GONE: Final = 410
+_UNAUTHORIZED: Final = 401
+_FORBIDDEN: Final = 403
+_NOT_FOUND: Final = 404
+_CONFLICT: Final = 409
+_BAD_REQUEST: Final = 400
+_MAX_MESSAGE_LENGTH: Final = 400
+_HINTS: Final = {
+    _UNAUTHORIZED: UNAUTHORIZED_HINT,
+    _FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
+}
+
+DISCOVERY_ACCEPT: Final = ", ".join(
+    [
+        *(f"application/json;g=apidiscovery.k8s.io;v={v};as=APIGroupDiscoveryList" for v in ("v2", "v2beta1")),
+        "application/json",
+    ]
+)
+AGGREGATED_DISCOVERY: Final = "APIGroupDiscoveryList"
+_STALE: Final = "Stale"
+
+
+class HttpApi:
+    """A thread-safe client for one API server."""
+
+    def __init__(self, transport: HttpTransport | SshTransport) -> None:
+        self._transport = transport
+
+    @property
+    def server(self) -> str:
+        return self._transport.server
+
+    def connection(self) -> ApiEndpoint:
+        """Return the address and credentials for opening a streaming connection."""
+        return self._transport.connection()
+
+    def get(self, path: str) -> Object:
+        return self._get_json(path)
+
+    def discover(self) -> Discovery:
+        resources: list[Resource] = []
+        failed: dict[str, str] = {}
+        for root in ("/api", "/apis"):
+            document = self._get_json(root, accept=DISCOVERY_ACCEPT)
+            try:
+                if document.get("kind") == AGGREGATED_DISCOVERY:
+                    fresh, unresolved = parse_aggregated_discovery(document)
+                    resources += fresh
+                else:
+                    unresolved = parse_group_versions(document)
+            except (TypeError, KeyError, AttributeError):
+                self._raise_malformed(root)
+            resources += self._discover_groups(unresolved, failed)
+        return Discovery(preferred_versions(resources), failed)
+
+    def _discover_groups(self, group_versions: list[str], failed: dict[str, str]) -> list[Resource]:
+        """Query each group version for its resource types, and record errors in ``failed``."""
+        resources: list[Resource] = []
+        for name, root in zip(group_versions, discovery_paths(group_versions), strict=True):
+            try:
+                resources += parse_resource_list(self._get_json(root, retry=False))
+            except KubeRefused as error:
+                failed[name] = error.message
+            except (TypeError, KeyError, AttributeError):
+                failed[name] = "its discovery document is malformed"
+        return resources
+
+    def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
+        query = {"labelSelector": selector} if selector else {}
+        token, limit = "", PAGE_SIZE
+        while True:
+            page, limit = self._get_page(path, query | ({"continue": token} if token else {}), limit)
+            metadata, items = page.get("metadata"), page.get("items")
+            if not isinstance(metadata, dict) or not _are_objects(items):
+                self._raise_malformed(path)
+            page["items"] = items or []
+            yield page
+            next_token = metadata.get("continue") or ""
+            if next_token and next_token == token:
+                self._raise_malformed(path)  # a repeated token would loop forever
+            token = next_token
+            if not token:
+                return
+
+    def _get_page(self, path: str, query: Mapping[str, str], limit: int) -> tuple[Object, int]:
+        """Return one page and the limit to use for the next."""
+        while limit > 1:
+            try:
+                return self._get_json(f"{path}?{urlencode({**query, 'limit': limit})}", max_bytes=MAX_PAGE_BYTES), limit
+            except ResponseTooLarge:
+                limit = max(1, limit // _PAGE_DIVISOR)
+        # No page size limit here: one object may exceed it, and some servers do not support pagination.
+        return self._get_json(f"{path}?{urlencode({**query, 'limit': 1})}"), 1
+
+    @contextmanager
+    def watch(self, path: str, version: str) -> Iterator[ObjectWatch]:
+        try:
+            with open_watch(self.connection(), path, version, self._transport.limits) as stream:
+                yield stream
+        except WatchRefused as error:
+            self._parse_response(path, KubeResponse(error.status, error.content_type, error.body))
+            self._raise_malformed(path)
+
+    def create(self, path: str, obj: Object) -> Object:
+        return self._mutate("POST", path, {"fieldManager": FIELD_MANAGER}, _JSON, json.dumps(obj).encode())
+
+    def apply(
+        self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
+    ) -> Object:
+        query = {"fieldManager": manager} | ({"force": "true"} if take_over else {})
+        query |= {"dryRun": "All"} if dry_run else {}
+        # The server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
+        return self._mutate("PATCH", path, query, _APPLY, dump_yaml(obj).encode())
+
+    def patch(self, path: str, patch: Object) -> Object:
+        return self._mutate("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, json.dumps(patch).encode())
+
+    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
+        options: Object = {"kind": "DeleteOptions", "apiVersion": "v1"}
+        options["propagationPolicy"] = "Orphan" if orphan else "Background"
+        if grace is not None:
+            options["gracePeriodSeconds"] = grace
+        if uid:
+            options["preconditions"] = {"uid": uid}
+        try:
+            self._mutate("DELETE", path, {}, _JSON, json.dumps(options).encode())
+        except KubeRefused as error:
+            if error.status == _NOT_FOUND or (uid and error.status == _CONFLICT):
+                return False
+            raise
+        return True
+
+    def evict(self, path: str, *, uid: str) -> bool:
+        namespace, _, name = path.partition("/namespaces/")[2].split("/")
+        eviction = {
+            "kind": "Eviction",
+            "apiVersion": "policy/v1",
+            "metadata": {"name": unquote(name), "namespace": unquote(namespace)},
+            "deleteOptions": {"preconditions": {"uid": uid}},
+        }
+        try:
+            self._mutate("POST", f"{path}/eviction", {}, _JSON, json.dumps(eviction).encode(), retry=False)
+        except KubeRefused as error:
+            if error.status in {_NOT_FOUND, _CONFLICT}:
+                return False
+            raise
+        return True
+
+    def _mutate(
+        self, method: str, path: str, query: Mapping[str, str], content_type: str, body: bytes, *, retry: bool = True
+    ) -> Object:
+        """Send a write request, which must be safe to repeat."""
+        target = f"{path}?{urlencode(query)}" if query else path
+        headers = {"Accept": _JSON, "Content-Type": content_type}
+        try:
+            response = self._transport.request(method, target, headers=headers, body=body, retry=retry)
+        except ResponseTooLarge:
+            raise self._too_large_error(path) from None
+        return self._parse_response(path, response)
+
+    def execute(
+        self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
+    ) -> AbstractContextManager[WebSocketProcess]:
+        return execute(self.connection(), namespace, pod, container, argv, stdin=stdin)
+
+    def _get_json(
+        self, path: str, *, accept: str = _JSON, max_bytes: int = MAX_RESPONSE_BYTES, retry: bool = True
+    ) -> Object:
+        try:
+            response = self._transport.request(
+                "GET", path, headers={"Accept": accept, "Accept-Encoding": "gzip"}, max_bytes=max_bytes, retry=retry
+            )
+        except ResponseTooLarge:
+            if max_bytes < MAX_RESPONSE_BYTES:
+                raise
+            raise self._too_large_error(path) from None
+        return self._parse_response(path, response)
+
+    def _parse_response(self, path: str, response: KubeResponse) -> Object:
+        try:
+            document: Any = json.loads(response.body, parse_constant=_reject_constant)
+        except (ValueError, RecursionError):
+            document = None
+        if response.status >= _BAD_REQUEST:
+            raise self._status_error(path, response, document)
+        if response.status >= 300 or not isinstance(document, dict):  # noqa: PLR2004 - HTTP redirects
+            self._raise_malformed(path)
+        return document
+
+    def _status_error(self, path: str, response: KubeResponse, document: Any) -> KubeRefused:
+        message = document.get("message") if isinstance(document, dict) else None
+        reason = (
+            message
+            if isinstance(message, str) and message
+            else response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
+        )
+        reason = " ".join(reason.split())[:_MAX_MESSAGE_LENGTH]
+        error_type = KubeExpired if response.status == _GONE else KubeRefused
+        resource_path = path.partition("?")[0]
+        return error_type(
+            response.status,
+            f"the API at {self.server} returned {response.status} for {resource_path}: {reason}",
+            _HINTS.get(response.status, ""),
+            reason,
+            _parse_causes(document),
+        )
+
+    def _raise_malformed(self, path: str) -> NoReturn:
+        raise KubeUnreachable(
+            f"{self.server} did not return a valid Kubernetes API response: {path.partition('?')[0]}",
+            "check the server address in cluster.kubeconfig",
+        )
+
+    def _too_large_error(self, path: str) -> DrkitError:
+        return KubeRefused(0, f"the API at {self.server} sent an oversized response for {path.partition('?')[0]}")
+
+
+def _parse_causes(document: Any) -> tuple[StatusCause, ...]:
+    details = document.get("details") if isinstance(document, dict) else None
+    causes = details.get("causes") if isinstance(details, dict) else None
+    valid = [cause for cause in causes if isinstance(cause, dict)] if isinstance(causes, list) else []
+    return tuple(StatusCause(*(str(cause.get(key) or "") for key in ("reason", "field", "message"))) for cause in valid)
+
+
+def _are_objects(items: Any) -> bool:
+    return items is None or (isinstance(items, list) and all(isinstance(item, dict) for item in items))
+
+
+def _reject_constant(text: str) -> NoReturn:
+    raise ValueError(text)  # Python accepts NaN and Infinity, but JSON does not
+
+
+def connect(access: ApiAccess, limits: RequestLimits = DEFAULT_LIMITS) -> HttpApi:
+    """Return a client that connects on first use."""
+    return HttpApi(HttpTransport(access, SystemClock(), limits=limits))
+
+
+def group_version(group: str, version: str) -> str:
+    """Return the ``apiVersion`` for a group and version."""
+    return f"{group}/{version}" if group else version
+
+
+def parse_aggregated_discovery(document: Mapping[str, Any]) -> tuple[list[Resource], list[str]]:
+    """Return the resource types, preferred version first, and the stale group versions.
+
+    Raises:
+        TypeError, KeyError, AttributeError: the document is malformed.
+    """
+    resources: list[Resource] = []
+    stale: list[str] = []
+    for group in document.get("items") or []:
+        name = group["metadata"].get("name") or ""
+        for version in group["versions"]:
+            if version.get("freshness") == _STALE:
+                stale.append(group_version(name, version["version"]))
+                continue
+            resources += [
+                _parse_aggregated_resource(name, version["version"], entry)
+                for entry in version.get("resources") or []
+                if entry.get("responseKind")
+            ]
+    return resources, stale
+
+
+def _parse_aggregated_resource(group: str, version: str, entry: Mapping[str, Any]) -> Resource:
+    return Resource(
+        group,
+        version,
+        entry["resource"],
+        entry["responseKind"]["kind"],
+        entry["scope"] == "Namespaced",
+        frozenset(entry["verbs"]),
+    )
+
+
+def parse_group_versions(document: Mapping[str, Any]) -> list[str]:
+    """Return the group versions in a legacy ``/api`` or ``/apis`` document, preferred versions first.
+
+    Raises:
+        TypeError, KeyError, AttributeError: the document is malformed.
+    """
+    if document.get("kind") == "APIVersions":
+        return list(document["versions"])
+    ordered: list[str] = []
+    for group in document.get("groups") or []:
+        preferred = group["preferredVersion"]["groupVersion"]
+        available = [version["groupVersion"] for version in group["versions"]]
+        ordered += [preferred, *(version for version in available if version != preferred)]
+    return ordered
+
+
+def parse_resource_list(document: Mapping[str, Any]) -> list[Resource]:
+    """Return the resource types in an ``APIResourceList``.
+
+    Raises:
+        TypeError, KeyError, AttributeError: the document is malformed.
+    """
+    group, _, version = document["groupVersion"].rpartition("/")
+    return [
+        Resource(group, version, entry["name"], entry["kind"], entry["namespaced"], frozenset(entry["verbs"]))
+        for entry in document.get("resources") or []
+        if "/" not in entry["name"]
+    ]
+
+
+def preferred_versions(resources: Iterable[Resource]) -> tuple[Resource, ...]:
+    """Keep the first version of each resource type, and sort the result."""
+    best: dict[tuple[str, str], Resource] = {}
+    for resource in resources:
+        best.setdefault((resource.group, resource.plural), resource)
+    return tuple(sorted(best.values(), key=lambda resource: (resource.group, resource.plural)))
+
+
+def discovery_paths(group_versions: Sequence[str]) -> list[str]:
+    """Return the path of each group version's discovery document."""
+    return [f"/apis/{name}" if "/" in name else f"/api/{name}" for name in group_versions]

@@ -1,0 +1,120 @@
+"""Type-safe accessors for the fields of Kubernetes objects.
+
+Objects from a vault may have any shape, so a value of the wrong type counts as absent.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from drkit.cluster.kube.api import Object
+
+
+_VERSION = re.compile(r"v?(\d+)\.(\d+)(?:\.(\d+))?")
+
+
+def at(obj: Any, *path: str) -> Any:
+    """Return the value at a path of keys, or ``None``."""
+    for key in path:
+        obj = obj.get(key) if isinstance(obj, dict) else None
+    return obj
+
+
+def text(obj: Any, *path: str) -> str:
+    """Return the string at a path, or an empty string."""
+    value = at(obj, *path)
+    return value if isinstance(value, str) else ""
+
+
+def mapping(obj: Any, *path: str) -> dict[str, Any]:
+    """Return the mapping at a path, or an empty mapping."""
+    value = at(obj, *path)
+    return value if isinstance(value, dict) else {}
+
+
+def items(obj: Any, *path: str) -> list[Any]:
+    """Return the list at a path, or an empty list."""
+    value = at(obj, *path)
+    return value if isinstance(value, list) else []
+
+
+def number(obj: Any, *path: str) -> float | None:
+    """Return the finite number at a path, or ``None``."""
+    value = at(obj, *path)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
+        return None
+    return float(value)
+
+
+def integer(obj: Any, *path: str) -> int:
+    """Return the integer at a path, or 0."""
+    value = at(obj, *path)
+    return value if isinstance(value, int) and not isinstance(value, bool) else 0
+
+
+def strings(obj: Any, *path: str) -> dict[str, str]:
+    """Return the string-valued entries of the mapping at a path."""
+    return {key: value for key, value in mapping(obj, *path).items() if isinstance(value, str)}
+
+
+def has_condition(obj: Any, kind: str) -> bool:
+    """Return whether a status condition is ``True``."""
+    conditions = items(obj, "status", "conditions")
+    return any(text(entry, "type") == kind and text(entry, "status") == "True" for entry in conditions)
+
+
+def name(obj: Object) -> str:
+    """Return ``metadata.name``."""
+    return text(obj, "metadata", "name")
+
+
+def namespace(obj: Object) -> str:
+    """Return ``metadata.namespace``, which is empty for cluster-scoped objects."""
+    return text(obj, "metadata", "namespace")
+
+
+def labels(obj: Object) -> dict[str, str]:
+    """Return ``metadata.labels``."""
+    return strings(obj, "metadata", "labels")
+
+
+def selector_matches(selector: Mapping[str, Any], object_labels: Mapping[str, str]) -> bool:
+    """Return whether a LabelSelector matches the labels."""
+    if any(object_labels.get(key) != value for key, value in mapping(selector, "matchLabels").items()):
+        return False
+    return all(_expression_matches(expression, object_labels) for expression in items(selector, "matchExpressions"))
+
+
+def _expression_matches(expression: Any, object_labels: Mapping[str, str]) -> bool:
+    key, values = text(expression, "key"), items(expression, "values")
+    match text(expression, "operator"):
+        case "In":
+            return object_labels.get(key) in values
+        case "NotIn":
+            return object_labels.get(key) not in values
+        case "Exists":
+            return key in object_labels
+        case "DoesNotExist":
+            return key not in object_labels
+        case _:
+            return False
+
+
+def parse_version(value: str) -> tuple[int, int, int] | None:
+    """Return major, minor and patch of a version such as ``v1.34.4+k3s1``, or ``None`` if it is invalid."""
+    match = _VERSION.match(value)
+    return None if match is None else (int(match[1]), int(match[2]), int(match[3] or 0))
+
+
+def flag_values(argv: Iterable[str], flag: str) -> Iterator[str]:
+    """Yield every value of a flag, given as ``--flag value`` or ``--flag=value``."""
+    rest = iter(argv)
+    for word in rest:
+        key, equals, value = word.partition("=")
+        if key == f"--{flag}":
+            yield value if equals else next(rest, "")

@@ -1,0 +1,450 @@
+"""Load the API server's address and credentials from a kubeconfig or a pod's service account.
+
+The format is https://kubernetes.io/docs/reference/config-api/kubeconfig.v1/. As in kubectl, paths are relative to the
+file's directory, and inline data takes precedence over a file.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import os
+import ssl
+import threading
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from drkit.common import process
+from drkit.common.clock import parse_timestamp
+from drkit.common.errors import ConfigurationError
+from drkit.common.redaction import register_secret
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from drkit.common.clock import Clock
+
+
+_MAX_FILE_BYTES = 4 * 1024 * 1024
+_LOOPBACK = ("127.0.0.1", "::1", "localhost")
+_UNSUPPORTED_AUTH = {
+    "auth-provider": "auth-provider was removed from Kubernetes 1.26; expected exec, a token or a certificate",
+    "username": "basic authentication was removed from Kubernetes 1.19; expected a token or a certificate",
+}
+
+
+_LOCAL_PATH_KEYS = ("certificate-authority", "client-certificate", "client-key", "exec", "tokenFile")
+
+SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_HOST_VARIABLE, _PORT_VARIABLE = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
+_IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
+
+UNAUTHORIZED_HINT = (
+    "the credentials in cluster.kubeconfig are not accepted: renew them; "
+    "in a pod, apply the CronJobs again to recreate the ServiceAccount"
+)
+_PLUGIN_SECONDS = 60.0
+_TOKEN_FILE_SECONDS = 60.0
+"""The interval at which token files are reread, as in client-go."""
+
+
+@dataclass(frozen=True)
+class ExecPlugin:
+    """A client-go credential plugin."""
+
+    argv: tuple[str, ...]
+    api_version: str
+    environment: Mapping[str, str] = field(repr=False)
+    hint: str = ""
+    """The plugin's ``installHint``."""
+
+
+@dataclass(frozen=True)
+class KubeCredentials:
+    """The credentials of a kubeconfig user. All are optional; certificate and key are PEM."""
+
+    certificate: bytes = b""
+    key: bytes = field(default=b"", repr=False)
+    token: str = field(default="", repr=False)
+    token_file: Path | None = None
+    plugin: ExecPlugin | None = None
+
+
+@dataclass(frozen=True)
+class ApiAccess:
+    """The address and CA of an API server, and the credentials for it."""
+
+    server: str
+    """The URL, without a trailing slash."""
+    authority: bytes
+    """The CA in PEM. Empty selects the system trust store."""
+    server_name: str
+    """The name expected in the server's certificate. Empty means the URL's host."""
+    credentials: KubeCredentials
+
+
+def load_kubeconfig(path: Path, context: str = "") -> ApiAccess:
+    """Load one context of a kubeconfig, by default the current one.
+
+    Raises:
+        ConfigurationError: the file is missing or invalid, or uses an unsupported feature.
+    """
+    return _parse_context(path, _parse_document(path, _read_file(path)), context)
+
+
+def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAccess:
+    """Parse a kubeconfig that was read from ``path`` on a node, and replace its URL with ``server``.
+
+    Raises:
+        ConfigurationError: the kubeconfig is invalid, or refers to a program or file. A compromised node could use such
+            a reference to run code or read files on this machine.
+    """
+    document, config = _parse_document(path, content), _FieldReader(path)
+    entries = [*config.entries(document, "clusters"), *config.entries(document, "users")]
+    inner = [part for entry in entries for part in entry.values() if isinstance(part, dict)]
+    if forbidden := sorted({key for part in inner for key in _LOCAL_PATH_KEYS if part.get(key)}):
+        raise ConfigurationError(
+            f"{path} on the server: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
+            "find out why the file was changed: it would run a program or read a file on this machine",
+        )
+    return replace(_parse_context(path, document, ""), server=server)
+
+
+def _parse_context(path: Path, document: Mapping[str, Any], context: str) -> ApiAccess:
+    config = _FieldReader(path)
+    name = context or config.text(document, "current-context")
+    if not name:
+        raise ConfigurationError(
+            f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
+        )
+    entry = config.find_entry(document, "contexts", "context", name)
+    cluster = config.find_entry(document, "clusters", "cluster", config.text(entry, "cluster"))
+    user_name = config.text(entry, "user")
+    user = config.find_entry(document, "users", "user", user_name) if user_name else {}
+    server = _parse_server_url(path, config, cluster)
+    return ApiAccess(
+        server,
+        config.data(cluster, "certificate-authority"),
+        config.text(cluster, "tls-server-name"),
+        _parse_credentials(path, config, user),
+    )
+
+
+def _read_file(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(_MAX_FILE_BYTES + 1)
+    except FileNotFoundError as error:
+        raise ConfigurationError(
+            f"cluster.kubeconfig: {path} not found", "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600"
+        ) from error
+    except OSError as error:
+        raise ConfigurationError(f"cluster.kubeconfig: {path} cannot be read: {error.strerror}") from error
+
+
+def _parse_document(path: Path, raw: bytes) -> dict[str, Any]:
+    from ruamel.yaml import YAML  # noqa: PLC0415 - slow import
+    from ruamel.yaml.error import YAMLError  # noqa: PLC0415 - slow import
+
+    from drkit.common import safe_yaml  # noqa: PLC0415 - slow import
+
+    if len(raw) > _MAX_FILE_BYTES:
+        raise ConfigurationError(
+            f"cluster.kubeconfig: {path}: larger than {_MAX_FILE_BYTES} bytes; expected a kubeconfig"
+        )
+    try:
+        document = safe_yaml.load(raw.decode(), YAML(typ="safe", pure=True))
+    except (YAMLError, UnicodeDecodeError):
+        # The parser's error may quote secrets.
+        raise ConfigurationError(f"cluster.kubeconfig: {path}: expected YAML or JSON in UTF-8") from None
+    if not isinstance(document, dict):
+        raise ConfigurationError(f"cluster.kubeconfig: {path}: expected a kubeconfig (apiVersion: v1, kind: Config)")
+    return document
+
+
+def _parse_server_url(path: Path, config: _FieldReader, cluster: Mapping[str, Any]) -> str:
+    server = config.text(cluster, "server").rstrip("/")
+    try:
+        parts = urlsplit(server)
+        _ = parts.port
+    except ValueError as error:
+        raise ConfigurationError(f"{path}: clusters: server: {server!r} is not a URL") from error
+    if parts.scheme not in ("https", "http") or not parts.hostname:
+        raise ConfigurationError(f"{path}: clusters: server: expected https://HOST:PORT, not {server!r}")
+    if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
+        raise ConfigurationError(
+            f"{path}: clusters: server: {server} is not encrypted; expected https, or http on loopback only"
+        )
+    if cluster.get("insecure-skip-tls-verify"):
+        raise ConfigurationError(
+            f"{path}: clusters: insecure-skip-tls-verify: drkit does not connect to unverified servers",
+            "set certificate-authority instead (k3s: /var/lib/rancher/k3s/server/tls/server-ca.crt)",
+        )
+    if cluster.get("proxy-url"):
+        raise ConfigurationError(f"{path}: clusters: proxy-url: not supported by this version")
+    return server
+
+
+def _parse_credentials(path: Path, config: _FieldReader, user: Mapping[str, Any]) -> KubeCredentials:
+    for unsupported, reason in _UNSUPPORTED_AUTH.items():
+        if user.get(unsupported):
+            raise ConfigurationError(f"{path}: users: {reason}")
+    certificate, key = config.data(user, "client-certificate"), config.data(user, "client-key")
+    if bool(certificate) != bool(key):
+        raise ConfigurationError(f"{path}: users: client-certificate and client-key: one of them is missing")
+    if key:
+        register_secret(key.decode(errors="replace"))
+    # As in client-go, a token file takes precedence over an inline token, because the file is refreshed.
+    token_file = config.text(user, "tokenFile")
+    token = "" if token_file else register_secret(config.text(user, "token"))
+    plugin = config.mapping(user, "exec") if user.get("exec") else None
+    return KubeCredentials(
+        certificate,
+        key,
+        token,
+        path.parent / token_file if token_file else None,
+        _parse_plugin(path, config, plugin) if plugin is not None else None,
+    )
+
+
+def _parse_plugin(path: Path, config: _FieldReader, plugin: Mapping[str, Any]) -> ExecPlugin:
+    command = config.text(plugin, "command")
+    api_version = config.text(plugin, "apiVersion")
+    if not command or not api_version.startswith("client.authentication.k8s.io/"):
+        raise ConfigurationError(
+            f"{path}: users: exec: expected command and apiVersion client.authentication.k8s.io/v1"
+        )
+    if plugin.get("interactiveMode") == "Always":
+        raise ConfigurationError(f"{path}: users: exec: {command} is interactive, which is not supported")
+    arguments = plugin.get("args") or []
+    variables = plugin.get("env") or []
+    if not isinstance(arguments, list) or not isinstance(variables, list):
+        raise ConfigurationError(f"{path}: users: exec: expected lists under args and env")
+    environment = {
+        config.text(item, "name"): config.text(item, "value") for item in variables if isinstance(item, dict)
+    }
+    # A command with a slash is relative to the kubeconfig; a bare name is looked up on PATH.
+    program = str(path.parent / command) if "/" in command else command
+    hint = config.text(plugin, "installHint")
+    return ExecPlugin((program, *map(str, arguments)), api_version, environment, hint)
+
+
+class _FieldReader:
+    """Reads typed values from a kubeconfig document."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def text(self, mapping: Mapping[str, Any], key: str) -> str:
+        value = mapping.get(key)
+        if value is None:
+            return ""
+        if not isinstance(value, str):
+            raise ConfigurationError(f"{self._path}: {key}: expected text")
+        return value
+
+    def mapping(self, mapping: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+        value = mapping.get(key)
+        if not isinstance(value, dict):
+            raise ConfigurationError(f"{self._path}: {key}: expected a mapping")
+        return value
+
+    def entries(self, document: Mapping[str, Any], section: str) -> list[Mapping[str, Any]]:
+        value = document.get(section)
+        return [entry for entry in value if isinstance(entry, dict)] if isinstance(value, list) else []
+
+    def find_entry(self, document: Mapping[str, Any], section: str, key: str, name: str) -> Mapping[str, Any]:
+        for entry in self.entries(document, section):
+            if entry.get("name") == name:
+                return self.mapping(entry, key)
+        raise ConfigurationError(
+            f"{self._path}: {section}: no entry named {name!r}", "inspect this file with: kubectl config view"
+        )
+
+    def data(self, mapping: Mapping[str, Any], key: str) -> bytes:
+        """Return the decoded ``KEY-data``, else the content of the file in ``KEY``, else empty bytes."""
+        inline = self.text(mapping, f"{key}-data")
+        if inline:
+            try:
+                return base64.b64decode(inline, validate=True)
+            except (ValueError, binascii.Error):
+                raise ConfigurationError(f"{self._path}: {key}-data: expected base64") from None
+        name = self.text(mapping, key)
+        if not name:
+            return b""
+        file = self._path.parent / name
+        try:
+            return file.read_bytes()
+        except OSError as error:
+            raise ConfigurationError(f"{self._path}: {key}: {file} cannot be read: {error.strerror}") from error
+
+
+def load_in_cluster_access(environment: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> ApiAccess:
+    """Return API access as this pod's service account.
+
+    See https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/.
+
+    Raises:
+        ConfigurationError: drkit is not running in a pod with a service account.
+    """
+    host, port = environment.get(_HOST_VARIABLE, ""), environment.get(_PORT_VARIABLE, "")
+    if not host or not port.isdecimal():
+        raise ConfigurationError(
+            f"cluster.kubeconfig: in-cluster: {_HOST_VARIABLE} or {_PORT_VARIABLE} is missing or invalid",
+            _IN_CLUSTER_HINT,
+        )
+    token, authority = directory / "token", directory / "ca.crt"
+    try:
+        certificate = authority.read_bytes()
+        with token.open("rb"):
+            pass  # only check access: the kubelet rotates the token
+    except OSError as error:
+        raise ConfigurationError(
+            f"cluster.kubeconfig: in-cluster: {error.filename} cannot be read: {error.strerror}", _IN_CLUSTER_HINT
+        ) from error
+    if not certificate.strip():  # an empty CA would select the system trust store
+        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {authority} is empty", _IN_CLUSTER_HINT)
+    name = f"[{host}]" if ":" in host else host
+    return ApiAccess(f"https://{name}:{port}", certificate, "", KubeCredentials(token_file=token))
+
+
+@dataclass(frozen=True)
+class _CachedCredentials:
+    token: str = field(default="", repr=False)
+    certificate: bytes = b""
+    key: bytes = field(default=b"", repr=False)
+    expires: datetime | None = None
+    refresh_at: float | None = None
+    """Monotonic time."""
+
+
+class CredentialProvider:
+    """A thread-safe cache that refreshes credentials from token files and exec plugins."""
+
+    def __init__(self, access: ApiAccess, clock: Clock) -> None:
+        self._access = access
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._cached: _CachedCredentials | None = None
+
+    @property
+    def renewable(self) -> bool:
+        return self._access.credentials.token_file is not None or self._access.credentials.plugin is not None
+
+    def invalidate(self) -> None:
+        with self._lock:
+            self._cached = None
+
+    def headers(self) -> dict[str, str]:
+        """Return the authentication headers.
+
+        Raises:
+            ConfigurationError: the token file or the plugin failed.
+        """
+        token = self._current().token
+        return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def ssl_context(self) -> ssl.SSLContext:
+        """Return a TLS context with the cluster's CA and the client certificate.
+
+        Raises:
+            ConfigurationError: a certificate or key is invalid, or the two do not match.
+        """
+        authority = self._access.authority
+        try:
+            context = ssl.create_default_context(cadata=authority.decode("ascii") if authority else None)
+        except (ssl.SSLError, ValueError) as error:
+            raise ConfigurationError(f"certificate-authority of {self._access.server}: expected PEM") from error
+        # Many cluster CAs omit the key identifiers that newer Python versions require.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        current = self._current()
+        if current.certificate:
+            try:
+                _load_key_pair(context, current.certificate, current.key)
+            except (ssl.SSLError, ValueError) as error:
+                raise ConfigurationError(
+                    f"client-certificate and client-key for {self._access.server}: expected a pair, in PEM"
+                ) from error
+        return context
+
+    def _current(self) -> _CachedCredentials:
+        with self._lock:
+            if self._cached is None or self._is_stale(self._cached):
+                self._cached = self._fetch()
+            return self._cached
+
+    def _is_stale(self, cached: _CachedCredentials) -> bool:
+        if cached.refresh_at is not None and self._clock.monotonic() >= cached.refresh_at:
+            return True
+        return cached.expires is not None and self._clock.now() >= cached.expires
+
+    def _fetch(self) -> _CachedCredentials:
+        configured = self._access.credentials
+        if configured.token_file is not None:
+            try:
+                token = configured.token_file.read_text(encoding="utf-8").strip()
+            except (OSError, UnicodeDecodeError) as error:
+                raise ConfigurationError(f"tokenFile: {configured.token_file} cannot be read: {error}") from None
+            refresh_at = self._clock.monotonic() + _TOKEN_FILE_SECONDS
+            return _CachedCredentials(
+                register_secret(token), configured.certificate, configured.key, refresh_at=refresh_at
+            )
+        if configured.plugin is not None and not configured.token and not configured.certificate:
+            return _run_plugin(configured.plugin)
+        return _CachedCredentials(configured.token, configured.certificate, configured.key)
+
+
+def _load_key_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
+    """Load the pair through an in-memory file, because OpenSSL reads keys only from files."""
+    descriptor = os.memfd_create("client-certificate")
+    try:
+        view = memoryview(certificate.rstrip() + b"\n" + key)
+        while view:
+            view = view[os.write(descriptor, view) :]
+        # The empty password turns a terminal prompt for an encrypted key into an error.
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=lambda: b"")
+    finally:
+        os.close(descriptor)
+
+
+def _run_plugin(plugin: ExecPlugin) -> _CachedCredentials:
+    request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": {"interactive": False}}
+    # The plugin does not inherit drkit's environment. The kubeconfig lists its variables under `env`.
+    env = {
+        **process.clean_environment(),
+        **plugin.environment,
+        "KUBERNETES_EXEC_INFO": json.dumps(request, separators=(",", ":")),
+    }
+    name = plugin.argv[0]
+    try:
+        result = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env)
+    except FileNotFoundError as error:
+        raise ConfigurationError(f"the credential plugin {name} was not found", plugin.hint) from error
+    except (OSError, process.DeadlineExceeded) as error:
+        raise ConfigurationError(f"the credential plugin {name} failed: {error}") from error
+    if result.status != 0:
+        raise ConfigurationError(
+            f"the credential plugin {name} exited with {result.status}: {process.tail(result.stderr)}", plugin.hint
+        )
+    return _parse_exec_credential(name, result.stdout)
+
+
+def _parse_exec_credential(name: str, stdout: bytes) -> _CachedCredentials:
+    try:
+        status: dict[str, Any] = json.loads(stdout)["status"]
+        expires = status.get("expirationTimestamp")
+        credentials = _CachedCredentials(
+            register_secret(status.get("token") or ""),
+            (status.get("clientCertificateData") or "").encode(),
+            register_secret(status.get("clientKeyData") or "").encode(),
+            parse_timestamp(expires) if expires else None,
+        )
+    except (ValueError, KeyError, TypeError, AttributeError):
+        raise ConfigurationError(f"the credential plugin {name} printed no ExecCredential with a status") from None
+    if not credentials.token and not (credentials.certificate and credentials.key):
+        raise ConfigurationError(f"the credential plugin {name} returned neither a token nor a certificate and key")
+    return credentials

@@ -1,0 +1,265 @@
+"""Run programs in containers over a WebSocket: https://kubernetes.io/docs/reference/using-api/websockets/.
+
+Each message starts with a channel number: 0 stdin, 1 stdout, 2 stderr, 3 exit status (JSON). Protocol version 5 adds
+255, which closes a channel.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import threading
+from collections import deque
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlencode
+
+from drkit.cluster.kube.streaming import PROTOCOLS, open_websocket
+from drkit.common import process
+from drkit.common.errors import SourceFailed, StartAgain
+from drkit.common.streams import widen_pipe
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from websockets.sync.client import ClientConnection
+
+    from drkit.cluster.kube.transport import ApiEndpoint
+
+
+_STDIN, _STDOUT, _STDERR, _STATUS, _CLOSE = 0, 1, 2, 3, 255
+_PING_SECONDS = 20.0
+_BLOCK = 32 * 1024
+_MAX_STATUS_BYTES = 64 * 1024
+_MAX_STDERR_BYTES = 64 * 1024
+_KUBELET_URL = re.compile(r'\w+ "https?://([^/"]*)/exec/[^"]*"')
+"""The exec URL in an error message, which contains the entire command line."""
+# Errors seen with Kubernetes 1.34 while a node is down or has not restarted its containers yet.
+_NODE_UNAVAILABLE = re.compile(
+    r"error sending request: |error dialing backend: "
+    r"|unable to upgrade connection: (pod does not exist|container not found)"
+)
+
+# `cat` forwards stdin and signals the process group at EOF. The runtime starts the shell as a session leader (runc,
+# setsid), so that group contains only the shells, the program and `cat`.
+# The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
+# Only the program keeps stdout open: otherwise the runtime would never report its exit.
+_WATCHER_SCRIPT = """marker=$1; shift
+exec 3<&0 4>&2 </dev/null 2>/dev/null
+trap : TERM
+: | {
+  trap : TERM
+  exec 5<&0 6>/proc/self/fd/0 </dev/null
+  { exec 6>&-; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
+    echo ready >&6
+    exec 5<&- 6>&-
+    "$@" 2>&4 4>&-; status=$?
+    trap '' TERM
+    [ "$status" -ne 0 ] || printf %s "$marker"
+    kill -s TERM 0
+    exit "$status"
+  } 3<&-
+}
+exit "$?"
+"""
+
+
+@contextmanager
+def execute(
+    endpoint: ApiEndpoint, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
+) -> Iterator[WebSocketProcess]:
+    """Start a program in a container; see ``PodExecutor.execute``.
+
+    Without ``stdin``, the program is wrapped by ``terminate_on_eof``, and its output is complete only if a marker
+    follows.
+
+    Raises:
+        KubeUnreachable: the API server is unreachable.
+        KubeRefused: access was denied, or the pod or container does not exist.
+    """
+    marker = "" if stdin else secrets.token_hex(16)
+    command = list(argv) if stdin else terminate_on_eof(argv, marker)
+    query = [("container", container), ("stdin", "true"), ("stdout", "true"), ("stderr", "true")]
+    path = f"/api/v1/namespaces/{namespace}/pods/{pod}/exec"
+    address = f"{path}?{urlencode([*query, *(('command', argument) for argument in command)])}"
+    with ExitStack() as stack:
+        connection = stack.enter_context(open_websocket(endpoint, address))
+        running = WebSocketProcess(connection, f"{argv[0]} in {namespace}/{pod}", marker.encode())
+        stack.callback(running.close)
+        yield running
+
+
+class WebSocketProcess:
+    """A ``PodProcess`` whose output goes through a pipe, so that a slow reader applies backpressure."""
+
+    def __init__(self, websocket: ClientConnection, label: str, marker: bytes) -> None:
+        self._websocket, self._label = websocket, label
+        self._output = _MarkerFilter(marker)
+        self._stderr: deque[bytes] = deque()
+        self._stderr_size = 0
+        self._status = b""
+        self._failure = ""
+        self._disconnected = False
+        self._read_fd, write_fd = os.pipe()
+        widen_pipe(write_fd)
+        self._closed = threading.Event()
+        self._pump = threading.Thread(target=self._receive, args=(write_fd,), name=label, daemon=True)
+        self._pump.start()
+        threading.Thread(target=self._keep_alive, name=f"{label}: alive", daemon=True).start()
+
+    def fileno(self) -> int:
+        return self._read_fd
+
+    def write(self, data: bytes) -> None:
+        view = memoryview(data)
+        for offset in range(0, len(view), _BLOCK):
+            self._send(bytes([_STDIN]) + view[offset : offset + _BLOCK])
+
+    def close_stdin(self) -> None:
+        if self._websocket.subprotocol != PROTOCOLS[0]:
+            raise SourceFailed(
+                f"{self._label}: this API server does not support closing stdin",
+                "upgrade to Kubernetes 1.30 or newer",
+            )
+        self._send(bytes([_CLOSE, _STDIN]))
+
+    def finish(self) -> None:
+        """Check the exit status. Call this after reading the output.
+
+        Raises:
+            StartAgain: the program succeeded but its output was truncated, which happens on busy nodes
+                (github.com/kubernetes/kubernetes/issues/124571).
+            SourceFailed: the program failed.
+        """
+        self._pump.join()
+        result = ExecResult(self._failure, self._disconnected) if self._failure else parse_exec_status(self._status)
+        if not result.error and not self._output.complete:
+            raise StartAgain(f"{self._label}: its output was truncated in transit")
+        if result.error:
+            stderr = process.tail(b"".join(self._stderr).decode(errors="replace"))
+            message = f"{self._label}: {result.error}" + (f"\n{stderr}" if stderr else "")
+            raise SourceFailed(message, transient=result.transient)
+
+    def abort(self) -> None:
+        self._closed.set()
+        # The library's close() waits for senders, which may be blocked on a node that lost power.
+        self._websocket.socket.close()
+
+    def close(self) -> None:
+        """Terminate the program and close its output."""
+        os.close(self._read_fd)
+        self.abort()
+        self._pump.join()
+
+    def _send(self, message: bytes) -> None:
+        from websockets.exceptions import ConnectionClosed  # noqa: PLC0415 - slow import
+
+        try:
+            self._websocket.send(message)
+        except (ConnectionClosed, OSError) as error:
+            raise SourceFailed(f"{self._label}: the connection was lost: {error}", transient=True) from error
+
+    def _keep_alive(self) -> None:
+        """Send pings, because load balancers and firewalls drop idle connections."""
+        with suppress(Exception):  # the receiving thread reports a closed connection
+            while not self._closed.wait(_PING_SECONDS):
+                self._websocket.ping()
+
+    def _receive(self, write_fd: int) -> None:
+        from websockets.exceptions import (
+            ConnectionClosed,
+            ConnectionClosedOK,
+        )
+
+        try:
+            with os.fdopen(write_fd, "wb", buffering=0) as pipe, suppress(ConnectionClosedOK):
+                while not self._failure:
+                    self._handle_message(self._websocket.recv(), pipe.fileno())
+        except ConnectionClosed as error:
+            if not self._status:
+                self._failure, self._disconnected = f"the connection was lost: {error}", True
+        except OSError as error:  # the reader closed the pipe
+            self._failure = f"cannot forward its output: {error.strerror}"
+
+    def _handle_message(self, message: str | bytes, pipe: int) -> None:
+        if isinstance(message, str) or not message:
+            self._failure = "the API sent an invalid message"
+            return
+        channel, data = message[0], message[1:]
+        if channel == _STDOUT:
+            _write(pipe, self._output.feed(data))
+        elif channel == _STDERR:
+            self._stderr.append(data)
+            self._stderr_size += len(data)
+            while self._stderr_size > _MAX_STDERR_BYTES:
+                self._stderr_size -= len(self._stderr.popleft())
+        elif channel == _STATUS and len(self._status) + len(data) <= _MAX_STATUS_BYTES:
+            self._status += data
+        elif channel != _CLOSE:
+            self._failure = f"the API sent an invalid message on channel {channel}"
+
+
+class _MarkerFilter:
+    """Removes the end marker from a program's output."""
+
+    def __init__(self, marker: bytes) -> None:
+        self._marker = marker
+        self._tail = b""
+
+    def feed(self, data: bytes) -> bytes:
+        """Return the bytes that cannot be part of the marker."""
+        if not self._marker:
+            return data
+        buffered = self._tail + data
+        self._tail = buffered[-len(self._marker) :]
+        return buffered[: -len(self._marker)]
+
+    @property
+    def complete(self) -> bool:
+        return self._tail == self._marker
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(descriptor, view) :]
+
+
+class ExecResult(NamedTuple):
+    """The outcome of a program in a container."""
+
+    error: str
+    """Empty on success."""
+    transient: bool = False
+    """Whether the exit status was lost, or the node or container is temporarily unavailable."""
+
+
+def parse_exec_status(status: bytes) -> ExecResult:
+    """Interpret the JSON ``Status`` that ends an exec stream."""
+    if not status:
+        return ExecResult("its exit status never arrived", transient=True)
+    try:
+        document: dict[str, Any] = json.loads(status)
+        if document["status"] == "Success":
+            return ExecResult("")
+        causes = (document.get("details") or {}).get("causes") or []
+        codes = [cause["message"] for cause in causes if cause.get("reason") == "ExitCode"]
+        if codes:
+            return ExecResult(f"it ended with status {codes[0]}")
+        message = _KUBELET_URL.sub(r"\1", str(document.get("message")))
+        return ExecResult(f"it failed: {message}", _NODE_UNAVAILABLE.search(message) is not None)
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return ExecResult("its exit status is malformed")
+
+
+def terminate_on_eof(argv: Sequence[str], marker: str = "") -> list[str]:
+    """Wrap a command so that EOF on stdin terminates it. The container needs ``sh`` and ``cat``.
+
+    Container runtimes keep a program running after its client disconnects; they only close stdin.
+
+    Args:
+        marker: printed after the output if the program succeeds.
+    """
+    return ["sh", "-c", _WATCHER_SCRIPT, "watched", marker, *argv]

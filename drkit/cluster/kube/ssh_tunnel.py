@@ -1,0 +1,117 @@
+"""Reach the API server through an SSH tunnel."""
+
+from __future__ import annotations
+
+import atexit
+import threading
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.cluster.k3s import KUBECONFIG, api_port
+from drkit.cluster.kube import kubeconfig
+from drkit.cluster.kube.transport import DEFAULT_LIMITS, MAX_RESPONSE_BYTES, HttpTransport
+from drkit.cluster.nodes.connect import is_port_open
+from drkit.common.clock import SystemClock
+from drkit.common.errors import ConfigurationError, KubeUnreachable, SourceFailed
+from drkit.common.process import DeadlineExceeded
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from drkit.cluster.kube.transport import ApiEndpoint, KubeResponse, RequestLimits
+    from drkit.cluster.nodes.node import Node
+
+
+class SshTransport:
+    """A thread-safe ``HttpTransport`` equivalent that tunnels through the first reachable server.
+
+    The tunnel opens on first use and reopens if it breaks. It uses the server's admin kubeconfig, which stays in
+    memory.
+    """
+
+    def __init__(self, servers: Sequence[Node], limits: RequestLimits = DEFAULT_LIMITS) -> None:
+        self._servers, self.limits = servers, limits
+        self._lock = threading.Lock()
+        self._cleanup = ExitStack()
+        self._tunnel: tuple[HttpTransport, tuple[str, int]] | None = None
+        """The transport and the tunnel's local address."""
+
+    @property
+    def server(self) -> str:
+        return f"the API of {' or '.join(node.name for node in self._servers)}, through SSH"
+
+    def connection(self) -> ApiEndpoint:
+        self._drop_dead_tunnel()
+        return self._transport().connection()
+
+    def close(self) -> None:
+        with self._lock:
+            self._drop_tunnel()
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes = b"",
+        max_bytes: int = MAX_RESPONSE_BYTES,
+        retry: bool = True,
+    ) -> KubeResponse:
+        """Send a request, and repeat it once if the tunnel broke."""
+        transport = self._transport()
+        try:
+            return transport.request(method, path, headers=headers, body=body, max_bytes=max_bytes, retry=retry)
+        except KubeUnreachable:
+            self._drop_dead_tunnel()
+            reopened = self._transport()
+            if reopened is transport:
+                raise
+            return reopened.request(method, path, headers=headers, body=body, max_bytes=max_bytes, retry=retry)
+
+    def _drop_dead_tunnel(self) -> None:
+        tunnel = self._tunnel
+        if tunnel is not None and not is_port_open(*tunnel[1]):
+            with self._lock:
+                if self._tunnel is tunnel:
+                    self._drop_tunnel()
+
+    def _drop_tunnel(self) -> None:
+        self._tunnel = None
+        self._cleanup.close()
+
+    def _transport(self) -> HttpTransport:
+        with self._lock:
+            if self._tunnel is None:
+                self._tunnel = self._open()
+            return self._tunnel[0]
+
+    def _open(self) -> tuple[HttpTransport, tuple[str, int]]:
+        errors: list[str] = []
+        for node in self._servers:
+            try:
+                return self._open_through(node)
+            except ConfigurationError as error:
+                raise KubeUnreachable(f"{node.name}: {error.message}", error.hint) from error
+            except (SourceFailed, DeadlineExceeded) as error:
+                errors.append(str(error))
+        raise KubeUnreachable(
+            "\n".join(["cannot reach the API through SSH on any server:", *errors]),
+            "check cluster.servers and cluster.ssh, then run: drkit check",
+        )
+
+    def _open_through(self, node: Node) -> tuple[HttpTransport, tuple[str, int]]:
+        content = node.read(KUBECONFIG)
+        if content is None:
+            raise KubeUnreachable(f"{node.name}: {KUBECONFIG} not found; k3s writes it once the API server is up")
+        with ExitStack() as stack:
+            host, port = stack.enter_context(node.forward("127.0.0.1", api_port(content)))
+            access = kubeconfig.parse_remote_kubeconfig(Path(KUBECONFIG), content, f"https://{host}:{port}")
+            transport = HttpTransport(access, SystemClock(), limits=self.limits)
+            stack.callback(transport.close)
+            # Exit handlers run in reverse order, so the tunnel closes before its SSH connection.
+            atexit.register(self.close)
+            stack.callback(atexit.unregister, self.close)
+            self._cleanup = stack.pop_all()
+        return transport, (host, port)

@@ -1,0 +1,273 @@
+"""HTTP requests to the API server, with rate limiting and retries."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+import urllib3
+from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
+
+from drkit import __version__
+from drkit.cluster.kube.kubeconfig import CredentialProvider
+from drkit.common import process
+from drkit.common.errors import KubeUnreachable
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Mapping
+
+    from urllib3 import BaseHTTPResponse
+
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.common.clock import Clock
+
+
+ATTEMPTS: Final = 6
+MAX_RETRY_SECONDS: Final = 30.0
+"""Also caps ``Retry-After``."""
+_FIRST_RETRY_SECONDS: Final = 0.2
+MAX_RESPONSE_BYTES: Final = 256 * 1024 * 1024
+_BLOCK: Final = 256 * 1024
+_UNAUTHORIZED: Final = 401
+_TOO_MANY_REQUESTS: Final = 429
+_TRANSIENT_STATUSES: Final = frozenset({_TOO_MANY_REQUESTS, 502, 503, 504})
+"""Status 500 is retried only for GET, because webhooks also reject writes with it."""
+
+
+@dataclass(frozen=True)
+class RequestLimits:
+    """Concurrency, rate, timeouts and retries of a client."""
+
+    connections: int
+    rate: float
+    """Requests per second. Bursts may be twice as large."""
+    connect_seconds: float = 10.0
+    read_seconds: float = 60.0
+    attempts: int = ATTEMPTS
+
+
+DEFAULT_LIMITS: Final = RequestLimits(connections=4, rate=50.0)
+"""For a server in production use. kubectl allows 50 requests per second, with bursts of 300."""
+BULK_LIMITS: Final = RequestLimits(connections=8, rate=5000.0)
+"""For an idle server, such as a new cluster's, which throttles with 429 if necessary."""
+FAIL_FAST_LIMITS: Final = RequestLimits(connections=8, rate=100.0, connect_seconds=1.0, read_seconds=3.0, attempts=1)
+"""For callers that must detect an outage quickly and do their own retries."""
+
+
+@dataclass(frozen=True)
+class KubeResponse:
+    """An HTTP response from the API server."""
+
+    status: int
+    content_type: str
+    body: bytes
+
+
+@dataclass(frozen=True)
+class ApiEndpoint:
+    """The address and credentials for opening a WebSocket or a watch."""
+
+    host: str
+    port: int
+    prefix: str
+    """The prefix of all paths: empty or ``/…``."""
+    context: ssl.SSLContext | None
+    """``None`` for plain HTTP on loopback."""
+    server_name: str
+    """The name for SNI and certificate verification."""
+    headers: Mapping[str, str]
+    """Secret: contains the current credentials."""
+
+
+class ResponseTooLarge(Exception):
+    """The response body exceeded the size limit."""
+
+
+class TokenBucket:
+    """A thread-safe rate limiter."""
+
+    def __init__(self, rate: float, clock: Clock, pause: Callable[[float], None]) -> None:
+        self._rate, self._clock, self._pause = rate, clock, pause
+        self._lock = threading.Lock()
+        self._tokens = 2 * rate
+        self._updated_at = clock.monotonic()
+
+    def wait(self) -> None:
+        """Block until the next request may be sent."""
+        with self._lock:
+            now = self._clock.monotonic()
+            self._tokens = min(2 * self._rate, self._tokens + (now - self._updated_at) * self._rate) - 1
+            self._updated_at = now
+            delay = -self._tokens / self._rate
+        if delay > 0:
+            self._pause(delay)
+
+
+def retry_delay(attempt: int, retry_after: str) -> float:
+    """Return the seconds to wait after ``attempt`` failed attempts."""
+    seconds = float(retry_after) if retry_after.isdecimal() else _FIRST_RETRY_SECONDS * 2 ** (attempt - 1)
+    return min(seconds, MAX_RETRY_SECONDS)
+
+
+class HttpTransport:
+    """Sends requests to one API server. Thread-safe.
+
+    Args:
+        pause: sleeps for the given seconds, and raises ``KeyboardInterrupt`` if drkit is shutting down.
+    """
+
+    def __init__(
+        self,
+        access: ApiAccess,
+        clock: Clock,
+        pause: Callable[[float], None] = process.pause,
+        limits: RequestLimits = DEFAULT_LIMITS,
+    ) -> None:
+        self._access, self._limits = access, limits
+        self._url = urlsplit(access.server)
+        self._credentials = CredentialProvider(access, clock)
+        self._rate_limiter = TokenBucket(limits.rate, clock, pause)
+        self._pause = pause
+        self._lock = threading.Lock()
+        self._pool: urllib3.HTTPConnectionPool | None = None
+
+    @property
+    def server(self) -> str:
+        return self._access.server
+
+    @property
+    def limits(self) -> RequestLimits:
+        return self._limits
+
+    def connection(self) -> ApiEndpoint:
+        """Return the address and credentials for opening a streaming connection."""
+        url = self._url
+        secure = url.scheme == "https"
+        return ApiEndpoint(
+            url.hostname or "",
+            url.port or (443 if secure else 80),
+            url.path,
+            self._credentials.ssl_context() if secure else None,
+            self._access.server_name or url.hostname or "",
+            self._credentials.headers(),
+        )
+
+    def close(self) -> None:
+        """Close idle connections."""
+        with self._lock:
+            if self._pool is not None:
+                self._pool.close()
+                self._pool = None
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes = b"",
+        max_bytes: int = MAX_RESPONSE_BYTES,
+        retry: bool = True,
+    ) -> KubeResponse:
+        """Send a request, retrying transient errors unless ``retry`` is false.
+
+        The request must be safe to repeat: GET, DELETE, an idempotent PATCH, or a POST that fails the second time.
+
+        Raises:
+            KubeUnreachable: no complete response arrived.
+            ResponseTooLarge: the body exceeds ``max_bytes``.
+        """
+        renewed = False
+        attempts = self._limits.attempts if retry else 1
+        for attempt in itertools.count(1):
+            is_last = attempt >= attempts
+            try:
+                response, retry_after = self._send(method, path, headers, body, max_bytes)
+            except (HTTPError, OSError) as error:
+                if is_last or isinstance(error, SSLError):
+                    raise self._unreachable_error(error) from error
+                retry_after = ""
+            else:
+                if response.status == _UNAUTHORIZED and self._credentials.renewable and not renewed:
+                    renewed = True
+                    self._credentials.invalidate()
+                    self.close()
+                    continue
+                transient = response.status in _TRANSIENT_STATUSES or (response.status >= 500 and method == "GET")  # noqa: PLR2004 - HTTP
+                if is_last or not transient:
+                    return response
+            self._pause(retry_delay(attempt, retry_after))
+        raise AssertionError  # the last attempt returns or raises
+
+    def _send(
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes, max_bytes: int
+    ) -> tuple[KubeResponse, str]:
+        self._rate_limiter.wait()
+        if process.is_stopping():
+            raise KeyboardInterrupt
+        response = self._open_pool().urlopen(
+            method,
+            self._url.path + path,
+            body=body or None,
+            headers={"User-Agent": f"drkit/{__version__}", **self._credentials.headers(), **headers},
+            retries=False,
+            redirect=False,
+            preload_content=False,
+        )
+        try:
+            content = _read_body(response, max_bytes)
+        except BaseException:
+            response.close()  # unread bytes would corrupt the next response
+            raise
+        finally:
+            response.release_conn()
+        content_type = response.headers.get("Content-Type", "")
+        return KubeResponse(response.status, content_type, content), response.headers.get("Retry-After", "")
+
+    def _open_pool(self) -> urllib3.HTTPConnectionPool:
+        with self._lock:
+            if self._pool is None:
+                self._pool = self._make_pool()
+            return self._pool
+
+    def _make_pool(self) -> urllib3.HTTPConnectionPool:
+        host, port = self._url.hostname or "", self._url.port
+        timeout = urllib3.Timeout(connect=self._limits.connect_seconds, read=self._limits.read_seconds)
+        if self._url.scheme == "http":
+            return urllib3.HTTPConnectionPool(host, port, maxsize=self._limits.connections, block=True, timeout=timeout)
+        return urllib3.HTTPSConnectionPool(
+            host,
+            port,
+            maxsize=self._limits.connections,
+            block=True,
+            timeout=timeout,
+            ssl_context=self._credentials.ssl_context(),
+            server_hostname=self._access.server_name or None,
+        )
+
+    def _unreachable_error(self, error: Exception) -> KubeUnreachable:
+        message = str(error.args[0]) if error.args and not isinstance(error, OSError) else str(error)
+        reason = message.partition("\n")[0] or type(error).__name__
+        if isinstance(error, SSLError):
+            hint = "check certificate-authority in cluster.kubeconfig and the names in the server's certificate"
+        elif isinstance(error, NewConnectionError):
+            hint = "check that k3s is running and that the address in cluster.kubeconfig is reachable from here"
+        else:
+            hint = "try again, and check the API server's log: journalctl -u k3s"
+        return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint)
+
+
+def _read_body(response: BaseHTTPResponse, max_bytes: int) -> bytes:
+    """Read the body. The limit applies after decompression, to stop compression bombs."""
+    blocks: list[bytes] = []
+    size = 0
+    for block in response.stream(_BLOCK, decode_content=True):
+        size += len(block)
+        if size > max_bytes:
+            raise ResponseTooLarge
+        blocks.append(block)
+    return b"".join(blocks)

@@ -1,0 +1,175 @@
+"""The order in which objects are applied to a new cluster.
+
+Dependencies come first: CRDs before custom resources, namespaces before their contents, RBAC and configuration before
+workloads, operators before the resources they manage. Admission webhooks come last, because a webhook without a running
+backend rejects every request.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from drkit.cluster.kube.api import Object, Resource
+
+    TypedObject = tuple[Resource, Object]
+
+
+class ApplyPhase(IntEnum):
+    """A group of objects that is applied after the previous group is done."""
+
+    DEFINITIONS = 0
+    """CRDs, which must become Established before the next phase."""
+    NAMESPACES = 1
+    CLASSES = 2
+    PERMISSIONS = 3
+    CONFIGURATION = 4
+    VOLUMES = 5
+    SERVICES = 6
+    NETWORK = 7
+    """DaemonSets on the host network, which may provide the pod network, as Canal does."""
+    OPERATORS = 8
+    """Workloads that serve webhooks or manage custom resources. The restore waits until they are ready."""
+    WORKLOADS = 9
+    """Includes custom resources."""
+    ROUTING = 10
+    """Objects that route to, scale or protect workloads."""
+    ADMISSION = 11
+
+
+_PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
+    ("apiextensions.k8s.io", "customresourcedefinitions"): ApplyPhase.DEFINITIONS,
+    ("", "namespaces"): ApplyPhase.NAMESPACES,
+    ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations"): ApplyPhase.CLASSES,
+    ("flowcontrol.apiserver.k8s.io", "flowschemas"): ApplyPhase.CLASSES,
+    ("networking.k8s.io", "ingressclasses"): ApplyPhase.CLASSES,
+    ("networking.k8s.io", "servicecidrs"): ApplyPhase.CLASSES,
+    ("node.k8s.io", "runtimeclasses"): ApplyPhase.CLASSES,
+    ("resource.k8s.io", "deviceclasses"): ApplyPhase.CLASSES,
+    ("scheduling.k8s.io", "priorityclasses"): ApplyPhase.CLASSES,
+    ("storage.k8s.io", "csidrivers"): ApplyPhase.CLASSES,
+    ("storage.k8s.io", "storageclasses"): ApplyPhase.CLASSES,
+    ("storage.k8s.io", "volumeattributesclasses"): ApplyPhase.CLASSES,
+    ("", "serviceaccounts"): ApplyPhase.PERMISSIONS,
+    ("", "limitranges"): ApplyPhase.PERMISSIONS,
+    ("", "resourcequotas"): ApplyPhase.PERMISSIONS,
+    ("networking.k8s.io", "networkpolicies"): ApplyPhase.PERMISSIONS,
+    ("rbac.authorization.k8s.io", "clusterroles"): ApplyPhase.PERMISSIONS,
+    ("rbac.authorization.k8s.io", "clusterrolebindings"): ApplyPhase.PERMISSIONS,
+    ("rbac.authorization.k8s.io", "roles"): ApplyPhase.PERMISSIONS,
+    ("rbac.authorization.k8s.io", "rolebindings"): ApplyPhase.PERMISSIONS,
+    ("", "configmaps"): ApplyPhase.CONFIGURATION,
+    ("", "secrets"): ApplyPhase.CONFIGURATION,
+    ("", "persistentvolumeclaims"): ApplyPhase.VOLUMES,
+    ("", "persistentvolumes"): ApplyPhase.VOLUMES,
+    ("", "endpoints"): ApplyPhase.SERVICES,
+    ("", "services"): ApplyPhase.SERVICES,
+    ("discovery.k8s.io", "endpointslices"): ApplyPhase.SERVICES,
+    ("apiregistration.k8s.io", "apiservices"): ApplyPhase.ROUTING,
+    ("autoscaling", "horizontalpodautoscalers"): ApplyPhase.ROUTING,
+    ("networking.k8s.io", "ingresses"): ApplyPhase.ROUTING,
+    ("policy", "poddisruptionbudgets"): ApplyPhase.ROUTING,
+    ("admissionregistration.k8s.io", "mutatingadmissionpolicies"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "mutatingwebhookconfigurations"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "validatingadmissionpolicies"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "validatingadmissionpolicybindings"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "validatingwebhookconfigurations"): ApplyPhase.ADMISSION,
+}
+_DAEMON_SETS: Final = ("apps", "daemonsets")
+_WORKLOADS: Final = frozenset({("apps", "deployments"), ("apps", "statefulsets"), _DAEMON_SETS})
+_WEBHOOKS: Final = frozenset(
+    {
+        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations"),
+        ("admissionregistration.k8s.io", "validatingwebhookconfigurations"),
+    }
+)
+
+
+@dataclass(frozen=True)
+class OperatorMatcher:
+    """The criteria that identify a workload as an operator."""
+
+    service_namespaces: frozenset[str] = field(default_factory=frozenset)
+    """Namespaces with a service that backs a webhook or an aggregated API."""
+    accounts: frozenset[tuple[str, str]] = field(default_factory=frozenset)
+    """Service accounts (namespace, name) with cluster-wide permissions on custom resources."""
+
+    def matches(self, kind: Resource, obj: Object) -> bool:
+        if not can_be_operator(kind):
+            return False
+        namespace = str(_at(obj, "metadata", "namespace"))
+        pod = _at(obj, "spec", "template", "spec")
+        account = str(_at(pod, "serviceAccountName") or "default")
+        return namespace in self.service_namespaces or (namespace, account) in self.accounts
+
+
+def can_be_operator(kind: Resource) -> bool:
+    """Return whether objects of this kind can be operators. For other kinds, the kind determines the phase."""
+    return (kind.group, kind.plural) in _WORKLOADS
+
+
+def assign_phase(kind: Resource, obj: Object, operators: OperatorMatcher) -> ApplyPhase:
+    """Return the phase in which an object is applied."""
+    if (kind.group, kind.plural) == _DAEMON_SETS and _at(obj, "spec", "template", "spec", "hostNetwork") is True:
+        return ApplyPhase.NETWORK
+    if operators.matches(kind, obj):
+        return ApplyPhase.OPERATORS
+    return _PHASES.get((kind.group, kind.plural), ApplyPhase.WORKLOADS)
+
+
+def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
+    """Derive the operator criteria from all objects, in one pass."""
+    namespaces: set[str] = set()
+    groups: set[str] = set()
+    rules: dict[str, list[Any]] = {}
+    bindings: list[tuple[str, tuple[str, str]]] = []
+    for kind, obj in objects:
+        namespaces |= set(_backend_namespaces(kind, obj))
+        match kind.group, kind.plural:
+            case "apiextensions.k8s.io", "customresourcedefinitions":
+                groups.add(str(_at(obj, "spec", "group")))
+            case "rbac.authorization.k8s.io", "clusterroles":
+                rules[str(_at(obj, "metadata", "name"))] = _list(obj.get("rules"))
+            case "rbac.authorization.k8s.io", "clusterrolebindings":
+                bindings += [(str(_at(obj, "roleRef", "name")), account) for account in _service_accounts(obj)]
+    operator_roles = {name for name, role_rules in rules.items() if groups & _api_groups(role_rules)}
+    return OperatorMatcher(
+        frozenset(namespaces), frozenset(account for role, account in bindings if role in operator_roles)
+    )
+
+
+def _backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
+    """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
+    namespaces: list[Any] = []
+    if (kind.group, kind.plural) in _WEBHOOKS:
+        namespaces = [_at(webhook, "clientConfig", "service", "namespace") for webhook in _list(obj.get("webhooks"))]
+    elif kind.plural == "customresourcedefinitions":
+        namespaces = [_at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
+    elif kind.plural == "apiservices":
+        namespaces = [_at(obj, "spec", "service", "namespace")]
+    yield from (namespace for namespace in namespaces if isinstance(namespace, str))
+
+
+def _service_accounts(binding: Object) -> Iterator[tuple[str, str]]:
+    for subject in _list(binding.get("subjects")):
+        if _at(subject, "kind") == "ServiceAccount":
+            yield str(_at(subject, "namespace")), str(_at(subject, "name"))
+
+
+def _api_groups(rules: Iterable[Any]) -> set[str]:
+    return {str(group) for rule in rules for group in _list(_at(rule, "apiGroups"))}
+
+
+def _list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def _at(value: Any, *keys: str) -> Any:
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value

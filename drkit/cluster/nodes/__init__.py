@@ -1,0 +1,1 @@
+"""Run programs and transfer files on a cluster's nodes."""

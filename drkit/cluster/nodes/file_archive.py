@@ -1,0 +1,170 @@
+"""Archive a node's k3s files reproducibly, and fingerprint them."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.common import tar
+from drkit.common.errors import VerificationFailed
+from drkit.common.tar import EntryType, TarEntry, read_tar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from drkit.common.tar import EntryReader, TarInput
+
+
+_CHUNK_BYTES = 256 * 1024
+
+# Files that disappear or grow during the run are not errors: tar uses each file's initial size.
+_SCRIPT = r"""
+export LC_ALL=C
+extra=$1
+shift
+count=$#
+while [ "$extra" -gt 0 ]; do
+    if ! [ -e "$1" ] && ! [ -L "$1" ]; then echo "server_files.extra: $1 not found" >&2; exit 1; fi
+    if ! [ -r "$1" ]; then echo "server_files.extra: $1 cannot be read" >&2; exit 1; fi
+    set -- "$@" "$1"
+    if [ -L "$1" ]; then set -- "$@" "$(readlink -f "$1")"; fi
+    shift
+    extra=$((extra - 1)) count=$((count - 1))
+done
+IFS=
+while [ "$count" -gt 0 ]; do
+    for file in $1; do if [ -e "$file" ] || [ -L "$file" ]; then set -- "$@" "$file"; fi; done
+    shift
+    count=$((count - 1))
+done
+if [ "$#" -eq 0 ]; then echo 'no k3s files found' >&2; exit 1; fi
+cd / || exit 1
+for file; do set -- "$@" "./${file#/}"; shift; done
+if tar --version 2>/dev/null | grep -q GNU; then
+    pack() {
+        tar --create --file=- --format=gnu --no-recursion --numeric-owner --hard-dereference --ignore-failed-read \
+            --null --verbatim-files-from --files-from=-
+    }
+else
+    # busybox: fail if the names exceed one call, because two concatenated archives would be invalid
+    pack() { xargs -0 -x -n 100000 -s 1000000 tar -c -f - --no-recursion; }
+fi
+messages=$( { find "$@" '(' -type f -o -type d -o -type l ')' -print0 | sort -zu | pack >&3; } 2>&1 ) 3>&1
+status=$?
+errors=$(printf '%s\n' "$messages" | grep -v -e '^$' -e 'No such file or directory$' -e 'file changed as we read it$' \
+    -e 'File removed before we read it$' -e 'Exiting with failure status' -e 'error exit delayed')
+if [ "$errors" ] || [ "$status" -gt 2 ]; then printf '%s\n' "$errors" >&2; exit 1; fi
+"""
+
+
+_ATTRIBUTE_LABELS = {"sha256": "content", "link": "link target"}
+_MAX_MANIFEST_BYTES = 64 * 1024 * 1024
+
+
+def archive_command(patterns: Sequence[str], extra: Sequence[str]) -> list[str]:
+    """Return the command that writes a tar of a node's files to stdout.
+
+    Args:
+        patterns: absolute glob patterns, which need not match.
+        extra: absolute paths that must exist. Directories are included recursively.
+    """
+    return ["sh", "-c", _SCRIPT, "sh", str(len(extra)), *extra, *dict.fromkeys(patterns)]
+
+
+def repack(
+    source: TarInput, write: Callable[[bytes], object], extra_files: Sequence[tuple[TarEntry, bytes]] = ()
+) -> dict[str, Any]:
+    """Rewrite an archive with only names, modes, owners and contents.
+
+    ``extra_files`` are added unless the archive has them. They replace symbolic links on their paths.
+
+    Returns:
+        By path: mode and SHA-256 of files, mode of directories, target of links.
+
+    Raises:
+        VerificationFailed: the archive is damaged or has an unsupported entry.
+    """
+    writer = tar.TarWriter(write)
+    index = {}
+    for entry, content in tar.read_tar(source):
+        replaced = entry.kind is EntryType.SYMLINK and any(
+            f"{file.name}/".startswith(f"{entry.name}/") for file, _ in extra_files
+        )
+        if not replaced:
+            index[_json_safe(entry.name)] = _copy_entry(entry, content, writer)
+    for entry, data in extra_files:
+        if _json_safe(entry.name) not in index:
+            writer.add(entry, data)
+            index[_json_safe(entry.name)] = {"mode": f"{entry.mode:04o}", "sha256": hashlib.sha256(data).hexdigest()}
+    writer.close()
+    return index
+
+
+def list_archive(source: TarInput) -> dict[str, Any]:
+    """Return the same index as ``repack``, without writing an archive."""
+    return repack(source, lambda _: None)
+
+
+def _copy_entry(entry: TarEntry, content: EntryReader, writer: tar.TarWriter) -> dict[str, str]:
+    match entry.kind:
+        case EntryType.FILE:
+            digest = hashlib.sha256()
+            writer.begin(entry, entry.size)
+            while block := content.read(_CHUNK_BYTES):
+                digest.update(block)
+                writer.write(block)
+            writer.end(entry.size)
+            return {"mode": f"{entry.mode:04o}", "sha256": digest.hexdigest()}
+        case EntryType.DIRECTORY:
+            writer.add(entry)
+            return {"mode": f"{entry.mode:04o}"}
+        case EntryType.SYMLINK:
+            writer.add(entry)
+            return {"link": _json_safe(entry.target)}
+        case EntryType.OTHER:
+            raise VerificationFailed(f"{entry.name} is neither file, directory nor symbolic link")
+
+
+def _json_safe(name: str) -> str:
+    return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
+
+
+def diff_listings(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Describe the changes between two listings, without revealing file contents."""
+    changes = []
+    for path in sorted({*before, *after}):
+        if path not in after:
+            changes.append(f"{path} was removed")
+        elif path not in before:
+            changes.append(f"{path} is new")
+        elif before[path] != after[path]:
+            keys = sorted(key for key in {*before[path], *after[path]} if before[path].get(key) != after[path].get(key))
+            changes.append(f"{path} has changed ({', '.join(_ATTRIBUTE_LABELS.get(key, key) for key in keys)})")
+    return changes
+
+
+@dataclass(frozen=True)
+class NodeFile:
+    """A file's content, which may be secret, and its permission bits."""
+
+    content: bytes = field(repr=False)
+    mode: int = 0o600
+    overwrite: bool = field(default=True, kw_only=True)
+    """Whether to replace an existing file on the new server."""
+
+
+def read_node_files(archive: TarInput) -> dict[str, NodeFile]:
+    """Read a ``server-files`` archive to its end and return the regular files by absolute path.
+
+    Large files other than manifests are skipped.
+
+    Raises:
+        VerificationFailed: the archive is corrupt, or a manifest exceeds 64 MiB.
+    """
+    return {
+        f"/{entry.name}": NodeFile(content.read_all(_MAX_MANIFEST_BYTES), entry.mode)
+        for entry, content in read_tar(archive)
+        if entry.kind is EntryType.FILE and (entry.size <= MAX_FILE_BYTES or "/server/manifests/" in entry.name)
+    }

@@ -1,0 +1,1 @@
+"""Patches declared in drkit.yaml, and the k3s AddOns that they own."""

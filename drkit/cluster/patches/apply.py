@@ -1,0 +1,321 @@
+"""The patches declared in drkit.yaml: drift detection, server-side apply, and the report of the results."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
+
+from drkit.cluster.kube import api_errors
+from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists
+from drkit.cluster.manifests.object_diff import ADDED, diff_objects
+from drkit.common import safe_yaml
+from drkit.common.config.patch_section import ChartPatch
+from drkit.common.errors import ConfigurationError, KubeRefused
+from drkit.common.text_format import printable
+from drkit.common.yaml_writer import dump_yaml
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.cluster.manifests.object_diff import FieldChange, ObjectChange
+    from drkit.common.config.patch_section import ObjectPatch
+
+
+_SERVER_METADATA: Final = frozenset({"creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"})
+
+_REVISION_ANNOTATION: Final = "deployment.kubernetes.io/revision"
+"""The controller increments this annotation shortly after a Deployment changes."""
+
+_VALUES_FIELD: Final = "valuesContent"
+"""The field of HelmChart and HelmChartConfig that holds YAML as text."""
+
+UNCHANGED, DRIFTED, APPLIED, CONFLICT, REFUSED, FORBIDDEN = (
+    "kept",
+    "drifted",
+    "applied",
+    "conflict",
+    "refused",
+    "forbidden",
+)
+
+_STATE_MESSAGES: Final = {
+    UNCHANGED: "as declared",
+    DRIFTED: "to be applied",
+    APPLIED: "applied",
+    CONFLICT: "skipped: another field manager owns the fields; set take_over: true to override",
+    REFUSED: "refused",
+    FORBIDDEN: "permission denied",
+}
+
+PATCH_FIELD_MANAGER: Final = "drkit-patches"
+"""Differs from the manager that restores objects. Otherwise a patch would remove the fields that it omits."""
+_DRKIT_MANAGERS: Final = frozenset({PATCH_FIELD_MANAGER, FIELD_MANAGER})
+_HTTP_FORBIDDEN: Final = 403
+_RBAC_MESSAGES: Final = ("cannot get resource", "cannot patch resource")
+"""Distinguish RBAC denials from admission denials, which have the same status."""
+_NOT_FOUND: Final = "object not found"
+
+
+@dataclass(frozen=True)
+class PatchResult:
+    """The result of checking or applying a patch.
+
+    Attributes:
+        number: zero-based index under ``patches``.
+        subject: the object, such as ``Deployment kube-system/coredns``.
+        state: ``kept`` (unchanged), ``drifted``, ``applied``, ``conflict`` (other managers own the fields and
+            ``take_over`` is not set), ``refused``, or ``forbidden`` (denied by RBAC).
+        change: the difference; None if there is none or it is unknown.
+        owners: the conflicting field managers, such as ``kubectl: .spec.replicas``.
+        reason: why the patch was refused.
+        note: a warning, for example about a controller that will revert the patch.
+    """
+
+    number: int
+    subject: str
+    state: str
+    change: ObjectChange | None = None
+    owners: str = ""
+    reason: str = ""
+    note: str = ""
+
+    @property
+    def in_effect(self) -> bool:
+        return self.state in {UNCHANGED, APPLIED}
+
+    @property
+    def fields(self) -> tuple[str, ...]:
+        """The paths of the fields that differ; empty if the object is missing."""
+        return tuple(field.path for field in self.change.fields) if self.change else ()
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "patch": self.number,
+            "object": self.subject,
+            "state": self.state,
+            "change": self.change.as_json() if self.change else None,
+            "owners": self.owners,
+            "why": self.reason,
+            "note": self.note,
+        }
+
+
+def compute_drift(kind: Resource, live: Object | None, desired: Object) -> ObjectChange | None:
+    """Return the change that a patch would make to an object, or None.
+
+    Args:
+        live: the current object; None if it does not exist.
+        desired: the result of a server-side apply dry run, including defaults.
+    """
+    before = [] if live is None else [(kind, _strip_server_fields(live))]
+    return next(iter(diff_objects(before, [(kind, _strip_server_fields(desired))])), None)
+
+
+def revert_warning(live: Object) -> str:
+    """Return a warning if a controller or a Helm chart would revert a patch, else an empty string."""
+    metadata = live.get("metadata") or {}
+    for owner in metadata.get("ownerReferences") or []:
+        if owner.get("controller"):
+            return f"{owner.get('kind')} {owner.get('name')} controls this object and reverts patches: patch the owner"
+    release = (metadata.get("annotations") or {}).get("meta.helm.sh/release-name")
+    if release:
+        return f"upgrading the chart {release} reverts this patch: if k3s deploys it, declare {{chart: {release}}}"
+    return ""
+
+
+def select_drifted(results: Iterable[PatchResult]) -> tuple[PatchResult, ...]:
+    """Return the results of the patches that are not in effect."""
+    return tuple(result for result in results if not result.in_effect)
+
+
+def _strip_server_fields(obj: Object) -> Object:
+    metadata: Mapping[str, Any] = obj.get("metadata") or {}
+    declared = {name: value for name, value in metadata.items() if name not in _SERVER_METADATA}
+    annotations = {
+        name: value for name, value in (declared.pop("annotations", None) or {}).items() if name != _REVISION_ANNOTATION
+    }
+    if annotations:
+        declared["annotations"] = annotations
+    stripped = {**{name: value for name, value in obj.items() if name != "status"}, "metadata": declared}
+    spec = stripped.get("spec")
+    if isinstance(spec, dict) and isinstance(spec.get(_VALUES_FIELD), str):
+        stripped["spec"] = {**spec, _VALUES_FIELD: _parse_chart_values(spec[_VALUES_FIELD])}
+    return stripped
+
+
+def _parse_chart_values(text: str) -> Any:
+    """Parse chart values, so that a diff can show single fields and mask secret ones."""
+    try:
+        return json.loads(json.dumps(safe_yaml.load(text, YAML(typ="safe", pure=True)), default=str))
+    except (YAMLError, TypeError, ValueError, RecursionError):
+        return f"invalid YAML, {hashlib.sha256(text.encode()).hexdigest()[:16]}"
+
+
+def format_patch_results(results: Sequence[PatchResult]) -> Iterator[str]:
+    """Yield a line for each patch, followed by its details."""
+    if not results:
+        yield "no patches are declared in drkit.yaml"
+    for result in results:
+        yield printable(f"{result.subject}: {_STATE_MESSAGES[result.state]}")
+        yield from (f"    {printable(detail)}" for detail in _format_details(result))
+
+
+def _format_details(result: PatchResult) -> Iterator[str]:
+    if result.reason:
+        yield result.reason
+    if result.owners:
+        yield f"set by {result.owners}"
+    if result.change is not None and result.change.change == ADDED:
+        yield "object not found" if result.state != APPLIED else "object created"
+    yield from (_format_field_change(change) for change in (result.change.fields if result.change else ()))
+    if result.note:
+        yield f"note: {result.note}"
+
+
+def _format_field_change(change: FieldChange) -> str:
+    return f"{change.path}: {change.before or '(unset)'} -> {change.after or '(unset)'}"
+
+
+@dataclass(frozen=True)
+class ResolvedPatch:
+    """A declared patch with the API path of its object.
+
+    Attributes:
+        number: zero-based index under ``patches``.
+        obj: the desired fields.
+        create: whether to create a missing object.
+        take_over: whether to take fields from other field managers.
+        own: whether to stop k3s from managing the object.
+    """
+
+    number: int
+    kind: Resource
+    path: str
+    obj: Object
+    create: bool
+    take_over: bool
+    own: bool
+
+    def __str__(self) -> str:
+        metadata = self.obj["metadata"]
+        namespace = metadata.get("namespace")
+        return f"{self.kind.kind} {f'{namespace}/' if namespace else ''}{metadata['name']}"
+
+
+def resolve_patches(
+    patches: Iterable[ObjectPatch | ChartPatch], resources: Iterable[Resource]
+) -> tuple[ResolvedPatch, ...]:
+    """Resolve declared patches against the resources that the API serves.
+
+    Raises:
+        ConfigurationError: the cluster does not serve the kind of a patch.
+    """
+    kinds = {(resource.group, resource.kind): resource for resource in resources}
+    return tuple(_resolve_patch(number, patch, kinds) for number, patch in enumerate(patches))
+
+
+def _resolve_patch(
+    number: int, patch: ObjectPatch | ChartPatch, kinds: dict[tuple[str, str], Resource]
+) -> ResolvedPatch:
+    obj = _chart_config(patch) if isinstance(patch, ChartPatch) else patch.desired_object
+    kind = kinds.get((obj["apiVersion"].rpartition("/")[0], obj["kind"]))
+    if kind is None:
+        raise ConfigurationError(
+            f"patches[{number}]: the cluster does not serve {obj['kind']} in {obj['apiVersion']}",
+            "check kubectl api-resources; for a custom resource, install its operator first",
+        )
+    try:
+        path = kind.object_path(obj["metadata"].get("namespace") or "", obj["metadata"]["name"])
+    except ValueError as error:
+        expected = "expected metadata.namespace" if kind.namespaced else "expected no metadata.namespace"
+        raise ConfigurationError(f"patches[{number}]: {kind.kind} {obj['metadata']['name']}: {expected}") from error
+    if isinstance(patch, ChartPatch):
+        return ResolvedPatch(number, kind, path, obj, create=True, take_over=patch.take_over, own=False)
+    return ResolvedPatch(number, kind, path, obj, create=patch.create, take_over=patch.take_over, own=patch.own)
+
+
+def _chart_config(patch: ChartPatch) -> Object:
+    """Build a HelmChartConfig, which holds values as text and shares the chart's namespace (docs.k3s.io/helm)."""
+    return {
+        "apiVersion": "helm.cattle.io/v1",
+        "kind": "HelmChartConfig",
+        "metadata": {"name": patch.chart, "namespace": patch.namespace},
+        "spec": {"valuesContent": dump_yaml(patch.values)},
+    }
+
+
+def check_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> tuple[PatchResult, ...]:
+    """Return what each patch would change, using a dry run.
+
+    Raises:
+        ConfigurationError: the cluster does not serve the kind of a patch.
+        KubeUnreachable: the API is unreachable.
+    """
+    return tuple(_try_patch(api, patch, dry_run=True, take_over=False) for patch in _discover_and_resolve(api, patches))
+
+
+def apply_declared_patches(
+    api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch], *, take_over: bool = False
+) -> tuple[PatchResult, ...]:
+    """Apply the patches. Safe to repeat and to run concurrently. A refused patch does not stop the others.
+
+    Args:
+        take_over: force conflicts even for patches that do not declare it, as in a newly restored cluster.
+
+    Raises:
+        ConfigurationError: the cluster does not serve the kind of a patch; nothing was changed.
+        KubeUnreachable: the API is unreachable.
+    """
+    return tuple(
+        _try_patch(api, patch, dry_run=False, take_over=take_over) for patch in _discover_and_resolve(api, patches)
+    )
+
+
+def _discover_and_resolve(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> tuple[ResolvedPatch, ...]:
+    return resolve_patches(patches, api.discover().resources)
+
+
+def _try_patch(api: KubeApi, patch: ResolvedPatch, *, dry_run: bool, take_over: bool) -> PatchResult:
+    try:
+        live = get_if_exists(api, patch.path)
+        if live is None and not patch.create:
+            return PatchResult(patch.number, str(patch), REFUSED, reason=_NOT_FOUND)
+        return _server_side_apply(
+            api, patch, live, dry_run=dry_run, take_over=take_over or patch.take_over or patch.own
+        )
+    except KubeRefused as error:
+        state = (
+            FORBIDDEN
+            if error.status == _HTTP_FORBIDDEN and any(phrase in error.server_message for phrase in _RBAC_MESSAGES)
+            else REFUSED
+        )
+        return PatchResult(patch.number, str(patch), state, reason=api_errors.describe_error(error))
+
+
+def _server_side_apply(
+    api: KubeApi, patch: ResolvedPatch, live: Object | None, *, dry_run: bool, take_over: bool
+) -> PatchResult:
+    owners, state = "", DRIFTED if dry_run else APPLIED
+    try:
+        after = api.apply(patch.path, patch.obj, dry_run=dry_run, take_over=False, manager=PATCH_FIELD_MANAGER)
+    except KubeRefused as error:
+        if not api_errors.is_conflict(error):
+            raise
+        owners = api_errors.describe_conflicts(error)
+        if not (take_over or _only_drkit_managers(api_errors.conflicting_managers(error))):
+            state, dry_run = CONFLICT, True
+        # Force the dry run of a conflicting patch too, in order to show the difference.
+        after = api.apply(patch.path, patch.obj, dry_run=dry_run, take_over=True, manager=PATCH_FIELD_MANAGER)
+    change = compute_drift(patch.kind, live, after)
+    note = "" if live is None else revert_warning(live)
+    return PatchResult(patch.number, str(patch), UNCHANGED if change is None else state, change, owners, note=note)
+
+
+def _only_drkit_managers(managers: frozenset[str]) -> bool:
+    return bool(managers) and managers <= _DRKIT_MANAGERS

@@ -1,0 +1,212 @@
+"""Select the claims to back up, locate their volumes, and find the volumes that no backup covers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
+from drkit.common.errors import SourceFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+
+    from drkit.cluster.kube.api import Object
+    from drkit.common.config.sections import VolumeSelector
+
+
+CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
+
+Claim = tuple[str, str]
+"""A claim's namespace and name."""
+
+
+@dataclass(frozen=True)
+class VolumePath:
+    """The location of a volume: a node's hostname label and an absolute path."""
+
+    node: str
+    path: str
+
+
+def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Claim, tuple[str, ...]]:
+    """Return the vaults for each claim that ``volumes`` selects. A claim selected by name need not exist."""
+    existing = list(claims)
+    vaults_by_claim: dict[Claim, tuple[str, ...]] = {}
+    for entry in entries:
+        for claim in _matching_claims(entry, existing):
+            vaults_by_claim[claim] = tuple(dict.fromkeys((*vaults_by_claim.get(claim, ()), *entry.vaults)))
+    return dict(sorted(vaults_by_claim.items()))
+
+
+def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Claim]:
+    if entry.claim is not None:
+        namespace, _, name = entry.claim.partition("/")
+        return [(namespace, name)]
+    return [
+        claim_key(claim)
+        for claim in claims
+        if claim_key(claim)[0] == entry.namespace
+        and entry.labels.items() <= (claim["metadata"].get("labels") or {}).items()
+    ]
+
+
+def claim_key(claim: Object) -> Claim:
+    """Return a claim's namespace and name."""
+    return claim["metadata"].get("namespace", ""), claim["metadata"]["name"]
+
+
+def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Object]) -> VolumePath:
+    """Return the node and path of a claim's volume.
+
+    Raises:
+        SourceFailed: the claim is missing or unbound, or its volume is not local to one node.
+    """
+    label = "/".join(claim)
+    if claim not in claims:
+        raise SourceFailed(f"claim {label} not found", "list the claims: kubectl get pvc -A")
+    volume = volumes.get((claims[claim].get("spec") or {}).get("volumeName") or "")
+    if volume is None:
+        raise SourceFailed(f"the claim {label} has no volume yet", "start a pod that mounts the claim")
+    if not is_bound(claims[claim], volume):
+        raise SourceFailed(
+            f"the claim {label} names the volume {volume['metadata']['name']}, which is not bound to it",
+            f"inspect the claim: kubectl describe pvc -n {claim[0]} {claim[1]}",
+        )
+    spec = volume.get("spec") or {}
+    path = str((spec.get("local") or spec.get("hostPath") or {}).get("path") or "")
+    hosts = _affinity_hosts(spec)
+    if not path or len(hosts) != 1:
+        raise SourceFailed(
+            f"the volume of {label} is not local to one node, as local-path volumes are",
+            "remove it from `volumes` and back it up with its storage system",
+        )
+    if not path.startswith("/") or path == "/" or {"", ".", ".."} & set(path.strip("/").split("/")):
+        raise SourceFailed(f"the volume of {label} has the invalid path {path!r}")
+    return VolumePath(hosts[0], path.rstrip("/"))
+
+
+def is_bound(claim: Object, volume: Object) -> bool:
+    """Return whether the volume's ``claimRef`` names the claim. The claim's author can set any ``volumeName``."""
+    owner = (volume.get("spec") or {}).get("claimRef") or {}
+    if (owner.get("namespace"), owner.get("name")) != claim_key(claim):
+        return False
+    # A volume that an administrator has reserved for the claim has no uid yet.
+    return not owner.get("uid") or bool(owner["uid"] == claim["metadata"].get("uid"))
+
+
+def _affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
+    required = (spec.get("nodeAffinity") or {}).get("required") or {}
+    return [
+        str(value)
+        for term in required.get("nodeSelectorTerms") or []
+        for expression in term.get("matchExpressions") or []
+        if expression.get("key") == HOSTNAME_LABEL and expression.get("operator") == "In"
+        for value in expression.get("values") or []
+    ]
+
+
+def node_names(nodes: Iterable[Object]) -> dict[str, str]:
+    """Map hostname labels to node names. The two can differ with a cloud provider."""
+    return {(node["metadata"].get("labels") or {}).get(HOSTNAME_LABEL, ""): node["metadata"]["name"] for node in nodes}
+
+
+@dataclass(frozen=True, order=True)
+class UncoveredVolume:
+    """A volume that is not backed up. A rebuild recreates it empty."""
+
+    namespace: str
+    claim: str
+    size: str
+    """A Kubernetes quantity, such as ``10Gi``."""
+    storage_class: str
+    used_by: tuple[str, ...]
+    """The workloads that mount the volume, such as ``StatefulSet/name``."""
+
+
+def find_uncovered_volumes(
+    volumes: Iterable[Object],
+    claims: Iterable[Object],
+    pods: Iterable[Object],
+    stateful_sets: Iterable[Object],
+    covered: Collection[PostgresCluster] | None,
+    backed_up: Collection[Claim] = (),
+) -> list[UncoveredVolume]:
+    """Return the bound claims that no source covers, and the volumes that outlived their claim.
+
+    Args:
+        stateful_sets: needed because a scaled-down StatefulSet keeps claims that no pod mounts.
+        covered: the PostgreSQL clusters that are backed up, or ``None`` for all.
+        backed_up: the claims whose files are backed up.
+    """
+    users = _users_by_claim(pods)
+    templates = [_claim_prefixes(stateful_set) for stateful_set in stateful_sets]
+    result = []
+    for claim in claims:
+        spec, key = claim.get("spec") or {}, _key(claim)
+        label = (claim["metadata"].get("labels") or {}).get(CLUSTER_LABEL)
+        if (label and (covered is None or PostgresCluster(key[0], label) in covered)) or not spec.get("volumeName"):
+            continue
+        if key in backed_up:
+            continue
+        used_by = users.get(key) or {
+            owner for owner, namespace, prefixes in templates if _matches_template(key, namespace, prefixes)
+        }
+        result.append(_build_volume(key, claim, spec, used_by))
+    existing = {(volume.namespace, volume.claim) for volume in result} | {_key(claim) for claim in claims}
+    released = [volume for volume in volumes if (volume.get("status") or {}).get("phase") == "Released"]
+    orphaned = [(claimed, volume) for volume in released if (claimed := _claim_ref(volume)) and claimed not in existing]
+    result += [_build_volume(claimed, volume, volume["spec"], ()) for claimed, volume in orphaned]
+    return sorted(result)
+
+
+def _key(obj: Object) -> Claim:
+    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
+
+
+def _build_volume(key: Claim, obj: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> UncoveredVolume:
+    capacity = (obj.get("status") or {}).get("capacity") or spec.get("capacity")
+    size = capacity or ((spec.get("resources") or {}).get("requests") or {})
+    return UncoveredVolume(
+        *key, str(size.get("storage", "")), str(spec.get("storageClassName") or ""), tuple(sorted(used_by))
+    )
+
+
+def _claim_ref(volume: Object) -> Claim | None:
+    claim = volume["spec"].get("claimRef")
+    return (claim.get("namespace", ""), claim["name"]) if claim else None
+
+
+def _users_by_claim(pods: Iterable[Object]) -> dict[Claim, set[str]]:
+    """Return the controllers, or standalone pods, that mount each claim."""
+    users: dict[Claim, set[str]] = {}
+    for pod in pods:
+        namespace, name = _key(pod)
+        owner = next((ref for ref in pod["metadata"].get("ownerReferences") or [] if ref.get("controller")), None)
+        user = f"{owner['kind']}/{owner['name']}" if owner else f"Pod/{name}"
+        for volume in (pod.get("spec") or {}).get("volumes") or []:
+            claim = volume.get("persistentVolumeClaim")
+            mounted = claim["claimName"] if claim else f"{name}-{volume['name']}" if "ephemeral" in volume else None
+            if mounted:
+                users.setdefault((namespace, mounted), set()).add(user)
+    return users
+
+
+def _claim_prefixes(stateful_set: Object) -> tuple[str, str, tuple[str, ...]]:
+    """Return a StatefulSet's display name, its namespace, and the name prefixes of its claims."""
+    namespace, name = _key(stateful_set)
+    templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
+    return f"StatefulSet/{name}", namespace, tuple(f"{item['metadata']['name']}-{name}-" for item in templates)
+
+
+def _matches_template(claim: Claim, namespace: str, prefixes: tuple[str, ...]) -> bool:
+    return claim[0] == namespace and any(
+        claim[1].startswith(prefix) and claim[1].removeprefix(prefix).isdecimal() for prefix in prefixes
+    )
+
+
+def format_volume(volume: Mapping[str, Any]) -> str:
+    """Format a volume entry of a descriptor for display."""
+    details = ", ".join(part for part in (volume["size"], volume["storage_class"], *volume["used_by"]) if part)
+    return f"{volume['namespace']}/{volume['claim']} ({details})"

@@ -1,0 +1,189 @@
+"""Find, load and edit ``drkit.yaml``.
+
+Errors name the file, line, column, key and expected value. Edits preserve comments and key order.
+"""
+
+from __future__ import annotations
+
+import os
+from io import StringIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ruamel.yaml import YAML
+from ruamel.yaml.comments import CommentedMap, CommentedSeq
+from ruamel.yaml.util import load_yaml_guess_indent
+
+from drkit.common import safe_yaml, yaml_validation
+from drkit.common.config.model import UNION_TAGS, Config
+from drkit.common.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+
+_CONFIG_DOCUMENT = yaml_validation.DocumentType(
+    "configuration",
+    "cluster, vaults and databases",
+    hint="see the README for the format, or run drkit init for a commented example",
+    not_found_hint="specify the file with --config",
+    tags=UNION_TAGS,
+)
+
+_LINE_WIDTH = 100_000
+"""Large enough that editing never wraps a line."""
+
+TRUSTED_KEYS = "trusted_keys"
+
+KeyPath = tuple[str | int, ...]
+"""The keys and list indexes that lead from the document's root to a value."""
+
+
+def find_config(explicit: Path | None) -> Path:
+    """Return ``explicit``, or the first ``drkit.yaml`` in ``.``, ``$XDG_CONFIG_HOME/drkit`` and ``/etc/drkit``.
+
+    Raises:
+        ConfigurationError: no file was found, or ``./drkit.yaml`` belongs to another user.
+    """
+    if explicit is not None:
+        return explicit
+    base = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    candidates = [Path("drkit.yaml"), base / "drkit/drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+    for path in candidates:
+        if path.is_file():
+            if path == candidates[0]:
+                _require_trusted_owner(path)
+            return path
+    raise ConfigurationError(
+        f"no configuration: looked for {', '.join(map(str, candidates))}",
+        "create one with drkit init, or specify one with --config",
+    )
+
+
+def _require_trusted_owner(path: Path) -> None:
+    """Refuse another user's file in the working directory, as git does: ``{command: …}`` runs programs."""
+    trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}
+    for owner in (path.lstat().st_uid, path.stat().st_uid):
+        if str(owner) not in trusted:
+            raise ConfigurationError(
+                f"refusing to load {path.absolute()}: it belongs to another user (uid {owner})",
+                f"if you trust the file, name it: --config {path}",
+            )
+
+
+def load_config(path: Path) -> Config:
+    """Read and validate a configuration file. Relative paths are resolved against its directory.
+
+    Raises:
+        ConfigurationError: the file is unreadable or invalid.
+    """
+    directory = path.resolve().parent
+    return parse_config(path, read_config_text(path), lambda relative: directory / relative.expanduser())
+
+
+def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Config:
+    """Validate the text of a configuration.
+
+    Args:
+        path: the file name for error messages.
+        resolve: converts each path in the configuration to one that can be opened.
+
+    Raises:
+        ConfigurationError: the text is invalid.
+    """
+    parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
+    config = _resolve_paths(parsed, resolve)
+    # Per-pod repositories exist only if the file has a cronjobs section.
+    return _with_shares(config) if "cronjobs" in parsed.model_fields_set else config
+
+
+def read_config_text(path: Path) -> str:
+    """Return the text of a configuration file.
+
+    Raises:
+        ConfigurationError: the file is unreadable, too large or not UTF-8.
+    """
+    return yaml_validation.read_text(path, _CONFIG_DOCUMENT)
+
+
+def _resolve_paths(config: Config, resolve: Callable[[Path], Path]) -> Config:
+
+    def walk(value: Any) -> Any:
+        if isinstance(value, Path):
+            return resolve(value)
+        if isinstance(value, list):
+            return [walk(item) for item in value]
+        if isinstance(value, dict):
+            return {key: walk(item) for key, item in value.items()}
+        if hasattr(value, "model_fields_set"):
+            return value.model_copy(update={name: walk(getattr(value, name)) for name in type(value).model_fields})
+        return value
+
+    resolved: Config = walk(config)
+    vaults = {
+        name: vault if vault.is_remote else vault.model_copy(update={"url": str(resolve(Path(vault.url)))})
+        for name, vault in resolved.vaults.items()
+    }
+    return resolved.model_copy(update={"vaults": vaults})
+
+
+def _with_shares(config: Config) -> Config:
+    """Add the per-pod repositories of the CronJobs as vaults."""
+    from drkit.schedule.cronjobs.plan_cronjobs import repositories  # noqa: PLC0415 - only needed with CronJobs
+
+    return config.with_shares(repositories(config))
+
+
+def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
+    """Return a valid configuration's text with ``changes`` applied, creating missing parent mappings."""
+    document, yaml = _load_round_trip(text)
+    for key_path, value in changes.items():
+        _set_value(document, key_path, value)
+    output = StringIO()
+    yaml.dump(document, output)
+    return output.getvalue()
+
+
+def with_trusted_key(text: str, key: str) -> str:
+    """Return a valid configuration's text with ``key`` added to ``trusted_keys``, leaving other lines unchanged."""
+    document, _ = _load_round_trip(text)
+    keys = document.get(TRUSTED_KEYS)
+    if not keys:
+        if TRUSTED_KEYS in document:
+            return edit_config(text, {(TRUSTED_KEYS,): [key]})
+        return f'{text.rstrip()}\n{TRUSTED_KEYS}:\n  - "{key}"\n'
+    lines = text.splitlines(keepends=True)
+    line, column = keys.lc.item(0)
+    before, after = lines[line][:column], lines[line][column:]
+    is_flow = keys.fa.flow_style()
+    lines[line] = f'{before}"{key}", {after}' if is_flow else f'{before}"{key}"\n{before}{after}'
+    return "".join(lines)
+
+
+def _load_round_trip(text: str) -> tuple[Any, YAML]:
+    _, indent, offset = load_yaml_guess_indent(text)
+    yaml = YAML(typ="rt", pure=True)
+    yaml.preserve_quotes = True
+    yaml.width = _LINE_WIDTH
+    # If lists are indented under their key, the guessed indentation includes the dash and its space.
+    offset = offset or 0
+    yaml.indent(mapping=max((indent or 2) - (2 if offset else 0), 2), sequence=offset + 2, offset=offset)
+    return safe_yaml.load(text, yaml), yaml
+
+
+def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None:
+    node = document
+    for key in key_path[:-1]:
+        if isinstance(node, CommentedMap) and not isinstance(node.get(key), CommentedMap | CommentedSeq):
+            node[key] = CommentedMap()
+        node = node[key]
+    node[key_path[-1]] = _flow_style(value)
+
+
+def _flow_style(value: Any) -> Any:
+    """Put a mapping on one line, the usual style for secret references."""
+    if isinstance(value, dict):
+        mapping = CommentedMap(value)
+        mapping.fa.set_flow_style()
+        return mapping
+    return value

@@ -1,0 +1,142 @@
+"""The root model of ``drkit.yaml``, with the rules that span several sections."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal, Self
+
+from pydantic import Field, PrivateAttr, model_validator
+
+from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
+from drkit.common.config.patch_section import PATCH_TAGS, Patches
+from drkit.common.config.sections import (
+    CLUSTER,
+    DATABASES,
+    LOCAL_WATCHDOG,
+    ClusterConfig,
+    Database,
+    DrillsConfig,
+    DsnDatabase,
+    EscrowConfig,
+    HealthUrl,
+    Model,
+    NotifyConfig,
+    PostgresqlConfig,
+    RetentionPolicy,
+    Secret,
+    ServerFilesConfig,
+    ShrinkageSettings,
+    Target,
+    VaultConfig,
+    VaultName,
+    VolumeSelector,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
+"""Parts of pydantic's error locations that are not keys in the file."""
+
+
+class Config(Model):
+    """The contents of ``drkit.yaml``."""
+
+    cluster: ClusterConfig = ClusterConfig()
+    vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
+    """``cluster`` and ``databases`` are the default vaults, and carry the backup schedules."""
+    signing_key: Secret = Secret(file=Path("signing.key"))
+    trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
+    databases: list[Database] = []
+    volumes: list[VolumeSelector] = []
+    server_files: ServerFilesConfig = ServerFilesConfig()
+    sealing: Literal["now", "later", "together"] = "now"
+    """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
+    proofs: Literal["rows", "content"] = "rows"
+    shrinkage: ShrinkageSettings = ShrinkageSettings()
+    staging: Path | None = None
+    postgresql: PostgresqlConfig = PostgresqlConfig()
+    patches: Patches = []
+    health: list[HealthUrl] = []
+    drills: DrillsConfig = DrillsConfig()
+    schedule: ScheduleConfig = ScheduleConfig()
+    cronjobs: CronJobsConfig = CronJobsConfig()
+    escrow: EscrowConfig = EscrowConfig()
+    notify: NotifyConfig = NotifyConfig()
+    metrics: MetricsConfig = MetricsConfig()
+    clusters: dict[str, Target] = {}
+    _shares: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    @property
+    def shares(self) -> Mapping[str, str]:
+        """The per-pod vaults derived from ``cronjobs``, each mapped to its configured parent vault."""
+        return self._shares
+
+    @property
+    def retention(self) -> Mapping[str, RetentionPolicy]:
+        """The retention policy of each vault."""
+        return {name: vault.keep for name, vault in self.vaults.items()}
+
+    def with_shares(self, parents: Mapping[str, str]) -> Self:
+        """Return a copy with per-pod repositories added as vaults that use their parents' credentials.
+
+        Args:
+            parents: the parent vault of each new name. The name's suffix is also appended to the parent's URL.
+        """
+        derived = {
+            name: self.vaults[parent].with_url_suffix(name.removeprefix(parent)) for name, parent in parents.items()
+        }
+        copy = self.model_copy(update={"vaults": {**self.vaults, **derived}})
+        copy._shares = dict(parents)  # noqa: SLF001 - a new instance of this class
+        return copy
+
+    @model_validator(mode="after")
+    def _require_unique_names(self) -> Self:
+        names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"expected each database name once; {', '.join(duplicates)} appears twice")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_rehearsal_target(self) -> Self:
+        target = self.schedule.rehearsal and self.schedule.rehearsal.to
+        if target and (target not in self.clusters or not self.clusters[target].supports_rehearsals):
+            raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_watchdog(self) -> Self:
+        if self.cluster.kubeconfig == "in-cluster" and self.drills.watchdog == LOCAL_WATCHDOG:
+            raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_vault_references(self) -> Self:
+        """Reject undefined vaults, and unused ones, which would look like a second copy."""
+        if self.sealing == "together":
+            return self  # the other pods' configurations assign the sources
+        referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
+        if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
+            raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
+        for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
+            if name not in referenced:
+                raise ValueError(
+                    f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
+                )
+            if self.vaults[name].schedule is not None:
+                raise ValueError(
+                    f"expected no schedule at vault {name}: a source goes to all its vaults at once, on the schedule "
+                    "of vaults.cluster or vaults.databases"
+                )
+        return self
+
+    def vaults_for_group(self, group: str) -> tuple[str, ...]:
+        """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
+        return tuple(name for name in dict.fromkeys(self._referenced_vaults(group)) if name in self.vaults)
+
+    def _referenced_vaults(self, group: str) -> list[str]:
+        if group == CLUSTER:
+            return [*self.cluster.vaults, *(name for entry in self.volumes for name in entry.vaults)]
+        # Discovered databases without an entry go to the default vault.
+        return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]

@@ -1,0 +1,101 @@
+"""Models of ``patches`` in ``drkit.yaml``: changes that ``drkit harden`` maintains and a restore reapplies."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Discriminator, Field, JsonValue, Tag
+
+_NAME = r"^[A-Za-z0-9][A-Za-z0-9.:_-]*$"
+_OBJECT, _CHART = "object-patch", "chart-patch"
+PATCH_TAGS = frozenset({_OBJECT, _CHART, "dict", "list"})
+"""Parts of pydantic's error locations that are not keys in the file. The last two come from ``JsonValue``."""
+
+
+class PatchMetadata(BaseModel):
+    """The name of the patched object, with any labels and annotations to apply."""
+
+    model_config = ConfigDict(extra="allow", frozen=True)
+    __pydantic_extra__: dict[str, JsonValue]
+
+    name: str = Field(pattern=_NAME)
+    namespace: str | None = Field(default=None, pattern=_NAME)
+
+
+class ObjectPatch(BaseModel):
+    """A server-side apply patch for an object of any kind, including custom resources.
+
+    All keys except ``create``, ``take_over`` and ``own`` belong to the object. A list is merged if the API defines a
+    merge key for it (containers by name), and replaced otherwise.
+    """
+
+    model_config = ConfigDict(extra="allow", frozen=True)
+    __pydantic_extra__: dict[str, JsonValue]
+
+    api_version: str = Field(alias="apiVersion", min_length=1)
+    kind: str = Field(min_length=1)
+    metadata: PatchMetadata
+    create: bool = False
+    """Whether to create a missing object, such as a PodDisruptionBudget. The patch must then be complete."""
+    take_over: bool = False
+    """Whether to overwrite fields that another manager owns. Otherwise conflicts are only reported."""
+    own: bool = False
+    """Whether to take the object over from a k3s AddOn.
+
+    Every server then skips the AddOn's manifest and gets a replacement that contains the patched object.
+    """
+
+    @property
+    def desired_object(self) -> dict[str, Any]:
+        """The object, without drkit's own keys."""
+        document = self.model_dump(by_alias=True, exclude={"create", "take_over", "own"})
+        if self.metadata.namespace is None:
+            del document["metadata"]["namespace"]
+        return document
+
+
+class ChartPatch(BaseModel):
+    """Values for a chart that k3s deploys, such as Traefik. Stored in a HelmChartConfig to survive k3s upgrades."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    chart: str = Field(pattern=_NAME)
+    """The HelmChart's name."""
+    namespace: str = Field(default="kube-system", pattern=_NAME)
+    values: dict[str, JsonValue] = Field(min_length=1)
+    take_over: bool = False
+
+
+def _patch_tag(value: Any) -> str:
+    is_chart = "chart" in value if isinstance(value, dict) else isinstance(value, ChartPatch)
+    return _CHART if is_chart else _OBJECT
+
+
+Patch = Annotated[
+    Annotated[ObjectPatch, Tag(_OBJECT)] | Annotated[ChartPatch, Tag(_CHART)],
+    Discriminator(_patch_tag),
+]
+
+
+def _require_unique_objects(patches: list[Patch]) -> list[Patch]:
+    """Reject two patches of one object.
+
+    Server-side apply removes the fields that a manager no longer sends, so the patches would keep undoing each other.
+    """
+    first: dict[tuple[str, ...], int] = {}
+    for index, patch in enumerate(patches):
+        key = _object_key(patch)
+        if key in first:
+            raise ValueError(f"expected one patch for each object; {first[key]} and {index} patch the same object")
+        first[key] = index
+    return patches
+
+
+def _object_key(patch: ObjectPatch | ChartPatch) -> tuple[str, ...]:
+    if isinstance(patch, ChartPatch):
+        return "helm.cattle.io", "HelmChartConfig", patch.namespace, patch.chart
+    group = patch.api_version.rpartition("/")[0]
+    return group, patch.kind, patch.metadata.namespace or "", patch.metadata.name
+
+
+Patches = Annotated[list[Patch], AfterValidator(_require_unique_objects)]

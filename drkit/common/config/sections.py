@@ -1,0 +1,374 @@
+"""Models of the sections of ``drkit.yaml``: cluster, vaults, sources, drills, notifications and targets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+from urllib.parse import urlsplit
+
+from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_validator, model_validator
+
+from drkit.common.config.time_formats import Cron, DayHours, Seconds
+
+CLUSTER, DATABASES = GROUPS = ("cluster", "databases")
+"""The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
+
+
+class Model(BaseModel):
+    """Base class of configuration models: immutable, and unknown keys are errors."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class Secret(Model):
+    """A reference to a secret: a file, an environment variable, or a command that prints it."""
+
+    file: Path | None = None
+    env: str | None = None
+    command: str | list[str] | None = None
+
+    @model_validator(mode="after")
+    def _exactly_one(self) -> Self:
+        if sum(value is not None for value in (self.file, self.env, self.command)) != 1:
+            raise ValueError("expected exactly one of {file: PATH}, {env: NAME} or {command: COMMAND}")
+        return self
+
+
+class SshConfig(Model):
+    """SSH settings for a host. Unset values use OpenSSH's defaults."""
+
+    user: str | None = None
+    key: Path | None = None
+    known_hosts: Path | None = None
+    port: int | None = Field(default=None, ge=1, le=65535)
+    jump: str | None = None
+
+
+class VaultSsh(Model):
+    """SSH settings for a vault. User, host and port are part of its URL."""
+
+    key: Path | None = None
+    prune_key: Path | None = None
+    """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
+    known_hosts: Path | None = None
+    jump: str | None = None
+
+
+class Server(Model):
+    """A host that runs or will run k3s."""
+
+    name: str
+    address: str | None = None
+
+
+VaultName = Annotated[str, Field(pattern=r"^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+VaultNames = Annotated[list[VaultName], Field(min_length=1)]
+"""The vaults that a source is stored in. Each gets an independent archive."""
+
+
+class ClusterConfig(Model):
+    """The cluster that is backed up."""
+
+    name: str = Field(default="cluster", min_length=1, max_length=63)
+    kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
+    """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
+    ssh: SshConfig = SshConfig()
+    servers: list[Server] = []
+    token: Secret | None = None
+    """API token of the servers' Hetzner Cloud project. Read-only is enough."""
+    vaults: VaultNames = [CLUSTER]
+    """Vaults for the datastore, server files, manifests and topology."""
+
+
+class RetentionPolicy(Model):
+    """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""
+
+    hourly: int = Field(default=0, ge=0)
+    daily: int = Field(default=7, ge=0)
+    weekly: int = Field(default=4, ge=0)
+    monthly: int = Field(default=0, ge=0)
+    yearly: int = Field(default=0, ge=0)
+
+    @model_validator(mode="after")
+    def _require_rule(self) -> Self:
+        if not (self.hourly or self.daily or self.weekly or self.monthly or self.yearly):
+            raise ValueError("expected at least one rule that keeps something, such as {daily: 7, weekly: 4}")
+        return self
+
+
+class StorageBoxTokens(Model):
+    """Tokens of the Hetzner project that contains a vault's Storage Box."""
+
+    token: Secret | None = None
+    """Read-only, for ``status`` and ``check``. Without it, drkit tries ``cluster.token``."""
+    prune_token: Secret | None = None
+    """Read & Write, for a snapshot before each ``prune``. It can delete all backups: keep it off the backup machine."""
+
+
+class VaultConfig(Model):
+    """A Borg repository and how it is reached."""
+
+    url: str
+    passphrase: Secret
+    key_file: Path | None = None
+    """Borg's key, for a repository created with ``--encryption keyfile…``."""
+    ssh: VaultSsh = VaultSsh()
+    storage_box: StorageBoxTokens = StorageBoxTokens()
+    remote_path: str | None = None
+    schedule: Cron | None = None
+    keep: RetentionPolicy = RetentionPolicy()
+    read_every: Seconds = Field(default=30 * 86400.0, gt=0)
+    """``drkit verify`` reads the contents of every archive at least once in this time."""
+    compression: str = Field(default="zstd,1", pattern=r"^(none|lz4|zlib(,\d+)?|lzma(,\d+)?|(auto,)?zstd(,\d+)?)$")
+    lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
+
+    @field_validator("url")
+    @classmethod
+    def _validate_url(cls, url: str) -> str:
+        if "://" not in url:
+            if not url or url.startswith("-") or "::" in url:
+                raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+            return url
+        parts = urlsplit(url)
+        try:
+            _ = parts.port
+        except ValueError:
+            raise ValueError("expected a port from 1 to 65535") from None
+        if parts.scheme != "ssh" or not parts.hostname or len(parts.path) <= 1 or "::" in parts.path:
+            raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+        if parts.password is not None:
+            raise ValueError("expected no password in the address; log in with a key (ssh: {key: PATH})")
+        if parts.hostname.startswith("-") or (parts.username or "").startswith("-"):
+            raise ValueError("expected a host and user name that do not begin with '-'")
+        return url
+
+    @property
+    def is_remote(self) -> bool:
+        return self.url.startswith("ssh://")
+
+    def with_url_suffix(self, suffix: str) -> Self:
+        """Return the settings of a sibling repository with ``suffix`` appended to the URL, and no schedule."""
+        return self.model_copy(update={"url": self.url + suffix, "schedule": None})
+
+
+class CnpgDatabase(Model):
+    """All databases of a CloudNativePG cluster, or the named ones."""
+
+    cnpg: str = Field(pattern=r"^[^/]+/[^/]+$")
+    databases: list[str] | None = None
+    read_from: Literal["primary", "replica"] = "primary"
+    vaults: VaultNames = [DATABASES]
+
+
+class DsnDatabase(Model):
+    """A PostgreSQL database reached by connection string. ``name`` identifies it in recovery points."""
+
+    name: str = Field(min_length=1, max_length=200)
+    dsn: Secret
+    vaults: VaultNames = [DATABASES]
+
+
+def source_names(database: Database) -> tuple[str, ...]:
+    """Return the source names of a database entry, or their common prefix for an entire CloudNativePG cluster."""
+    if isinstance(database, DsnDatabase):
+        return (f"database/{database.name}",)
+    if database.databases is None:
+        return (f"database/{database.cnpg}",)
+    return tuple(f"database/{database.cnpg}/{name}" for name in database.databases)
+
+
+def source_matches(source: str, name: str) -> bool:
+    """Return whether ``source`` equals ``name`` or has it as a path prefix."""
+    return source == name or source.startswith(f"{name}/")
+
+
+def _database_tag(value: Any) -> str:
+    is_cnpg = "cnpg" in value if isinstance(value, dict) else isinstance(value, CnpgDatabase)
+    return "cnpg-database" if is_cnpg else "dsn-database"
+
+
+Database = Annotated[
+    Annotated[CnpgDatabase, Tag("cnpg-database")] | Annotated[DsnDatabase, Tag("dsn-database")],
+    Discriminator(_database_tag),
+]
+
+
+class VolumeSelector(Model):
+    """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
+
+    claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
+    namespace: str | None = Field(default=None, min_length=1)
+    labels: dict[str, str] = {}
+    vaults: VaultNames = [CLUSTER]
+
+    @model_validator(mode="after")
+    def _require_claim_or_namespace(self) -> Self:
+        if (self.claim is None) == (self.namespace is None) or (self.claim is not None and self.labels):
+            raise ValueError("expected {claim: NAMESPACE/NAME}, or {namespace: NAME} with or without labels")
+        return self
+
+
+LOCAL_WATCHDOG = "local"
+"""The value of ``drills.watchdog`` that selects this machine."""
+
+
+class DrillsConfig(Model):
+    """Which drills are allowed, when, and through which provider."""
+
+    allow: list[str] = []
+    """Scenario names. A lab allows all scenarios."""
+    watchdog: str | None = None
+    """The host that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
+    hours: DayHours | None = None
+    """When drills may start."""
+    backup_limit: Seconds | None = None
+    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited in a lab."""
+    provider: Literal["hetzner", "lab"] | None = None
+    """Controls server power and the load balancer."""
+    token: Secret | None = None
+    """Hetzner Cloud API token with write access."""
+    address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
+    """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
+    database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
+    """The PostgreSQL cluster (``namespace/name``) for SQL probes. Optional if there is only one."""
+    cooldown: Seconds = 60.0
+    """The pause between two drills of a suite."""
+    k3s_binary: Path | None = None
+    """The binary that ``upgrade-k3s`` installs: a later patch release for the nodes' architecture."""
+
+    @property
+    def in_lab(self) -> bool:
+        return self.provider == "lab"
+
+    @model_validator(mode="after")
+    def _require_provider_token(self) -> Self:
+        if (self.provider == "hetzner") != (self.token is not None):
+            raise ValueError("expected provider: hetzner and its token, or neither of them")
+        return self
+
+
+class EscrowConfig(Model):
+    """The age or SSH public keys that can decrypt the escrow bundle (``age(1)``, "-r")."""
+
+    recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
+
+
+class NotifyConfig(Model):
+    """Notification settings. The URLs are secrets, because most contain a token."""
+
+    urls: list[Secret] = []
+    """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
+    on: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
+    remind: Seconds = 86400.0
+    """The interval between reminders of an ongoing failure."""
+    ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
+    """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""
+
+
+class ServerFilesConfig(Model):
+    """Absolute paths to back up from the servers in addition to k3s's files. Directories are recursive."""
+
+    extra: list[Annotated[str, Field(pattern=r"^/[^\x00]+$")]] = []
+
+
+class HealthUrl(Model):
+    """A URL that must respond after a restore and during drills."""
+
+    url: str
+
+
+class AlternativeConfig(Model):
+    """A fallback for a sold-out server type. An unset field keeps its original value."""
+
+    server_type: str | None = None
+    location: str | None = None
+
+    @model_validator(mode="after")
+    def _require_any_field(self) -> Self:
+        if self.server_type is None and self.location is None:
+            raise ValueError("expected a server_type, a location, or both")
+        return self
+
+
+class DnsName(Model):
+    """A DNS name of the cluster. ``command`` updates it, and is called with NAME TYPE VALUE… appended."""
+
+    name: str = Field(min_length=1)
+    command: list[str] = Field(min_length=1)
+
+
+DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
+"""Without credentials: it becomes an argument of a program on the server."""
+
+
+class K3sInstallation(Model):
+    """How k3s is installed on a new server."""
+
+    installer: DownloadUrl | Path = Field(default="https://get.k3s.io", union_mode="left_to_right")
+    """k3s's ``install.sh``: a URL that the server downloads, or a file on this machine."""
+    mirror: DownloadUrl | None = None
+    """Replaces ``https://github.com/k3s-io/k3s/releases/download``."""
+    binary: Path | None = None
+    """A file on this machine that is uploaded instead of downloading k3s."""
+
+    @model_validator(mode="after")
+    def _validate_sources(self) -> Self:
+        if self.mirror and self.binary:
+            raise ValueError("expected either mirror or binary")
+        if isinstance(self.installer, Path) and ":/" in str(self.installer):
+            raise ValueError("installer: expected a file, or an http(s) URL without credentials")
+        return self
+
+
+class Target(Model):
+    """The cluster or databases that a restore builds or fills."""
+
+    provider: Literal["hetzner", "ssh", "lab"] | None = None
+    token: Secret | None = None
+    location: str | None = None
+    server_type: str | None = None
+    image: str | None = None
+    alternatives: list[AlternativeConfig] = []
+    """Tried in order if the server type is sold out. All must have the same CPU architecture."""
+    servers: list[str | Server] = []
+    agents: list[str | Server] = []
+    load_balancer: str | None = None
+    network: str | None = None
+    dns: list[str | DnsName] = []
+    """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
+    ssh: SshConfig = SshConfig()
+    k3s: K3sInstallation = K3sInstallation()
+    databases: list[DsnDatabase] = []
+
+    @property
+    def databases_only(self) -> bool:
+        """Whether the target can take nothing but databases: it lists no machine, and no provider creates one."""
+        if self.servers or self.agents or self.creates_servers:
+            return False
+        return bool(self.databases) or self.provider is None
+
+    @property
+    def supports_rehearsals(self) -> bool:
+        """Whether a rehearsal can leave servers or namespaces on this target."""
+        has_hosts = any(isinstance(server, Server) and server.address for server in self.servers)
+        return self.creates_servers or has_hosts
+
+    @property
+    def creates_servers(self) -> bool:
+        """Whether a restore creates the servers instead of using existing ones."""
+        return self.provider not in {None, "ssh"}
+
+
+class PostgresqlConfig(Model):
+    """Additional places to find PostgreSQL's programs."""
+
+    bin_dirs: list[Path] = []
+    scratch_image: str = Field(default="postgres:{major}", pattern=r"^[A-Za-z0-9]\S*$")
+    """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
+
+
+class ShrinkageSettings(Model):
+    """Exceptions from the check for lost content."""
+
+    ignore: list[str] = []
+    """Shell patterns for what shrinks in normal operation: ``SOURCE``, ``SOURCE:TABLE`` or ``manifests:GROUP/KIND``."""

@@ -1,0 +1,254 @@
+"""The exception hierarchy. Each error carries a stable exit code and a hint about what to do next."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+if TYPE_CHECKING:
+    from drkit.points.descriptor import SourceEntry
+
+
+EXIT_CODES: dict[int, str] = {
+    0: "done",
+    1: "unexpected error",
+    2: "usage",
+    3: "partial failure",
+    4: "configuration",
+    10: "vault unreachable, host key unknown or changed, or no repository",
+    11: "vault or scheduler locked",
+    12: "wrong passphrase or key",
+    13: "verification failed",
+    14: "target not empty or already alive",
+    15: "no such recovery point",
+    16: "preflight failed",
+    20: "drill verdict: window exceeded",
+    21: "drill verdict: data lost",
+    22: "drill invalid: the steady state did not hold, the fault was not confirmed, or the prober was impaired",
+    23: "audit findings",
+    130: "interrupted, reverted",
+}
+
+
+class DrkitError(Exception):
+    """Base class of all expected errors.
+
+    Args:
+        message: what failed and why, in one sentence.
+        hint: what the user should do next, unless the message makes that obvious.
+        transient: marks this instance as transient even if its class is not.
+    """
+
+    exit_code: ClassVar[int] = 1
+    transient: bool = False
+    """Whether a retry may succeed, as after a network outage."""
+    unreadable: SourceEntry | None = None
+    """The copy of a source that could not be read, if that is the cause: another copy can help."""
+
+    def __init__(self, message: str, hint: str = "", *, transient: bool = False) -> None:
+        super().__init__(message)
+        self.message = message
+        self.hint = hint
+        if transient:
+            self.transient = True
+
+
+class UsageError(DrkitError):
+    """The command line is invalid."""
+
+    exit_code = 2
+
+
+class SourceFailed(DrkitError):
+    """One source could not be backed up. Other sources are unaffected."""
+
+    exit_code = 3
+
+
+class StartAgain(SourceFailed):
+    """A transient failure interrupted a source. Reading it again from the start may succeed."""
+
+    transient = True
+
+
+class BackupFailed(DrkitError):
+    """Every source failed: nothing was sealed."""
+
+    exit_code = 3
+
+
+class NodeUnreachable(SourceFailed):
+    """A node does not respond over SSH, or rejects the login."""
+
+    transient = True
+
+
+class KubeUnreachable(SourceFailed):
+    """The Kubernetes API does not respond."""
+
+    transient = True
+
+
+class StatusCause(NamedTuple):
+    """An entry of ``details.causes`` in a Kubernetes Status response."""
+
+    reason: str
+    """Such as ``FieldManagerConflict``."""
+    field: str
+    message: str
+
+
+class KubeRefused(SourceFailed):
+    """The Kubernetes API returned an error.
+
+    Args:
+        status: the HTTP status code.
+        server_message: the API server's own message. Like ``causes``, it may quote values from the object.
+    """
+
+    def __init__(
+        self,
+        status: int,
+        message: str,
+        hint: str = "",
+        server_message: str = "",
+        causes: tuple[StatusCause, ...] = (),
+        *,
+        transient: bool = False,
+    ) -> None:
+        super().__init__(message, hint, transient=transient)
+        self.status = status
+        self.server_message = server_message or message
+        self.causes = causes
+
+
+class KubeExpired(KubeRefused):
+    """A list's continue token expired (410), so the items read so far are incomplete."""
+
+
+class ConfigurationError(DrkitError):
+    """``drkit.yaml`` or a secret that it refers to is missing or invalid."""
+
+    exit_code = 4
+
+
+class VaultUnreachable(DrkitError):
+    """The vault does not respond, or its repository is missing."""
+
+    exit_code = 10
+    transient = True
+
+
+class NoRepository(VaultUnreachable):
+    """The vault's location is reachable but contains no Borg repository."""
+
+    transient = False
+
+
+class RepositoryExists(DrkitError):
+    """The Borg repository to be created already exists."""
+
+
+class HostKeyError(VaultUnreachable):
+    """The vault's SSH host key is unknown or has changed."""
+
+    transient = False
+
+
+class ConnectionCut(VaultUnreachable):
+    """An established connection to the vault was lost."""
+
+
+class VaultFull(DrkitError):
+    """The vault's disk or quota is full."""
+
+    exit_code = 3
+
+
+class VaultLocked(DrkitError):
+    """Another process holds the vault's lock."""
+
+    exit_code = 11
+
+
+class SchedulerRuns(DrkitError):
+    """Another scheduler is running for this cluster."""
+
+    exit_code = 11
+
+
+class WrongKey(DrkitError):
+    """A passphrase or key is wrong or missing."""
+
+    exit_code = 12
+
+
+class VerificationFailed(DrkitError):
+    """Data does not match its descriptor, signature or checksum."""
+
+    exit_code = 13
+
+
+class VaultRolledBack(VerificationFailed):
+    """A repository is older than this machine has seen it: it was restored from a snapshot, or is replayed."""
+
+
+class TargetNotEmpty(DrkitError):
+    """The restore target contains data or is in use. Nothing was changed."""
+
+    exit_code = 14
+
+
+class NoSuchPoint(DrkitError):
+    """No recovery point or archive matches the request."""
+
+    exit_code = 15
+
+
+class PreflightFailed(DrkitError):
+    """A precondition is not met. Nothing was changed."""
+
+    exit_code = 16
+
+
+class ClusterBusy(PreflightFailed):
+    """Another drkit process is working on this cluster."""
+
+
+class RestoreFailed(DrkitError):
+    """A restore step failed. ``--resume`` continues from that step."""
+
+    exit_code = 1
+
+
+class ProviderFailed(RestoreFailed):
+    """The provider rejected a request or does not respond.
+
+    Args:
+        code: the provider's error code, if any, such as ``resource_limit_exceeded``.
+    """
+
+    def __init__(self, message: str, hint: str = "", code: str = "") -> None:
+        super().__init__(message, hint)
+        self.code = code
+
+
+class FaultFailed(DrkitError):
+    """A fault could not be injected or reverted, which invalidates the drill."""
+
+    exit_code = 22
+
+
+class ProberFailed(DrkitError):
+    """The prober failed or died, which invalidates the drill."""
+
+    exit_code = 22
+
+
+class NotDelivered(DrkitError):
+    """Metrics or a notification could not be delivered."""
+
+
+class Interrupted(DrkitError):
+    """A signal interrupted the operation, and its changes were reverted."""
+
+    exit_code = 130

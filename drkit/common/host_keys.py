@@ -1,0 +1,145 @@
+"""SSH host keys: scanning, pinning in known_hosts, and the OpenSSH options that enforce them."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from drkit.common import process
+from drkit.common.errors import ConfigurationError, HostKeyError, VaultUnreachable
+
+if TYPE_CHECKING:
+    from drkit.common.config.sections import SshConfig, VaultSsh
+
+
+_SCAN_SECONDS = 15
+_KEY_LINE_FIELDS = 3
+
+
+@dataclass(frozen=True)
+class HostKey:
+    """One line of known_hosts: host name, key type and base64 key."""
+
+    host: str
+    kind: str
+    key: str
+
+    @property
+    def fingerprint(self) -> str:
+        """The fingerprint in OpenSSH's format, ``SHA256:…``."""
+        digest = hashlib.sha256(base64.b64decode(self.key)).digest()
+        return "SHA256:" + base64.b64encode(digest).decode().rstrip("=")
+
+    @property
+    def line(self) -> str:
+        """The line for known_hosts."""
+        return f"{self.host} {self.kind} {self.key}"
+
+
+def parse_host_keys(text: str) -> tuple[HostKey, ...]:
+    """Parse ``ssh-keyscan`` or ``ssh-keygen -F`` output, skipping comments and malformed lines."""
+    keys = []
+    for line in text.splitlines():
+        fields = line.split()
+        if len(fields) >= _KEY_LINE_FIELDS and not line.startswith(("#", "@")):
+            try:
+                base64.b64decode(fields[2], validate=True)
+            except ValueError:
+                continue
+            keys.append(HostKey(*fields[:3]))
+    return tuple(keys)
+
+
+def _host_and_port(url: str) -> tuple[str, int]:
+    parts = urlsplit(url)
+    return parts.hostname or "", parts.port or 22
+
+
+def scan_host_keys(url: str) -> tuple[HostKey, ...]:
+    """Return the keys that the host offers; none if it is unreachable."""
+    host, port = _host_and_port(url)
+    try:
+        result = process.run(["ssh-keyscan", "-T", "10", "-p", str(port), host], deadline=_SCAN_SECONDS)
+    except (OSError, process.DeadlineExceeded):
+        return ()
+    return parse_host_keys(result.stdout.decode(errors="replace"))
+
+
+def known_host_keys(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
+    """Return the host's keys in known_hosts."""
+    host, port = _host_and_port(url)
+    name = host if port == 22 else f"[{host}]:{port}"  # noqa: PLR2004 - known_hosts omits the default port
+    file = _known_hosts(ssh)
+    if not file.exists():
+        return ()
+    result = process.run(["ssh-keygen", "-F", name, "-f", str(file)], deadline=_SCAN_SECONDS)
+    return parse_host_keys(result.stdout.decode(errors="replace"))
+
+
+def _known_hosts(ssh: VaultSsh) -> Path:
+    return ssh.known_hosts or Path.home() / ".ssh/known_hosts"
+
+
+def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
+    """Return the error for an unknown or changed key, with fingerprints and the command to accept it."""
+    scanned, recorded = scan_host_keys(url), known_host_keys(url, ssh)
+    known = {key.kind: key for key in recorded}
+    lines = [f"  offered now: {key.fingerprint} ({key.kind})" for key in scanned]
+    lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
+    problem = "has changed" if known else "is unknown"
+    new = next((key for key in scanned if key.kind == "ssh-ed25519"), scanned[0] if scanned else None)
+    hint = "compare the fingerprint with the one that the provider shows"
+    if known:
+        hint += "; a changed key can be an attack"
+    if new is not None:
+        hint += f"; if it is right: drkit check --accept-host-key {new.fingerprint}"
+    return HostKeyError(
+        "\n".join([f"vault {vault} ({url}): the host key {problem} ({_known_hosts(ssh)})", *lines]), hint
+    )
+
+
+def accept_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
+    """Replace the host's keys in known_hosts with the offered key that has this fingerprint.
+
+    Raises:
+        VaultUnreachable: the host offers no key now.
+        HostKeyError: no offered key has this fingerprint; nothing was changed.
+        ConfigurationError: known_hosts cannot be written.
+    """
+    scanned = scan_host_keys(url)
+    if not scanned:
+        raise VaultUnreachable(f"{url}: the host offers no key", "check address, port and network")
+    key = next((key for key in scanned if key.fingerprint == fingerprint), None)
+    if key is None:
+        listed = ", ".join(f"{key.fingerprint} ({key.kind})" for key in scanned)
+        raise HostKeyError(f"{url} does not offer {fingerprint} but {listed}", "nothing was changed")
+    file = _known_hosts(ssh)
+    try:
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if file.exists():
+            process.run(["ssh-keygen", "-R", key.host, "-f", str(file)], deadline=_SCAN_SECONDS)
+        with file.open("a", encoding="utf-8") as lines:
+            lines.write(key.line + "\n")
+    except OSError as error:
+        raise ConfigurationError(f"{file}: cannot be written: {error.strerror}") from error
+    return key
+
+
+def trust_options(ssh: SshConfig | VaultSsh) -> list[str]:
+    """Return the ``ssh_config`` options that restrict OpenSSH to the configured known_hosts file and key."""
+    options = []
+    if ssh.known_hosts is not None:
+        options += [f"UserKnownHostsFile={_quote_path(ssh.known_hosts)}", "GlobalKnownHostsFile=none"]
+    if ssh.key is not None:
+        options += ["IdentitiesOnly=yes", f"IdentityFile={_quote_path(ssh.key)}"]
+    return options
+
+
+def _quote_path(path: Path) -> str:
+    """Quote a path for ``ssh_config``, where ``%`` starts a token."""
+    escaped = str(path).replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped}"'

@@ -1,0 +1,257 @@
+"""Run child processes that cannot outlive drkit, with timeouts and captured stderr.
+
+Linux kills a child with its parent only if the child has set PR_SET_PDEATHSIG (``prctl(2)``). A threaded Python program
+cannot do that safely between fork and exec, so children are started through util-linux's ``setpriv``.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import IO, TYPE_CHECKING
+
+from drkit.common.redaction import mask
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+
+DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
+"""Runs drkit with the current interpreter. ``-P`` prevents imports from the working directory."""
+TAIL_LINES = 12
+"""The number of trailing output lines in an error message."""
+_BUFFERED_LINES = 200
+
+_INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", "BORG_HOST_ID")
+"""``BORG_HOST_ID`` identifies the pod; see ``drkit.vault.local_state``."""
+
+_children: set[subprocess.Popen[bytes]] = set()
+_children_lock = threading.Lock()
+_stopping = threading.Event()
+_interrupted = threading.Event()
+_spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
+
+
+class DeadlineExceeded(Exception):
+    """A program timed out and was killed."""
+
+
+@dataclass(frozen=True)
+class Completed:
+    """The exit status and output of a finished program."""
+
+    status: int
+    stdout: bytes
+    stderr: str
+
+
+def clean_environment() -> dict[str, str]:
+    """Return a minimal environment for child processes, without the secrets that drkit's own may contain."""
+    inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    return {**inherited, "LANG": "C.UTF-8", "LC_ALL": "C.UTF-8"}
+
+
+def tail(text: str) -> str:
+    """Return the last lines of ``text`` for an error message, with secrets masked."""
+    lines = [line for line in text.splitlines() if line.strip()]
+    return mask("\n".join(lines[-TAIL_LINES:]))
+
+
+def spawn(
+    argv: Sequence[str],
+    *,
+    env: Mapping[str, str] | None = None,
+    stdin: int | IO[bytes] = subprocess.DEVNULL,
+    stdout: int | IO[bytes] = subprocess.PIPE,
+    stderr: int | IO[bytes] = subprocess.PIPE,
+    pass_fds: Iterable[int] = (),
+    user: str | None = None,
+    cwd: str | None = None,
+) -> subprocess.Popen[bytes]:
+    """Start ``argv`` as a child that the kernel kills if drkit dies.
+
+    One long-lived thread starts all children, because the kernel kills a child when the thread that forked it exits.
+    Arguments not listed here are those of ``subprocess.Popen``.
+
+    Args:
+        argv: must not contain secrets.
+        env: the complete environment. Default: ``clean_environment()``.
+        user: an unprivileged user to run as; requires root.
+
+    Raises:
+        FileNotFoundError: the program does not exist.
+        KeyboardInterrupt: drkit is shutting down.
+    """
+    environment = clean_environment() if env is None else dict(env)
+    if shutil.which(argv[0], path=environment.get("PATH")) is None:
+        raise FileNotFoundError(f"program not found: {argv[0]}")
+    prefix = setpriv_prefix(user)
+
+    def start() -> subprocess.Popen[bytes]:
+        with _children_lock:
+            if _stopping.is_set():
+                raise KeyboardInterrupt
+            child = subprocess.Popen(
+                [*prefix, *argv],
+                env=environment,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                pass_fds=tuple(pass_fds),
+                cwd=cwd,
+                # In a separate group, the child misses Ctrl-C, so drkit can stop its children in order.
+                process_group=0,
+            )
+            _children.add(child)
+            return child
+
+    return _spawner.submit(start).result()
+
+
+def setpriv_prefix(user: str | None) -> list[str]:
+    """Return the command prefix that makes a program die with its parent, and optionally run as ``user``."""
+    switch_user = [] if user is None else ["--reuid", user, "--regid", _primary_group(user), "--clear-groups"]
+    return ["setpriv", "--pdeathsig", "KILL", *switch_user, "--"]
+
+
+def _primary_group(user: str) -> str:
+    import grp  # noqa: PLC0415 - only needed when drkit runs as root
+    import pwd  # noqa: PLC0415 - see above
+
+    return grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name
+
+
+def untrack(child: subprocess.Popen[bytes]) -> None:
+    """Stop tracking a child that has been waited for."""
+    with _children_lock:
+        _children.discard(child)
+
+
+def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
+    """Send SIGTERM so that ``child`` can release its locks, then SIGKILL after ``grace_period`` seconds."""
+    if child.poll() is None:
+        # Signal the process group to reach grandchildren such as ssh.
+        with suppress(ProcessLookupError):
+            os.killpg(child.pid, signal.SIGTERM)
+        try:
+            child.wait(grace_period)
+        except subprocess.TimeoutExpired:
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
+    for stream in (child.stdin, child.stdout, child.stderr):
+        if stream is not None:
+            with suppress(OSError):
+                stream.close()
+    untrack(child)
+
+
+def stop_all() -> None:
+    """Stop all children and refuse to start new ones. Used for shutdown after a signal."""
+    _stopping.set()
+    with _children_lock:
+        children = list(_children)
+    for child in children:
+        with suppress(ProcessLookupError):
+            child.terminate()
+    for child in children:
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(5.0)
+        if child.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+
+
+def is_stopping() -> bool:
+    """Return whether drkit is shutting down, in which case errors from children are expected."""
+    return _stopping.is_set()
+
+
+def note_interrupt() -> None:
+    """Record a signal, because Python discards a ``KeyboardInterrupt`` that is raised in a finalizer."""
+    _interrupted.set()
+
+
+def check_interrupt() -> None:
+    """Raise ``KeyboardInterrupt`` once if a signal was recorded. Call this in long polling loops."""
+    if _interrupted.is_set():
+        _interrupted.clear()
+        raise KeyboardInterrupt
+
+
+def clear_interrupt() -> None:
+    """Clear a handled signal, so that it does not interrupt the cleanup."""
+    _interrupted.clear()
+
+
+def pause(seconds: float) -> None:
+    """Sleep, but raise ``KeyboardInterrupt`` as soon as drkit shuts down."""
+    if _stopping.wait(seconds):
+        raise KeyboardInterrupt
+
+
+def allow_spawning() -> None:
+    """Allow new children after ``stop_all``, so that interrupted work can be reverted."""
+    _stopping.clear()
+
+
+def run(
+    argv: Sequence[str],
+    *,
+    deadline: float,
+    env: Mapping[str, str] | None = None,
+    stdin: bytes | None = None,
+    pass_fds: Iterable[int] = (),
+    user: str | None = None,
+) -> Completed:
+    """Run ``argv`` to completion and return its result, whatever the exit status. See ``spawn`` for details.
+
+    Args:
+        deadline: seconds after which the program is killed.
+
+    Raises:
+        DeadlineExceeded: the program timed out.
+        FileNotFoundError: the program does not exist.
+    """
+    feed = subprocess.DEVNULL if stdin is None else subprocess.PIPE
+    child = spawn(argv, env=env, stdin=feed, pass_fds=pass_fds, user=user)
+    try:
+        stdout, stderr = child.communicate(stdin, timeout=deadline)
+    except subprocess.TimeoutExpired:
+        raise DeadlineExceeded(f"{argv[0]} did not finish within {deadline:.0f} s and was stopped") from None
+    finally:
+        stop(child)
+    return Completed(child.returncode, stdout, stderr.decode(errors="replace"))
+
+
+class TailReader:
+    """Drains a child's stderr in a thread, so that the child never blocks, and keeps the last lines."""
+
+    def __init__(self, stream: IO[bytes], on_line: Callable[[str], None] | None = None) -> None:
+        self._lines: deque[str] = deque(maxlen=_BUFFERED_LINES)
+        # Use a duplicate: closing a stream blocks while another thread reads from it.
+        self._stream = os.fdopen(os.dup(stream.fileno()), "rb")
+        self._on_line = on_line
+        self._thread = threading.Thread(target=self._read, daemon=True)
+        self._thread.start()
+
+    def _read(self) -> None:
+        with self._stream:
+            for raw in self._stream:
+                line = raw.decode(errors="replace").rstrip("\n")
+                self._lines.append(line)
+                if self._on_line is not None:
+                    self._on_line(line)
+
+    def text(self, wait: float = 2.0) -> str:
+        """Return the buffered lines, after waiting up to ``wait`` seconds for the end of the stream."""
+        self._thread.join(wait)
+        return "\n".join(self._lines)

@@ -1,0 +1,331 @@
+"""Logs and progress on stderr: bars on a terminal, plain lines in a pipe, or JSON lines. Results go to stdout.
+
+Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add fields such as
+``job``, ``task``, ``seconds``, ``bytes``, ``code`` and ``hint``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from enum import StrEnum
+from typing import IO, TYPE_CHECKING, Any, Protocol, Self
+
+from drkit.common.clock import SystemClock, format_timestamp_ms
+from drkit.common.redaction import mask, mask_document
+from drkit.common.text_format import format_size, printable_lines
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+    from datetime import datetime
+    from types import TracebackType
+
+    from rich.progress import Progress, TaskID
+
+    from drkit.common.clock import Clock
+
+
+LOG_FORMAT_VARIABLE = "DRKIT_LOG"
+"""Selects the log format: ``json`` or ``text``."""
+_LINE_EVERY_SECONDS = 10.0
+
+
+class LogLevel(StrEnum):
+    """The severity of a log message."""
+
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Log(Protocol):
+    """A destination for log messages."""
+
+    def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
+        """Write one line. ``fields`` must be JSON-serializable; None values are omitted."""
+        ...
+
+
+def json_logs_enabled() -> bool:
+    """Return whether the environment selects JSON logs."""
+    return os.environ.get(LOG_FORMAT_VARIABLE, "").lower() == "json"
+
+
+def make_log() -> Log:
+    """Return the log for a service: text on a terminal and JSON otherwise, unless ``DRKIT_LOG`` is set."""
+    log_format = os.environ.get(LOG_FORMAT_VARIABLE, "").lower() or ("text" if sys.stderr.isatty() else "json")
+    return JsonLog() if log_format == "json" else TextLog()
+
+
+def format_log_line(moment: datetime, level: LogLevel, message: str, fields: dict[str, Any]) -> str:
+    """Return a JSON log line without a newline, with secrets masked."""
+    stamp = format_timestamp_ms(moment)
+    extra = {name: value for name, value in fields.items() if value is not None}
+    return json.dumps(
+        {"time": stamp, "level": level, **mask_document({"message": message, **extra})}, ensure_ascii=False
+    )
+
+
+def parse_log_line(text: str) -> tuple[LogLevel, str, dict[str, Any]]:
+    """Return the level, message and fields of a log line. Any other text becomes an info message."""
+    try:
+        record = json.loads(text)
+    except (ValueError, RecursionError):
+        record = None
+    if not isinstance(record, dict) or "message" not in record:
+        return LogLevel.INFO, text, {}
+    level = record.pop("level", "")
+    message = str(record.pop("message"))
+    record.pop("time", None)
+    return (
+        LogLevel(level) if level in set(LogLevel) else LogLevel.INFO,
+        message,
+        {str(name): value for name, value in record.items()},
+    )
+
+
+class JsonLog:
+    """A log with one JSON object per line."""
+
+    def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
+        self._stream, self._clock = stream, clock or SystemClock()
+        self._lock = threading.Lock()
+
+    def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
+        _write(self._stream, self._lock, format_log_line(self._clock.now(), level, message, fields))
+
+
+class TextLog:
+    """A human-readable log in local time. Only the ``job`` field is shown."""
+
+    def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
+        self._stream, self._clock = stream, clock or SystemClock()
+        self._lock = threading.Lock()
+
+    def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
+        when = self._clock.now().astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        job = f"{fields['job']}: " if fields.get("job") else ""
+        mark = "" if level is LogLevel.INFO else f"{level}: "
+        _write(self._stream, self._lock, printable_lines(mask(f"{when} {job}{mark}{message}")))
+
+
+def _write(stream: IO[str] | None, lock: threading.Lock, text: str) -> None:
+    with lock:
+        print(text, file=stream or sys.stderr, flush=True)
+
+
+class Task(Protocol):
+    """A long-running operation whose progress is reported."""
+
+    def update(self, done: int, total: int | None = None) -> None:
+        """Report the bytes processed so far, and the total if it is known."""
+        ...
+
+
+class JsonReporter:
+    """Reports progress as JSON lines: every ten seconds, and when a task ends."""
+
+    def __init__(self, log: Log | None = None) -> None:
+        self._log = log or JsonLog()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        return
+
+    @contextmanager
+    def task(self, name: str) -> Iterator[Task]:
+        task = _JsonTask(self._log, name)
+        try:
+            yield task
+        except BaseException:
+            task.report(LogLevel.ERROR, "failed")
+            raise
+        task.report(LogLevel.INFO, "done")
+
+    def note(self, text: str) -> None:
+        self._log.emit(LogLevel.INFO, text)
+
+    def warn(self, text: str) -> None:
+        self._log.emit(LogLevel.WARNING, text)
+
+
+class _JsonTask:
+    def __init__(self, log: Log, name: str) -> None:
+        self._log, self._name = log, name
+        self._started_at = self._reported_at = time.monotonic()
+        self._done = 0
+        self._total: int | None = None
+
+    def update(self, done: int, total: int | None = None) -> None:
+        self._done, self._total = done, total
+        if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
+            self.report(LogLevel.INFO, "running")
+            self._reported_at = time.monotonic()
+
+    def report(self, level: LogLevel, status: str) -> None:
+        seconds = round(time.monotonic() - self._started_at, 3)
+        self._log.emit(
+            level,
+            f"{self._name}: {status}",
+            task=self._name,
+            seconds=seconds,
+            bytes=self._done or None,
+            total_bytes=self._total,
+        )
+
+
+class Reporter(Protocol):
+    """A receiver of progress, notes and warnings."""
+
+    def task(self, name: str) -> AbstractContextManager[Task]:
+        """Report a task for the duration of a ``with`` block."""
+        ...
+
+    def note(self, text: str) -> None:
+        """Report an informational message."""
+        ...
+
+    def warn(self, text: str) -> None:
+        """Report a problem that does not stop the operation."""
+        ...
+
+
+def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
+    """Return a JSON reporter if ``DRKIT_LOG`` selects it, otherwise the reporter that suits stderr."""
+    if json_logs_enabled():
+        return JsonReporter()
+    return TerminalReporter() if sys.stderr.isatty() else PlainReporter()
+
+
+class _NullTask:
+    def update(self, done: int, total: int | None = None) -> None:
+        """Ignore the update."""
+
+
+class PlainReporter:
+    """Reports progress as plain lines for logs and pipes: every ten seconds, and when a task ends."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        return
+
+    @contextmanager
+    def task(self, name: str) -> Iterator[Task]:
+        started = time.monotonic()
+        task = _PlainTask(self, name)
+        try:
+            yield task
+        except BaseException:
+            self.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
+            raise
+        transferred = f", {format_size(task.done)}" if task.done else ""
+        self.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
+
+    def note(self, text: str) -> None:
+        with self._lock:
+            print(mask(text), file=sys.stderr, flush=True)  # noqa: T201 - the reporter's output
+
+    def warn(self, text: str) -> None:
+        self.note(f"warning: {text}")
+
+
+class _PlainTask:
+    def __init__(self, reporter: PlainReporter, name: str) -> None:
+        self.done = 0
+        self._reporter, self._name = reporter, name
+        self._reported_at = time.monotonic()
+
+    def update(self, done: int, total: int | None = None) -> None:
+        self.done = done
+        if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
+            suffix = f" of {format_size(total)}" if total else ""
+            self._reporter.note(f"{self._name}: {format_size(done)}{suffix}")
+            self._reported_at = time.monotonic()
+
+
+class TerminalReporter:
+    """Reports progress as bars on a terminal."""
+
+    def __init__(self) -> None:
+        self._progress: Progress | None = None
+
+    def __enter__(self) -> Self:
+        from rich.console import Console  # noqa: PLC0415 - slow to import
+        from rich.progress import (
+            BarColumn,
+            DownloadColumn,
+            Progress,
+            TextColumn,
+            TimeElapsedColumn,
+            TransferSpeedColumn,
+        )
+
+        self._progress = Progress(
+            TextColumn("{task.description}"),
+            BarColumn(),
+            DownloadColumn(),
+            TransferSpeedColumn(),
+            TimeElapsedColumn(),
+            console=Console(stderr=True),
+        )
+        self._progress.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        if self._progress is not None:
+            self._progress.stop()
+            self._progress = None
+
+    @contextmanager
+    def task(self, name: str) -> Iterator[Task]:
+        if self._progress is None:
+            yield _NullTask()
+            return
+        from rich.markup import escape  # noqa: PLC0415 - see __enter__
+
+        bar = self._progress.add_task(escape(mask(name)), total=None)
+        task = _Bar(self._progress, bar)
+        try:
+            yield task
+        except BaseException:
+            self._progress.update(bar, description=f"[red]{escape(mask(name))} failed[/red]")
+            raise
+        if task.done:
+            self._progress.update(bar, total=task.done, completed=task.done)
+        else:
+            self._progress.update(bar, visible=False)
+            self.note(f"{name}: done")
+
+    def note(self, text: str) -> None:
+        self._print(text, "")
+
+    def warn(self, text: str) -> None:
+        self._print(f"warning: {text}", "yellow")
+
+    def _print(self, text: str, style: str) -> None:
+        from rich.console import Console  # noqa: PLC0415 - see __enter__
+
+        console = self._progress.console if self._progress is not None else Console(stderr=True)
+        console.print(mask(text), style=style or None, markup=False, highlight=False)
+
+
+class _Bar:
+    def __init__(self, progress: Progress, bar: TaskID) -> None:
+        self.done = 0
+        self._progress, self._bar = progress, bar
+
+    def update(self, done: int, total: int | None = None) -> None:
+        self.done = done
+        self._progress.update(self._bar, completed=done, total=total)

@@ -1,0 +1,56 @@
+"""Mask secrets in everything that is printed, logged or reported.
+
+The registry is deliberately global. A secret can surface anywhere, including a child's stderr or a traceback, and
+masking must not depend on callers passing the registry along.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final
+from urllib.parse import quote, quote_plus
+
+_MASK: Final = "***"
+_MIN_LENGTH: Final = 4
+"""Masking shorter values would blank out ordinary words."""
+
+_FIELD_NAME: Final = re.compile(r"[a-z_]+")
+
+_secrets: set[str] = set()
+
+
+def register_secret(secret: str) -> str:
+    """Register ``secret`` for masking and return it unchanged."""
+    if len(secret) >= _MIN_LENGTH:
+        # Also register the JSON-escaped and URL-encoded forms.
+        _secrets.update((secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]))
+        # An environment variable may contain invalid UTF-8.
+        _secrets.update(quote(secret, safe, errors="replace") for safe in ("/", ""))
+        _secrets.add(quote_plus(secret, errors="replace"))
+    return secret
+
+
+def mask(text: str) -> str:
+    """Replace every registered secret in ``text``, longest first in case one contains another."""
+    for secret in sorted(_secrets, key=len, reverse=True):
+        text = text.replace(secret, _MASK)
+    return text
+
+
+def mask_document(document: Any) -> Any:
+    """Return a JSON document with secrets masked in its strings.
+
+    Field names, numbers and literals are kept: masking the serialized text would corrupt the document whenever a
+    secret is a word such as ``null`` or a number.
+    """
+    if isinstance(document, str):
+        return mask(document)
+    if isinstance(document, dict):
+        return {
+            key if _FIELD_NAME.fullmatch(str(key)) else mask_document(key): mask_document(value)
+            for key, value in document.items()
+        }
+    if isinstance(document, list | tuple):
+        return [mask_document(item) for item in document]
+    return document

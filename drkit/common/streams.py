@@ -1,0 +1,220 @@
+"""Byte streams over file descriptors, including filters that inspect data on its way to a vault."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Protocol, Self
+
+from drkit.common.errors import DrkitError, SourceFailed
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+
+_BLOCK = 256 * 1024
+_PIPE_BYTES = 1024 * 1024
+"""The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
+
+
+class ProcessOutput(Protocol):
+    """The streaming output of a running program."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor to read from."""
+        ...
+
+    def finish(self) -> None:
+        """Check that the program succeeded and that all of its output arrived.
+
+        Raises:
+            SourceFailed: the program failed. The message includes the end of stderr.
+        """
+        ...
+
+    def terminate(self) -> None:
+        """Terminate the program, which also ends its output."""
+        ...
+
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
+
+    from drkit.common.tar import TarInput
+
+    Write = Callable[[bytes], None]
+    Work = Callable[[Write], dict[str, Any]]
+    Prepared = Callable[["Incoming", Write], dict[str, Any]]
+    Prepare = Callable[[ProcessOutput], Prepared]
+
+
+class PipeReader:
+    """A reader for a program's output."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def read(self, size: int) -> bytes:
+        """Return up to ``size`` bytes, or no bytes at the end."""
+        return os.read(self._descriptor, min(size, _BLOCK))
+
+
+class FilteredStream:
+    """A stream whose bytes are written by a background thread.
+
+    Args:
+        work: runs in the thread, writes the bytes and returns their metadata.
+        finish: raises an error if the producer of the input failed.
+    """
+
+    def __init__(self, work: Work, finish: Callable[[], None]) -> None:
+        self._read, self._write = os.pipe()
+        widen_pipe(self._write)
+        self._work, self._finish = work, finish
+        self._details: dict[str, Any] = {}
+        self._error: Exception | None = None
+        self._thread = threading.Thread(target=self._run, name="stream filter", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self._details = self._work(lambda block: write_all(self._write, memoryview(block)))
+        except Exception as error:  # noqa: BLE001 - raised again by finish()
+            self._error = error
+        finally:
+            os.close(self._write)
+
+    def fileno(self) -> int:
+        return self._read
+
+    def finish(self) -> None:
+        """Wait for the thread, and raise ``SourceFailed`` if the producer or ``work`` failed."""
+        self._thread.join()
+        # Check the producer first: if it failed, bad output is only a consequence.
+        self._finish()
+        if isinstance(self._error, SourceFailed):
+            raise self._error
+        if self._error is not None:
+            message = self._error.message if isinstance(self._error, DrkitError) else repr(self._error)
+            raise SourceFailed(message) from self._error
+
+    def details(self) -> dict[str, Any]:
+        """Return the result of ``work``. Valid after ``finish``."""
+        return self._details
+
+    def abandon(self) -> None:
+        """Close the read end, so that further writes fail."""
+        os.close(self._read)
+
+    def join(self) -> None:
+        """Wait for the thread. Stop its input first."""
+        self._thread.join()
+
+
+@contextmanager
+def background_stream(
+    work: Work, stop: Callable[[], object], finish: Callable[[], None] = lambda: None
+) -> Iterator[FilteredStream]:
+    """Run ``work`` in a thread and yield its output.
+
+    Args:
+        stop: stops the input of ``work`` when the context exits.
+        finish: raises an error if the producer of the input failed.
+    """
+    stream = FilteredStream(work, finish)
+    stream.start()
+    try:
+        yield stream
+    finally:
+        stream.abandon()
+        stop()
+        stream.join()
+
+
+@contextmanager
+def filter_output(producer: AbstractContextManager[ProcessOutput], prepare: Prepare) -> Iterator[FilteredStream]:
+    """Start a program and stream its output through a filter.
+
+    Args:
+        producer: starts the program and always stops it on exit.
+        prepare: may read a header from the output, and returns the filter for the rest.
+    """
+    with ExitStack() as stack:
+        output = stack.enter_context(producer)
+        work = prepare(output)
+        # The program's pipe is closed when it is stopped, while the thread may still be reading.
+        incoming = os.dup(output.fileno())
+        stack.callback(os.close, incoming)
+        with background_stream(
+            lambda write: work(PipeReader(incoming), write), output.terminate, output.finish
+        ) as stream:
+            yield stream
+
+
+class TeeReader:
+    """A reader that also passes everything it reads to ``write``."""
+
+    def __init__(self, incoming: TarInput, write: Write) -> None:
+        self._incoming, self._write = incoming, write
+
+    def read(self, size: int) -> bytes:
+        block = self._incoming.read(size)
+        if block:
+            self._write(block)
+        return block
+
+
+def widen_pipe(descriptor: int) -> None:
+    """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+    except (AttributeError, OSError):
+        return
+
+
+def write_all(descriptor: int, block: memoryview) -> None:
+    """Write the entire block, continuing after short writes."""
+    while block:
+        block = block[os.write(descriptor, block) :]
+
+
+class MemoryStream:
+    """A stream over small in-memory content, such as a descriptor or a role dump."""
+
+    def __init__(self, content: bytes, details: dict[str, Any] | None = None) -> None:
+        self._details = details or {}
+        self._content = content
+        self._descriptor = os.memfd_create("drkit")
+        view = memoryview(content)
+        while view:
+            view = view[os.write(self._descriptor, view) :]
+        os.lseek(self._descriptor, 0, os.SEEK_SET)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        os.close(self._descriptor)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def finish(self) -> None:
+        """Check that the content was read to its end and is unchanged.
+
+        Raises:
+            SourceFailed: other code in this process used the file descriptor by mistake.
+        """
+        position = os.lseek(self._descriptor, 0, os.SEEK_CUR)
+        if position != len(self._content) or os.pread(self._descriptor, position + 1, 0) != self._content:
+            raise SourceFailed("the data to store has changed in memory", "try again, and report this bug")
+
+    def details(self) -> dict[str, Any]:
+        return self._details

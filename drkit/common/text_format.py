@@ -1,0 +1,71 @@
+"""Format tables, lists, sizes and durations, and make untrusted text safe to display."""
+
+from __future__ import annotations
+
+from html import escape
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a plain table. Columns are never truncated, so piped output is complete."""
+    widths = [max(len(row[column]) for row in [headings, *rows]) for column in range(len(headings))]
+    return [
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        for row in [headings, *rows]
+    ]
+
+
+def printable_lines(text: str) -> str:
+    """Apply ``printable`` to each line of ``text``."""
+    return "\n".join(printable(line) for line in text.expandtabs(4).split("\n"))
+
+
+def printable(text: str) -> str:
+    """Replace control characters, so that names from a cluster or vault cannot manipulate the terminal."""
+    return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
+
+
+def escape_html(text: str) -> str:
+    """Escape text for HTML or SVG, and replace control characters other than newlines."""
+    return escape("".join("\n" if character == "\n" else printable(character) for character in text))
+
+
+def join_truncated(names: Sequence[str], limit: int) -> str:
+    """Join up to ``limit`` names and count the rest: ``a, b and 3 more``."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return f"{', '.join(names[:limit])}{more}"
+
+
+def first_lines(lines: Sequence[str], limit: int) -> list[str]:
+    """Return up to ``limit`` lines, followed by a line that counts the rest."""
+    return [*lines[:limit], *([f"and {len(lines) - limit} more"] if len(lines) > limit else [])]
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds as ``4.2 s``, ``3 min 20 s`` or ``2 h 5 min``."""
+    if seconds < 60:  # noqa: PLR2004 - a minute
+        return f"{seconds:.1f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    if minutes < 60:  # noqa: PLR2004 - an hour
+        return f"{minutes} min {rest} s"
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours} h {minutes} min"
+
+
+def format_age(seconds: float) -> str:
+    """Format seconds coarsely, as ``3 d 4 h`` or ``2 h 5 min``."""
+    days, rest = divmod(max(round(seconds), 0), 86400)
+    hours, rest = divmod(rest, 3600)
+    return f"{days} d {hours} h" if days else f"{hours} h {rest // 60} min"
+
+
+def format_size(count: float) -> str:
+    """Format a byte count with decimal units, such as ``1.2 GB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 1000:  # noqa: PLR2004 - decimal units
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1000
+    return f"{count:.1f} TB"

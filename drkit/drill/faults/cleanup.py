@@ -1,0 +1,153 @@
+"""Cleanup of faults that earlier drills left on nodes, at the provider and in the API.
+
+The cleanup is idempotent and safe to run while revert timers are armed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import DrkitError
+from drkit.common.process import tail
+from drkit.drill.faults import nftables, revert_timer
+from drkit.drill.faults.cordon import ANNOTATION, UNCORDON_PATCH
+from drkit.drill.faults.fill_disk import SUFFIX
+from drkit.drill.faults.slow_network import QDISC_HANDLE
+from drkit.drill.faults.upgrade_k3s import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
+from drkit.drill.faults.watchdog import RevertNote, finish_revert, list_notes
+from drkit.providers.power_control import apply_revert
+from drkit.restore.nodes.stale_objects import NODES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from drkit.cluster.kube.api import KubeApi
+    from drkit.cluster.nodes.node import Node
+    from drkit.drill.faults.watchdog import Watchdog
+    from drkit.providers.power_control import PowerControl
+
+
+_CLEANUP_TIMEOUT = 240.0
+# Run the revert scripts first. If a reboot removed them, find the leftovers by name.
+_CLEANUP_SCRIPT = f"""
+failed=0
+for script in {revert_timer.RUNTIME_DIR}/*/undo; do
+    [ -e "$script" ] || continue
+    name=${{script%/undo}} name=${{name##*/}}
+    if output=$(sh "$script"); then echo "$name: $output"; else echo "$name could not be reverted" >&2; failed=1; fi
+done
+for entry in {revert_timer.RUNTIME_DIR}/*/; do
+    # A process that was killed while arming left no script, but may have left a token.
+    [ -e "${{entry}}undo" ] || rm -rf "$entry"
+done
+[ "$failed" = 0 ] || exit 1
+systemctl list-units --all --plain --no-legend '{revert_timer.NAME_PREFIX}*' 2>/dev/null | while read -r unit _; do
+    case $unit in {revert_timer.NAME_PREFIX}*) ;; *) continue ;; esac
+    systemctl kill --signal=KILL "$unit" 2>/dev/null
+    systemctl stop "$unit" 2>/dev/null
+    systemctl reset-failed "$unit" 2>/dev/null
+    case $unit in *{revert_timer.EFFECT_UNIT_SUFFIX}.service) echo "$unit is stopped" ;; esac
+done
+nft list tables 2>/dev/null | while read -r _ family name; do
+    case $name in {nftables.TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
+done
+tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {QDISC_HANDLE} dev \\([^ ]*\\) root.*/\\1/p' | while read -r device; do
+    tc qdisc del dev "$device" root && echo "$device is no longer delayed"
+done
+restore_k3s() {{
+{RESTORE_BINARY_SCRIPT}
+}}
+for stays in {revert_timer.PERSISTENT_DIR}/*; do
+    [ -f "$stays" ] || continue
+    old=$(cat "$stays")
+    case ${{old##*/}} in
+        {revert_timer.NAME_PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$stays" && echo "$old was removed" ;;
+        *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX}) restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
+    esac
+done
+rmdir {revert_timer.PERSISTENT_DIR} {revert_timer.RUNTIME_DIR} 2>/dev/null
+exit 0
+"""
+
+
+@dataclass
+class CleanupResult:
+    """One message for each leftover that was reverted (``done``) or could not be (``failed``)."""
+
+    done: list[str] = field(default_factory=list)
+    failed: list[str] = field(default_factory=list)
+
+
+def revert_leftovers(
+    cluster: str,
+    nodes: Iterable[Node],
+    power: PowerControl | None = None,
+    kube: KubeApi | None = None,
+    watchdog: Watchdog | None = None,
+) -> CleanupResult:
+    """Revert the faults that earlier drills left in a cluster, continuing past failures.
+
+    Faults at the provider need ``power``, and cordons need ``kube``.
+    """
+    result = CleanupResult()
+    # Restore power first, so that the nodes are reachable over SSH.
+    for note in list_notes(cluster):
+        _revert_note(note, power, watchdog, result)
+    for node in nodes:
+        try:
+            completed = revert_timer.run_script(node, _CLEANUP_SCRIPT, deadline=_CLEANUP_TIMEOUT)
+        except DrkitError as error:
+            result.failed.append(f"{node.name}: {error.message}")
+            continue
+        result.done += [f"{node.name}: {line}" for line in completed.stdout.decode(errors="replace").splitlines()]
+        if completed.status != 0:
+            result.failed.append(f"{node.name}: {tail(completed.stderr)}")
+    if kube is not None:
+        try:
+            result.done += _uncordon(kube)
+        except DrkitError as error:
+            result.failed.append(error.message)
+    return result
+
+
+def _revert_note(
+    note: RevertNote, power: PowerControl | None, watchdog: Watchdog | None, result: CleanupResult
+) -> None:
+    if note.reverted:
+        # Already reverted. An unreachable watchdog is no reason to refuse a drill.
+        if not finish_revert(note, watchdog):
+            result.done.append(f"{note.name}: removed the revert timer on {note.watchdog}")
+        return
+    if power is None:
+        result.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): no provider configured")
+        return
+    try:
+        # Do not revert twice: the operator may have changed the server since.
+        reverted = watchdog is not None and _watchdog_reverted(watchdog, note)
+        message = "reverted by the watchdog" if reverted else apply_revert(power, note.recall) or "nothing to revert"
+    except DrkitError as error:
+        result.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): {error.message}")
+    else:
+        result.done.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
+
+
+def _watchdog_reverted(watchdog: Watchdog, note: RevertNote) -> bool:
+    """Treat an unreachable watchdog as not having reverted the fault."""
+    try:
+        return watchdog.has_reverted(note)
+    except DrkitError:
+        return False
+
+
+def _uncordon(kube: KubeApi) -> list[str]:
+    """Uncordon the nodes that a drill cordoned."""
+    messages = []
+    for page in kube.pages(NODES.path):
+        for node in page["items"]:
+            name = node["metadata"]["name"]
+            owner = (node["metadata"].get("annotations") or {}).get(ANNOTATION)
+            if owner:
+                kube.patch(NODES.object_path("", name), UNCORDON_PATCH)
+                messages.append(f"{name} was uncordoned ({owner})")
+    return messages

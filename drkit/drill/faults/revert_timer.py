@@ -1,0 +1,209 @@
+"""A revert script on a node, and a systemd timer that runs it even if drkit dies.
+
+Both live under ``/run``. A reboot removes them together with all in-memory faults (nftables tables, queueing
+disciplines, transient units). Faults that survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR``
+and removed by ``revert_leftovers``.
+
+The script is idempotent: it holds a lock and deletes itself last. An injection takes the same lock and first checks
+that the script and its timer exist, so a fault can never be injected after its revert.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from drkit.common import process
+from drkit.common.errors import FaultFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.drill.record import NOTHING_TO_REVERT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.process import Completed
+
+
+RUNTIME_DIR: Final = "/run/drkit-drill"
+"""Contains one root-only directory per revert."""
+PERSISTENT_DIR: Final = "/var/lib/drkit-drill"
+"""Contains one marker per file that survives a reboot. The marker holds the file's path."""
+NAME_PREFIX: Final = "drkit-drill-"
+EFFECT_UNIT_SUFFIX: Final = "-holds"
+"""Marks units whose process is the fault itself."""
+STOP_UNIT_SCRIPT: Final = """
+systemctl kill --signal=KILL {unit} 2>/dev/null
+systemctl stop {unit} 2>/dev/null
+systemctl reset-failed {unit} 2>/dev/null
+! systemctl is-active --quiet {unit}
+"""
+"""The body of a shell function that stops a unit. It succeeds if the unit does not exist."""
+
+_REQUIRED_PROGRAMS = ("flock", "systemd-run", "systemctl")
+_SCRIPT_TIMEOUT = 30.0
+_REVERT_TIMEOUT = 180.0
+_NOT_ARMED = 75
+
+_REQUIREMENTS_SCRIPT = """
+[ "$(id -u)" = 0 ] || echo "its user is not root"
+[ -d /run/systemd/system ] || echo "systemd is not running"
+for program; do command -v "$program" >/dev/null || echo "$program is not installed"; done
+"""
+_LOCK_SCRIPT = """
+exec 9>>lock
+flock 9
+"""
+_REVERT_TEMPLATE = """#!/bin/sh
+# drkit drill: reverts a fault on this machine. Run by {unit}.timer or by drkit. Safe to run again.
+PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+cd {directory} 2>/dev/null || exit 0
+{lock}
+[ -e undo ] || exit 0
+undo() {{
+{body}
+}}
+undo || exit 1
+if [ -e begun ]; then echo {message}; else echo "nothing had been done"; fi
+rm -f undo
+rm -rf {directory}
+"""
+_SETUP_SCRIPT = """
+umask 077
+mkdir -p "$1"
+systemctl stop "$2.timer" "$2.service" 2>/dev/null
+systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
+exit 0
+"""
+_GUARD_SCRIPT = f"""
+cd "$1" 2>/dev/null || exit {_NOT_ARMED}
+unit=$2
+shift 2
+{_LOCK_SCRIPT}
+[ -e undo ] && systemctl is-active --quiet "$unit.timer" || exit {_NOT_ARMED}
+: >begun
+"""
+_FIRE_SCRIPT = f"""
+message="{NOTHING_TO_REVERT}"
+if [ -e "$1/undo" ]; then message=$(sh "$1/undo") || exit 1; fi
+systemctl stop "$2.timer" "$2.service" 2>/dev/null
+systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
+echo "$message"
+"""
+_IS_ARMED_SCRIPT = '[ -e "$1/undo" ] && systemctl is-active --quiet "$2.timer"'
+_DISARM_SCRIPT = """
+systemctl stop "$2.timer" "$2.service" 2>/dev/null
+systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
+rm -rf "$1"
+"""
+
+
+def unmet_requirements(node: Node, programs: Iterable[str] = ()) -> str:
+    """Describe what a node is missing to run a revert timer and ``programs``; empty if nothing.
+
+    Raises:
+        NodeUnreachable: the node does not respond.
+    """
+    return "; ".join(script_output(node, _REQUIREMENTS_SCRIPT, *_REQUIRED_PROGRAMS, *programs).splitlines())
+
+
+def run_script(
+    node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT
+) -> Completed:
+    """Run a shell script on a node.
+
+    Raises:
+        NodeUnreachable: the node does not respond.
+        FaultFailed: the script timed out.
+    """
+    try:
+        return node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
+    except DeadlineExceeded as error:
+        raise FaultFailed(str(error), f"check the state of {node.name}") from error
+
+
+def script_output(node: Node, script: str, *arguments: str, deadline: float = _SCRIPT_TIMEOUT) -> str:
+    """Run a shell script on a node and return its output.
+
+    Raises:
+        NodeUnreachable: the node does not respond.
+        FaultFailed: the script failed or timed out.
+    """
+    result = run_script(node, script, *arguments, deadline=deadline)
+    if result.status != 0:
+        raise FaultFailed(f"{node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
+    return result.stdout.decode(errors="replace").strip()
+
+
+@dataclass(frozen=True)
+class RevertTimer:
+    """The revert script and timer of one injection. ``name`` must be unique on the node.
+
+    Methods raise ``NodeUnreachable`` if the node does not respond, and ``FaultFailed`` if a command fails.
+    """
+
+    node: Node
+    name: str
+
+    @property
+    def unit(self) -> str:
+        return f"{NAME_PREFIX}{self.name}"
+
+    @property
+    def directory(self) -> str:
+        return f"{RUNTIME_DIR}/{self.name}"
+
+    def arm(self, body: str, message: str, seconds: float, header: str = "") -> str:
+        """Install the script and start its timer, replacing an earlier one. Return the timer's location.
+
+        Args:
+            body: the body of a shell function that reverts the fault. It is retried if it fails, and must tolerate a
+                fault that was never injected.
+            message: printed after a successful revert.
+            seconds: the delay until the timer fires.
+            header: a secret, stored in the root-only file ``header`` next to the script.
+        """
+        run_script(self.node, _SETUP_SCRIPT, self.directory, self.unit)
+        if header:
+            self.node.write(f"{self.directory}/header", header.encode(), mode=0o600)
+        script = _REVERT_TEMPLATE.format(
+            unit=self.unit,
+            directory=shlex.quote(self.directory),
+            lock=_LOCK_SCRIPT,
+            body=body,
+            message=shlex.quote(message),
+        )
+        self.node.write(f"{self.directory}/undo", script.encode(), mode=0o700)
+        timer = ["--on-active", f"{seconds:.1f}s", "--timer-property=AccuracySec=100ms", "--collect"]
+        service = ["--property=Restart=on-failure", "--property=RestartSec=5s"]
+        identity = ["--unit", self.unit, "--description", "drkit drill: undo", "--quiet"]
+        command = ["systemd-run", *identity, *timer, *service, "/bin/sh", f"{self.directory}/undo"]
+        script_output(self.node, '"$@"', *command)
+        return f"{self.unit}.timer on {self.node.name}, in {seconds:.0f} s"
+
+    def run_guarded(self, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT) -> str:
+        """Run a script only while the revert is armed, and return its output.
+
+        Raises:
+            FaultFailed: the script failed, or was not run because the revert is not armed.
+        """
+        result = run_script(
+            self.node, _GUARD_SCRIPT + script, self.directory, self.unit, *arguments, stdin=stdin, deadline=deadline
+        )
+        if result.status == _NOT_ARMED:
+            raise FaultFailed(f"{self.node.name}: the revert is not armed, nothing was done", "arm the fault first")
+        if result.status != 0:
+            raise FaultFailed(f"{self.node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
+        return result.stdout.decode(errors="replace").strip()
+
+    def is_armed(self) -> bool:
+        return run_script(self.node, _IS_ARMED_SCRIPT, self.directory, self.unit).status == 0
+
+    def fire(self) -> str:
+        """Revert now, cancel the timer, and return a description of what was done."""
+        return script_output(self.node, _FIRE_SCRIPT, self.directory, self.unit, deadline=_REVERT_TIMEOUT)
+
+    def disarm(self) -> None:
+        """Remove the script and the timer without reverting."""
+        run_script(self.node, _DISARM_SCRIPT, self.directory, self.unit)

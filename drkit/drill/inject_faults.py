@@ -1,0 +1,238 @@
+"""The fault phase of a drill: arm, inject, confirm and revert each fault on time, recording every step."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import DrkitError, FaultFailed, ProberFailed
+from drkit.drill.cluster_health import NODE, subject_name
+from drkit.drill.record import (
+    ACKNOWLEDGED,
+    ARMED,
+    CONFIRMED,
+    NOTHING_TO_REVERT,
+    SENT,
+    UNCONFIRMED,
+    UNDOING,
+    UNDONE,
+    FaultPhase,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from drkit.drill.faults.fault import Fault
+    from drkit.drill.record import Recorder
+    from drkit.drill.resolved_scenario import Injection
+
+
+CONFIRM_SECONDS = 30.0
+"""How long to wait for a fault's effect. Powering off a cloud server takes several seconds."""
+_POLL_SECONDS = 0.2
+_REVERT_ATTEMPTS = 3
+_RETRY_SECONDS = 3.0
+_REVERTED_EARLIER = "reverted by an earlier attempt whose response was lost"
+_RECOVERY_SECONDS = 60.0
+"""How long a fault waits for recovery from earlier faults. Its timer allows this much for each of them."""
+TIMER_MARGIN_SECONDS = 30.0
+"""The delay between drkit's own revert and the timer, which is only a fallback."""
+
+
+class FaultInjector:
+    """Runs each fault of a drill in its own thread, since faults may overlap.
+
+    Args:
+        faults: in the order of ``injections``.
+        node_problems: returns the node problems that are new since the start of the drill.
+    """
+
+    def __init__(
+        self,
+        faults: Sequence[Fault],
+        injections: Sequence[Injection],
+        recorder: Recorder,
+        node_problems: Callable[[], Sequence[str]],
+    ) -> None:
+        self._injections = tuple(injections)
+        self._faults = tuple(faults)
+        self._recorder, self._node_problems = recorder, node_problems
+        self._sent = [threading.Event() for _ in injections]
+        self._reverted = [threading.Event() for _ in injections]
+        self._end_times = [float("inf")] * len(self._injections)
+        """When each fault is due to end, on the monotonic clock."""
+        self._stopping = threading.Event()
+        self._errors: list[DrkitError] = []
+        self._revert_errors: list[DrkitError] = []
+        self._threads = [
+            threading.Thread(target=self._run_fault, args=(number,), name=f"fault {number}", daemon=True)
+            for number in range(len(self._injections))
+        ]
+
+    @property
+    def errors(self) -> Sequence[DrkitError]:
+        """All errors from injecting and reverting."""
+        return (*self._errors, *self._revert_errors)
+
+    @property
+    def revert_errors(self) -> Sequence[DrkitError]:
+        """The errors of faults that are left for their timers to revert."""
+        return tuple(self._revert_errors)
+
+    @property
+    def done(self) -> bool:
+        """Whether all faults have finished."""
+        return not any(thread.is_alive() for thread in self._threads)
+
+    def start(self) -> None:
+        """Arm all reverts, then start the fault threads.
+
+        Raises:
+            DrkitError: a revert could not be armed. Nothing was injected.
+        """
+        for number, fault in enumerate(self._faults):
+            seconds = (
+                sum(injection.after for injection in self._injections[: number + 1]) + self._injections[number].lasts
+            )
+            location = fault.arm(seconds + number * _RECOVERY_SECONDS + CONFIRM_SECONDS + TIMER_MARGIN_SECONDS)
+            self._record_phase(number, ARMED, location)
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        """Stop injecting and wait until all faults are reverted, even if interrupted."""
+        self._stopping.set()
+        try:
+            self._wait_for_reverts()
+        except KeyboardInterrupt:  # raised only once
+            self._wait_for_reverts()
+            raise
+
+    def _wait_for_reverts(self) -> None:
+        for thread in self._threads:
+            if thread.ident is not None:
+                thread.join()
+        for number, (thread, fault) in enumerate(zip(self._threads, self._faults, strict=True)):
+            if thread.ident is None:  # armed but never started
+                self._revert(number, fault)
+
+    def _run_fault(self, number: int) -> None:
+        injection, fault = self._injections[number], self._faults[number]
+        try:
+            self._inject(number, injection, fault)
+        except DrkitError as error:
+            self._errors.append(error)
+            # Later faults are timed from this one, so they cannot run.
+            self._stopping.set()
+        except KeyboardInterrupt:  # also raised in worker threads when drkit shuts down
+            self._stopping.set()
+        finally:
+            self._sent[number].set()
+            self._revert(number, fault)
+
+    def _inject(self, number: int, injection: Injection, fault: Fault) -> None:
+        while number and not self._sent[number - 1].wait(_POLL_SECONDS):
+            if self._stopping.is_set():
+                return
+        if self._stopping.wait(injection.after) or not self._wait_for_recovery(number):
+            return
+        self._record_phase(number, SENT)
+        sent = time.monotonic()
+        self._end_times[number] = sent + injection.lasts
+        self._sent[number].set()
+        self._record_phase(number, ACKNOWLEDGED, fault.inject())
+        if self._confirm(number, fault):
+            self._stopping.wait(max(0.0, sent + injection.lasts - time.monotonic()))
+        else:
+            # The run is already invalid, so skip the remaining faults.
+            self._stopping.set()
+
+    def _wait_for_recovery(self, number: int) -> bool:
+        """Wait for recovery from expired faults, and return False if the drill stops first.
+
+        The safety checks assumed that these faults do not overlap with this one.
+
+        Raises:
+            FaultFailed: the cluster did not recover in time.
+        """
+        deadline = time.monotonic() + _RECOVERY_SECONDS
+        while pending := self._pending_recovery(number):
+            if self._stopping.wait(_POLL_SECONDS):
+                return False
+            if time.monotonic() > deadline:
+                injection = self._injections[number]
+                raise FaultFailed(
+                    f"{injection.fault} of {injection.target} was not injected: {pending}",
+                    "the cluster needs more time to recover from the previous fault",
+                )
+        return True
+
+    def _pending_recovery(self, number: int) -> str:
+        """Describe expired faults that are not reverted, or nodes that have not recovered.
+
+        While another fault is still active, only the targets of expired faults must have recovered.
+        """
+        now = time.monotonic()
+        expired = [index for index in range(number) if self._end_times[index] <= now]
+        for index in expired:
+            if not self._reverted[index].is_set():
+                return f"{self._injections[index].fault} of {self._injections[index].target} is not reverted yet"
+        if not expired:
+            return ""
+        problems = self._node_problems()
+        if len(expired) < number:
+            active = {self._injections[index].target for index in range(number) if index not in expired}
+            recovering = {self._injections[index].target for index in expired} - active
+            problems = [
+                problem
+                for problem in problems
+                if problem.startswith(tuple(f"{subject_name(NODE, '', node)} " for node in recovering))
+            ]
+        return "; ".join(problems)
+
+    def _confirm(self, number: int, fault: Fault) -> bool:
+        """Poll for the effect. The timeout starts after the injection, which is slow for a drain."""
+        started, reason = time.monotonic(), ""
+        while time.monotonic() < started + CONFIRM_SECONDS:
+            try:
+                effect = fault.confirm()
+            except DrkitError as error:  # the target may be briefly unreachable
+                effect, reason = "", f": {error.message}"
+            if effect:
+                self._record_phase(number, CONFIRMED, effect)
+                return True
+            if self._stopping.wait(_POLL_SECONDS):
+                break
+        self._record_phase(
+            number, UNCONFIRMED, f"its effect was not seen within {time.monotonic() - started:.0f} s{reason}"
+        )
+        return False
+
+    def _revert(self, number: int, fault: Fault) -> None:
+        """Revert unconditionally, since a fault can take effect without being acknowledged."""
+        with suppress(ProberFailed):
+            self._record_phase(number, UNDOING)
+        for retries_left in reversed(range(_REVERT_ATTEMPTS)):
+            try:
+                message = fault.revert()
+            except DrkitError as error:
+                if retries_left:
+                    time.sleep(_RETRY_SECONDS)
+                else:
+                    self._revert_errors.append(error)
+            else:
+                self._reverted[number].set()
+                retried = retries_left < _REVERT_ATTEMPTS - 1
+                with suppress(ProberFailed):
+                    self._record_phase(
+                        number, UNDONE, _REVERTED_EARLIER if retried and message == NOTHING_TO_REVERT else message
+                    )
+                return
+
+    def _record_phase(self, number: int, phase: str, message: str = "") -> None:
+        try:
+            self._recorder.write(FaultPhase(self._recorder.at(), number, phase, message), durably=True)
+        except OSError as error:
+            raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from error

@@ -1,0 +1,266 @@
+"""When a drill's faults and cluster events happened, and whether the expected events occurred. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.common.clock import parse_timestamp
+from drkit.drill.judge.findings import exceeded, invalid, note
+from drkit.drill.record import (
+    ACKNOWLEDGED,
+    BACKUP_ENDED,
+    CONFIRMED,
+    NEW_PRIMARY,
+    NOTHING_TO_REVERT,
+    POD_CREATED,
+    POD_READY,
+    SENT,
+    UNCONFIRMED,
+    UNDOING,
+    UNDONE,
+    WATCH_TROUBLE,
+    WITHIN,
+)
+from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
+from drkit.drill.verdict import FaultTimes, Milestone
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+    from datetime import datetime
+
+    from drkit.drill.judge.findings import VerdictFinding
+    from drkit.drill.record import BeginEntry, ClusterEvent, FaultPhase
+    from drkit.drill.resolved_scenario import Drill
+
+
+_TIMESTAMP_RESOLUTION_SECONDS = 1.0
+"""Kubernetes truncates timestamps to whole seconds."""
+
+_POD_EVENT_PREFIX = "pod-"
+_POD_NAME_SUFFIX = re.compile(r"(-[0-9a-f]{6,10})?-[a-z0-9]{5}$|-\d+$")
+"""The suffix that a controller appends to a workload's name to name its pods."""
+
+
+@dataclass(frozen=True)
+class FaultHistory:
+    """The course of a drill's faults.
+
+    Attributes:
+        observed: the times of each fault, in the drill's order.
+        unconfirmed: a message for each fault that was not confirmed.
+        ended_early: the confirmed faults that were no longer active when they were reverted.
+        revert_starts: when each revert of a lasting fault began, in ascending order.
+    """
+
+    observed: tuple[FaultTimes, ...]
+    unconfirmed: tuple[str, ...]
+    ended_early: tuple[str, ...]
+    revert_starts: tuple[float, ...]
+
+    @property
+    def first_sent(self) -> float | None:
+        return min(self._send_times, default=None)
+
+    @property
+    def last_reverted(self) -> float | None:
+        return max((fault.undone for fault in self.observed if fault.undone is not None), default=None)
+
+    def last_sent_before(self, at: float) -> float | None:
+        """Return when the last fault up to time ``at`` was sent."""
+        return max((sent for sent in self._send_times if sent <= at), default=None)
+
+    @property
+    def _send_times(self) -> list[float]:
+        return [fault.sent for fault in self.observed if fault.sent is not None]
+
+
+def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHistory:
+    """Return the course of the drill's faults. ``phases`` must be in chronological order."""
+    results, unconfirmed, ended_early, revert_starts = [], [], [], []
+    for number, injection in enumerate(drill.injections):
+        by_phase: dict[str, FaultPhase] = {}
+        for phase in phases:
+            if phase.injection == number:
+                by_phase.setdefault(phase.phase, phase)
+        name = f"{injection.fault} of {injection.target}"
+        if UNCONFIRMED in by_phase:
+            unconfirmed.append(_with_reason(f"{name} was not confirmed", by_phase[UNCONFIRMED].said))
+        elif CONFIRMED not in by_phase:
+            unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in by_phase else 'never sent'}")
+        if CONFIRMED in by_phase and UNDONE in by_phase and by_phase[UNDONE].said == NOTHING_TO_REVERT:
+            ended_early.append(name)
+        if UNDOING in by_phase and injection.lasts > 0:
+            revert_starts.append(by_phase[UNDOING].at)
+        message = next((by_phase[step].said for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), "")
+        sent, acknowledged, observed, reverted = (
+            by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, UNDONE)
+        )
+        results.append(FaultTimes(injection.fault, injection.target, sent, acknowledged, observed, reverted, message))
+    return FaultHistory(tuple(results), tuple(unconfirmed), tuple(ended_early), tuple(sorted(revert_starts)))
+
+
+def _with_reason(message: str, reason: str) -> str:
+    return f"{message}: {reason}" if reason else message
+
+
+@dataclass(frozen=True)
+class TimedEvent:
+    """A cluster event with the best estimate of when it happened.
+
+    Attributes:
+        at: seconds since the start of the record at which the event was observed. If it may have been observed more
+            than a second late, as during an API outage, a plausible cluster timestamp is used instead.
+    """
+
+    at: float
+    event: ClusterEvent
+    description: str
+
+    @property
+    def kind(self) -> str:
+        return self.event.what
+
+    @property
+    def node(self) -> str:
+        """The node on which the event happened, or an empty string."""
+        return str(self.event.more.get("node", ""))
+
+
+def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[TimedEvent]:
+    """Estimate when each event happened, and return the events in that order."""
+    started = _parse_timestamp(begin.started)
+    timed_events = [_time_event(event, started) for event in events]
+    return sorted(timed_events, key=lambda timed: (timed.at, timed.event.at, repr(timed.event)))
+
+
+def _time_event(event: ClusterEvent, started: datetime | None) -> TimedEvent:
+    description = f"{event.what}: {event.who}"
+    within = _parse_seconds(event.more.get(WITHIN))
+    stamp = _parse_timestamp(event.stamp)
+    if stamp is None or started is None:
+        late = f", seen up to {within:.1f} s late" if within > _TIMESTAMP_RESOLUTION_SECONDS else ""
+        return TimedEvent(event.at, event, description + late)
+    stamped = (stamp - started).total_seconds()
+    if (
+        within > _TIMESTAMP_RESOLUTION_SECONDS
+        and event.at - within - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at
+    ):
+        return TimedEvent(
+            round(max(stamped, event.at - within), 6),
+            event,
+            f"{description}, by its timestamp {event.stamp}, seen later",
+        )
+    return TimedEvent(event.at, event, f"{description}, stamped {event.stamp}")
+
+
+def _parse_timestamp(text: str) -> datetime | None:
+    try:
+        return parse_timestamp(text) if text else None
+    except ValueError:
+        return None
+
+
+def _parse_seconds(text: object) -> float:
+    try:
+        return float(str(text or 0))
+    except ValueError:
+        return 0.0
+
+
+def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
+    """Return the promotions after the first fault."""
+    first = faults.first_sent
+    return [
+        timed
+        for timed in events
+        if timed.kind == NEW_PRIMARY
+        and first is not None
+        and timed.at >= first
+        and timed.event.more.get("to") != ""
+        and timed.event.more.get("to", timed.event.who) != timed.event.more.get("from")
+    ]
+
+
+def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
+    """Return the ready events of the pods that replaced those hit by a fault.
+
+    A replacement belongs to the same workload, was created after the first fault and runs on an unaffected node. An
+    existing pod that becomes ready again does not count.
+    """
+    first = faults.first_sent
+    if first is None:
+        return []
+    targets = {injection.target for injection in drill.injections}
+    affected = {
+        workload_of(timed.event) for timed in events if _is_pod_event(timed) and {timed.node, timed.event.who} & targets
+    }
+    created = {_pod_id(timed.event) for timed in events if timed.kind == POD_CREATED and timed.at >= first}
+    replacements: dict[str, TimedEvent] = {}
+    for timed in events:
+        is_new = timed.kind == POD_READY and timed.at >= first and _pod_id(timed.event) in created
+        if is_new and workload_of(timed.event) in affected and timed.node not in targets:
+            replacements.setdefault(_pod_id(timed.event), timed)
+    return list(replacements.values())
+
+
+def list_recoveries(
+    promoted: Sequence[TimedEvent], moved: Sequence[TimedEvent], faults: FaultHistory
+) -> list[Milestone]:
+    """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
+    recoveries = [(timed.at, PROMOTED, str(timed.event.more.get("to") or timed.event.who)) for timed in promoted]
+    recoveries += [(timed.at, RESCHEDULED, timed.event.who) for timed in moved]
+    return [
+        Milestone(kind, subject, at, round(at - sent, 6))
+        for at, kind, subject in sorted(recoveries)
+        if (sent := faults.last_sent_before(at)) is not None
+    ]
+
+
+def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iterator[VerdictFinding]:
+    """Yield a finding for each expected event that did not occur."""
+    occurred = {recovery.what for recovery in recoveries}
+    if PROMOTED in drill.expect and PROMOTED not in occurred:
+        yield exceeded("a promotion was expected, but none was observed")
+    if RESCHEDULED in drill.expect and RESCHEDULED not in occurred:
+        yield exceeded("rescheduling was expected, but no replacement pod became ready")
+
+
+def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Iterator[VerdictFinding]:
+    """Yield a finding if the backup that the scenario runs during the faults did not succeed."""
+    if drill.during != BACKUP:
+        return
+    ended = next((event for event in events if event.what == BACKUP_ENDED), None)
+    if ended is None:
+        yield invalid("the result of the concurrent backup was not recorded")
+    elif (status := str(ended.more.get("status", ""))) != "0":
+        message = str(ended.more.get("said", ""))
+        yield exceeded(f"the concurrent backup failed with exit code {status}{f': {message}' if message else ''}")
+
+
+def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[VerdictFinding]:
+    """Yield a note for each watch that failed and may have missed events."""
+    for subject, message in sorted(
+        {(timed.event.who, str(timed.event.more.get("said", ""))) for timed in events if _is_watch_error(timed)}
+    ):
+        yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
+
+
+def _is_watch_error(timed: TimedEvent) -> bool:
+    return timed.kind == WATCH_TROUBLE
+
+
+def _is_pod_event(timed: TimedEvent) -> bool:
+    return timed.kind.startswith(_POD_EVENT_PREFIX)
+
+
+def _pod_id(event: ClusterEvent) -> str:
+    return str(event.more.get("uid") or event.who)
+
+
+def workload_of(event: ClusterEvent) -> str:
+    """Return a pod's workload, such as ``namespace/Deployment/docfast``, from its owner or its name."""
+    namespace, _, name = event.who.rpartition("/")
+    owner = event.more.get("owner") or _POD_NAME_SUFFIX.sub("", name)
+    return f"{namespace}/{owner}"

@@ -1,0 +1,306 @@
+"""The breakdown of an outage into its causes. Pure.
+
+Recovery steps run concurrently, so the outage is attributed to the last step before it ended. An event counts only if
+it lies on the probe's own path and can produce the errors that the probe got. Each step is preceded by the steps that
+it depends on:
+
+- a load balancer's check waits for nothing;
+- endpoints are removed, and pods rescheduled, after the loss was detected;
+- a promotion follows the operator's decision; a database's endpoints and its waiting commits follow the promotion;
+- if the fault was reverted after all of these, no failover took place.
+
+A short time from there to the first success is reconnection. All other time is "not explained", with the errors.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from bisect import bisect_left
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from drkit.drill import record
+from drkit.drill.judge.event_times import find_promotions, find_rescheduled_pods, workload_of
+from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE
+from drkit.drill.verdict import (
+    BALANCER,
+    DETECTION,
+    ENDPOINTS,
+    OTHER,
+    PROMOTION,
+    RECONNECTION,
+    REPLICATION,
+    RESCHEDULING,
+    OutagePart,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Set as AbstractSet
+
+    from drkit.drill.judge.entries import SentRequest
+    from drkit.drill.judge.event_times import FaultHistory, TimedEvent
+    from drkit.drill.resolved_scenario import Drill, Probe, RequestPath
+    from drkit.drill.verdict import Outage
+
+
+_SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
+_FAILURE_TAINTS = ("not-ready", "unreachable")
+_STATUS_LAG_SECONDS, _WATCH_LAG_SECONDS = 1.0, 0.5
+"""How long after the first success an event may be observed and still count as its cause.
+
+A new primary serves requests before the cluster status names it. Other events are delayed only by the watch.
+"""
+_SAMPLING_ERROR_SECONDS = 3.0
+"""How far the sampled start and end of a wait may be off."""
+_ERROR_LOOKBACK_SECONDS = 5.0
+"""The errors of this many seconds before an event must fit it."""
+_RECONNECT_SECONDS, _POOLED_RECONNECT_SECONDS = 15.0, 32.0
+"""The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
+
+_Step = tuple[str, float, str]
+"""The name, end time and evidence of one part of an outage."""
+
+SYNC_REP: Final = "IPC:SyncRep"
+_NO_SLOTS: Final = re.compile(r"53300 |08P01 no more connections")
+_SQLSTATE: Final = re.compile(r"([0-9][0-9A-Z]|XX|P0|F0|HV)[0-9A-Z]{3} ")
+_SERVER_LOST: Final = ("08", "57P", "25006")
+"""Connection exception, server stopping or starting, read-only transaction (PostgreSQL, appendix "Error Codes")."""
+_REFUSED: Final = re.compile(r"certificate: |08P01 .*(config error|authentication failed)|(?!404|408)[234]\d\d\b")
+"""Errors of a server that was reached. An ingress may answer 404 for a Service without endpoints."""
+
+
+@dataclass(frozen=True)
+class OutageCauses:
+    """The events that may explain a drill's outages, in chronological order.
+
+    Attributes:
+        detections: nodes and pods that became not ready, and the resulting taints.
+        failovers: the operator's decisions to change the primary.
+        ends: events by the name of the outage part that they end.
+    """
+
+    detections: Sequence[TimedEvent]
+    failovers: Sequence[TimedEvent]
+    ends: dict[str, Sequence[TimedEvent]]
+    faults: FaultHistory
+
+    def break_down(
+        self, outage: Outage, probe: Probe, path: RequestPath, failed: Sequence[SentRequest]
+    ) -> tuple[OutagePart, ...]:
+        """Return the parts of an outage, without gaps. ``failed`` are the probe's failed requests, in order."""
+        end = round(outage.first_failure + outage.seconds, 6) if outage.first_success is None else outage.first_success
+        if end <= outage.first_failure:
+            return ()
+        search = _CauseSearch(events=self, outage=outage, end=end, kind=probe.kind, path=path, failed=failed)
+        return tuple(_contiguous_parts(outage.first_failure, end, list(search.steps())))
+
+
+@dataclass(frozen=True, kw_only=True)
+class _CauseSearch:
+    """The search for the causes of one outage."""
+
+    events: OutageCauses
+    outage: Outage
+    end: float
+    kind: str
+    path: RequestPath
+    failed: Sequence[SentRequest]
+
+    def steps(self) -> Iterator[_Step]:
+        begin = self.outage.first_failure
+        name, timed = max(self._candidates(), key=lambda candidate: candidate[1].at, default=(OTHER, None))
+        reverted = max((at for at in self.events.faults.revert_starts if begin < at < self.end), default=None)
+        reconnects = False
+        if reverted is not None and (timed is None or reverted > timed.at):
+            yield OTHER, reverted, "no failover before the fault was reverted"
+            reconnects = errors_fit_cause(self._errors(reverted, self.end), RECONNECTION)
+        elif timed is not None:
+            yield from self._wait_steps(timed) if name == REPLICATION else self._steps_until(name, timed)
+            reconnects = self._is_reconnection(name, timed.at, self.end)
+        if self.outage.first_success is None:
+            yield OTHER, self.end, f"the outage did not end{self._errors_suffix}"
+        elif reconnects:
+            yield RECONNECTION, self.end, "until requests succeeded consistently"
+        else:
+            yield OTHER, self.end, f"no observed event explains the recovery{self._errors_suffix}"
+
+    @property
+    def _errors_suffix(self) -> str:
+        return f"; errors: {self.outage.said}" if self.outage.said else ""
+
+    def _candidates(self) -> Iterator[tuple[str, TimedEvent]]:
+        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
+            slack = _STATUS_LAG_SECONDS if name == PROMOTION and self.kind in _SQL_KINDS else _WATCH_LAG_SECONDS
+            if timed := self._latest(name, self.end + slack):
+                yield name, timed
+        for wait in self._on_path(self.events.ends[REPLICATION]):
+            overlaps = wait_start(wait) < self.end and wait.at > self.outage.first_failure
+            outlasts = self.outage.first_success is not None and wait.at > self.end + _SAMPLING_ERROR_SECONDS
+            if overlaps and not outlasts:
+                errors = self._errors(wait_start(wait), wait.at)
+                if errors_fit_cause(errors, REPLICATION) and blocks_probe(wait, self.kind, self.path, errors):
+                    yield REPLICATION, wait
+
+    def _latest(self, name: str, until: float) -> TimedEvent | None:
+        for timed in reversed(self._on_path(self.events.ends[name])):
+            within = self.outage.first_failure < timed.at <= until
+            if within and errors_fit_cause(self._errors(timed.at - _ERROR_LOOKBACK_SECONDS, timed.at), name):
+                return timed
+        return None
+
+    def _steps_until(self, name: str, timed: TimedEvent) -> Iterator[_Step]:
+        promoted = self._latest(PROMOTION, timed.at) if name == ENDPOINTS and self.kind in _SQL_KINDS else None
+        if promoted is not None:
+            yield from self._steps_until(PROMOTION, promoted)
+        elif name != BALANCER:
+            yield self._detection_step(name, timed.at)
+        yield name, timed.at, timed.description
+
+    def _detection_step(self, name: str, at: float) -> _Step:
+        # The loss may be detected before the first request fails.
+        sent = self.events.faults.last_sent_before(self.outage.first_failure)
+        since = self.outage.first_failure if sent is None else sent
+        decisions = self._on_path(self.events.failovers)[::-1] if name == PROMOTION else []
+        for timed in (*decisions, *self._on_path(self.events.detections)):
+            if since <= timed.at <= at:
+                return DETECTION, timed.at, timed.description
+        return OTHER, at, f"no failure detection was observed before {name}"
+
+    def _wait_steps(self, wait: TimedEvent) -> Iterator[_Step]:
+        began, details = wait_start(wait), wait.event.more
+        promoted = self._latest(PROMOTION, began + _SAMPLING_ERROR_SECONDS)
+        if promoted is not None:
+            yield from self._steps_until(PROMOTION, promoted)
+        if promoted is not None and self._is_reconnection(PROMOTION, promoted.at, began):
+            yield RECONNECTION, began, "until the first request reached the new primary"
+        elif began - self.outage.first_failure > _SAMPLING_ERROR_SECONDS:
+            yield OTHER, began, f"no session was seen waiting yet{self._errors_suffix}"
+        name = REPLICATION if details.get("event") == SYNC_REP else OTHER
+        yield (
+            name,
+            wait.at,
+            f"sessions on {details.get('instance')} waited for {details.get('event')}{self._errors_suffix}",
+        )
+
+    def _is_reconnection(self, cause: str, since: float, until: float) -> bool:
+        longest = _POOLED_RECONNECT_SECONDS if self.path.pooled else _RECONNECT_SECONDS
+        return until - since <= longest and errors_fit_cause(self._errors(since, until), cause)
+
+    def _on_path(self, events: Sequence[TimedEvent]) -> list[TimedEvent]:
+        return [timed for timed in events if is_on_path(timed, self.path)]
+
+    def _errors(self, since: float, until: float) -> list[str]:
+        bounds = max(since, self.outage.first_failure), min(until, self.end)
+        first, last = (bisect_left(self.failed, at, key=attrgetter("due")) for at in bounds)
+        return [request.error for request in self.failed[first:last]]
+
+
+def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> OutageCauses:
+    """Select the events that may explain outages. ``events`` must be in chronological order."""
+    targets = {injection.target for injection in drill.injections}
+    return OutageCauses(
+        detections=[timed for timed in events if _is_detection(timed, targets)],
+        failovers=[timed for timed in events if timed.kind == record.FAILING_OVER],
+        ends={
+            BALANCER: [timed for timed in events if timed.kind == record.TARGET_UNHEALTHY],
+            ENDPOINTS: [
+                timed for timed in events if timed.kind == record.ENDPOINT_REMOVED and _was_hit(timed, targets)
+            ],
+            RESCHEDULING: find_rescheduled_pods(drill, events, faults),
+            PROMOTION: find_promotions(events, faults),
+            REPLICATION: waits_on_primaries(events),
+        },
+        faults=faults,
+    )
+
+
+def _was_hit(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
+    pod = f"{endpoint.event.who.partition('/')[0]}/{endpoint.event.more.get('pod')}"
+    # The endpoints of API servers name no node.
+    return not endpoint.node or endpoint.node in targets or pod in targets
+
+
+def _is_detection(timed: TimedEvent, targets: AbstractSet[str]) -> bool:
+    if timed.kind == record.NODE_TAINTED:
+        taint = str(timed.event.more.get("taint", ""))
+        return timed.event.who in targets and (not taint or any(key in taint for key in _FAILURE_TAINTS))
+    if timed.kind in {record.POD_NOT_READY, record.POD_DELETED, record.POD_GONE}:  # pods come and go all the time
+        return bool({timed.node, timed.event.who} & targets)
+    return timed.kind == record.NODE_NOT_READY and timed.event.who in targets
+
+
+def _contiguous_parts(begin: float, end: float, steps: Sequence[_Step]) -> Iterator[OutagePart]:
+    at = begin
+    for name, until, description in steps:
+        ended = min(max(at, until), end)
+        if ended > at:
+            yield OutagePart(name, at, ended, description)
+        at = ended
+
+
+def is_on_path(timed: TimedEvent, path: RequestPath) -> bool:
+    """Return whether an event concerns a component that the probe's requests depend on."""
+    subject = timed.event.who
+    match timed.kind:
+        case record.TARGET_UNHEALTHY:
+            return subject.rpartition(":")[2] in path.ports
+        case record.ENDPOINT_REMOVED:
+            return subject in path.services
+        case record.NEW_PRIMARY | record.FAILING_OVER | record.WAIT_ENDED:
+            return subject in path.databases
+        case record.NODE_NOT_READY | record.NODE_TAINTED:
+            return True
+    workload = workload_of(timed.event).split("/")
+    return f"{workload[0]}/{workload[-1]}" in (path.lost if timed.kind == record.POD_READY else path.workloads)
+
+
+def errors_fit_cause(errors: Sequence[str], cause: str) -> bool:
+    """Return whether a cause can produce at least half of these errors."""
+    return 2 * sum(_can_produce(cause, error) for error in errors) >= len(errors)
+
+
+def _can_produce(cause: str, error: str) -> bool:
+    if _NO_SLOTS.match(error):
+        return cause == REPLICATION
+    if _REFUSED.match(error):
+        return False
+    if _SQLSTATE.match(error):
+        return error.startswith(_SERVER_LOST)
+    # Status 500 comes from an application, so the load balancer chose a target that works.
+    return not (cause == BALANCER and error == "500")
+
+
+def blocks_probe(wait: TimedEvent, kind: str, path: RequestPath, errors: Iterable[str]) -> bool:
+    """Return whether the sessions that waited are the probe's own, or took the connections that it needs."""
+    if any(_NO_SLOTS.match(error) for error in errors):
+        return True
+    clients = record.PROBES if kind in {SQL_READ, SQL_WRITE} else record.APPLICATIONS
+    # A read commits nothing. It waits only if the writes have filled its pool.
+    return wait.event.more.get("clients") == clients and (kind != SQL_READ or path.pooled)
+
+
+def wait_start(wait: TimedEvent) -> float:
+    """Return when a wait began, in seconds since the start of the record."""
+    try:
+        seconds = float(str(wait.event.more.get("seconds")))
+    except ValueError:
+        return wait.at
+    return round(wait.at - seconds, 6) if 0 <= seconds < math.inf else wait.at
+
+
+def waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
+    """Return the waits, without those on a replaced primary: new requests did not reach that server."""
+    primaries: dict[str, object] = {}
+    waits = []
+    for timed in events:
+        cluster, details = timed.event.who, timed.event.more
+        if timed.kind == record.NEW_PRIMARY:
+            primaries[cluster] = details.get("to")
+        elif timed.kind == record.WAIT_ENDED and primaries.get(cluster, details.get("instance")) == details.get(
+            "instance"
+        ):
+            waits.append(timed)
+    return waits

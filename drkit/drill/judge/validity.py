@@ -1,0 +1,336 @@
+"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from itertools import pairwise
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from drkit.drill.judge.entries import SentRequest
+from drkit.drill.judge.findings import format_count, format_seconds, invalid, note
+from drkit.drill.judge.outages import LATE_SECONDS, percentile
+from drkit.drill.record import BEFORE, DONE
+from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from drkit.drill.judge.entries import GroupedEntries, UnsentRequest
+    from drkit.drill.judge.event_times import FaultHistory
+    from drkit.drill.judge.findings import VerdictFinding
+    from drkit.drill.judge.outages import ExpectedSeries
+    from drkit.drill.record import SteadyStateCheck
+    from drkit.drill.resolved_scenario import Drill
+    from drkit.drill.verdict import Outage
+
+
+_CPU_BUDGET_CORES = 0.5
+_CLOCK_TOLERANCE_SECONDS = 0.001
+"""How early a request may appear to be sent, due to clock resolution."""
+_SUSPEND_THRESHOLD_SECONDS = 0.1
+"""Smaller differences come from reading two clocks one after the other."""
+_STOPPING_SECONDS = 1.0
+"""How long a prober may take to stop all its probes."""
+
+
+def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) -> Iterator[VerdictFinding]:
+    """Yield findings about the validity of the run as a whole."""
+    end = grouped.end
+    if end is None:
+        yield invalid("the record was truncated: it has no end entry")
+    elif end.how != DONE:
+        yield invalid(f"the drill was {end.how}{f': {end.said}' if end.said else ''}")
+    elif _last_due(grouped) > end.at:
+        yield invalid(
+            f"requests continue {format_seconds(_last_due(grouped) - end.at)} after the end: the record is damaged"
+        )
+    yield from _validate_faults(faults)
+    if not drill.injections:
+        yield invalid("the drill has no fault")
+    steady = _last_steady_check(grouped.steady, faults)
+    if steady is not None and not steady.holds:
+        yield invalid(f"the steady state did not hold before the fault{f': {steady.said}' if steady.said else ''}")
+    if grouped.usage:
+        usage = grouped.usage[-1]
+        share = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
+        if share > _CPU_BUDGET_CORES:
+            yield note(f"the prober used {share:.2f} of a core, above its budget of half a core")
+        if usage.asleep > _SUSPEND_THRESHOLD_SECONDS:
+            yield invalid(
+                f"this machine was suspended for {format_seconds(usage.asleep)}: nothing was measured in that time"
+            )
+
+
+def _validate_faults(faults: FaultHistory) -> Iterator[VerdictFinding]:
+    yield from (invalid(message) for message in faults.unconfirmed)
+    for name in faults.ended_early:
+        yield invalid(
+            f"{name} ended at an unknown time before its revert: the machine restarted, the kernel"
+            " ended it, the revert timer fired, or it was reverted manually"
+        )
+    for fault in faults.observed:
+        if fault.sent is not None and fault.undone is not None and fault.undone < fault.sent:
+            yield invalid(f"{fault.fault} of {fault.target} was reverted before it was sent: the record is damaged")
+
+
+@dataclass(frozen=True)
+class RunTimes:
+    """The reference times against which all series are validated.
+
+    Attributes:
+        steady_since: the start of the steady state, in which no request may fail.
+        fault_sent: when the first fault was sent.
+        reverted: when the last fault was reverted.
+        stopped: when the last request of any series was due.
+        ended: the end of the record.
+    """
+
+    steady_since: float
+    fault_sent: float | None
+    reverted: float | None
+    stopped: float
+    ended: float
+
+
+def find_run_times(drill: Drill, grouped: GroupedEntries, faults: FaultHistory, ended: float) -> RunTimes:
+    """Return the run's reference times. Failures before the steady state count as warm-up."""
+    steady = _last_steady_check(grouped.steady, faults)
+    since = float("-inf") if steady is None else steady.at - drill.steady_seconds
+    return RunTimes(since, faults.first_sent, faults.last_reverted, _last_due(grouped), ended)
+
+
+def _last_due(grouped: GroupedEntries) -> float:
+    return max((packed.last_due for packed in grouped.requests.values()), default=0.0)
+
+
+def validate_series(
+    spec: ExpectedSeries,
+    requests: Sequence[SentRequest],
+    skipped: Sequence[UnsentRequest],
+    first_error: str,
+    times: RunTimes,
+) -> Iterator[VerdictFinding]:
+    """Yield findings about the validity of a series. ``requests`` and ``skipped`` are sorted by due time."""
+    if not requests:
+        yield invalid(f"{spec.name} sent no requests")
+        return
+    yield from _check_gaps(spec, requests, skipped, times)
+    yield from _check_timestamps(spec, requests, skipped)
+    if spec.probe.kind == CONTROL:
+        failed = sum(not request.ok for request in requests)
+        if failed:
+            detail = f"{failed} of {len(requests)} times{f' ({first_error})' if first_error else ''}"
+            yield invalid(f"the control probe failed {detail}: the problem is on this machine")
+        latency = percentile(sorted(request.at - request.due for request in requests if request.ok), 0.99)
+        if latency >= spec.probe.every:
+            yield note(
+                f"this machine was busy: the control probe took {format_seconds(latency)} (99th percentile),"
+                " longer than its interval; if the cluster runs on this machine too,"
+                " the load may have caused the outages"
+            )
+    elif spec.is_judged:
+        yield from _check_steady_state(spec, requests, times)
+        yield from _check_resolution(spec)
+    if spec.is_judged or spec.probe.kind == CONTROL:
+        yield from _check_lateness(spec, [*requests, *skipped])
+    yield from _note_skipped(spec, requests, skipped)
+    yield from check_tunnel_failures(spec, requests, times.steady_since)
+
+
+def _last_steady_check(steady: Sequence[SteadyStateCheck], faults: FaultHistory) -> SteadyStateCheck | None:
+    sent = faults.first_sent
+    return next(
+        (check for check in reversed(steady) if check.when == BEFORE and (sent is None or check.at <= sent)),
+        None,
+    )
+
+
+def _check_steady_state(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], times: RunTimes
+) -> Iterator[VerdictFinding]:
+    if times.fault_sent is None:
+        return
+    before = [request for request in requests if request.at <= times.fault_sent]
+    if not before:
+        yield invalid(f"{spec.name} finished no request before the fault: its steady state is unknown")
+    failed = [request for request in before if not request.ok]
+    violations = [request for request in failed if request.due >= times.steady_since]
+    if violations:
+        yield invalid(
+            f"the steady state did not hold: {spec.name} failed {format_count(len(violations), 'time')}"
+            f" before the fault, last {format_seconds(times.fault_sent - violations[-1].due)} before it"
+        )
+    elif failed:
+        yield note(f"{spec.name} failed {format_count(len(failed), 'time')} before its steady state had begun")
+
+
+def _check_resolution(spec: ExpectedSeries) -> Iterator[VerdictFinding]:
+    window, interval = spec.probe.window, spec.probe.every
+    if window and window < interval:
+        yield invalid(
+            f"{spec.name}: a window of {format_seconds(window)} cannot be measured"
+            f" with a probe interval of {format_seconds(interval)}"
+        )
+
+
+def _check_lateness(spec: ExpectedSeries, requests: Sequence[SentRequest | UnsentRequest]) -> Iterator[VerdictFinding]:
+    late = sorted(request.lateness for request in requests)
+    p99, worst = percentile(late, 0.99), late[-1]
+    if p99 >= LATE_SECONDS:
+        yield invalid(
+            f"the prober was late: 1 % of the requests of {spec.name} were sent {1000 * p99:.1f} ms late or more,"
+            f" the limit is {1000 * LATE_SECONDS:.0f} ms"
+        )
+    elif worst > max(spec.probe.window or 0.0, spec.probe.every) and spec.is_judged:
+        # An outage of the same length would have gone unnoticed.
+        yield invalid(
+            f"the prober starved: a request of {spec.name} was {format_seconds(worst)} late, more than its window"
+        )
+    elif worst > spec.probe.every:
+        yield note(
+            f"a request of {spec.name} was {format_seconds(worst)} late: a shorter outage could have been missed"
+        )
+
+
+def _check_timestamps(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest]
+) -> Iterator[VerdictFinding]:
+    """Detect impossible times: a response before its request, or a due time that is off schedule."""
+    first, interval = requests[0], spec.probe.every
+    scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
+    impossible = [
+        request.number
+        for request in scheduled
+        if request.lateness < -_CLOCK_TOLERANCE_SECONDS
+        or abs(request.due - first.due - (request.number - first.number) * interval) > _CLOCK_TOLERANCE_SECONDS
+        or (isinstance(request, SentRequest) and request.at < request.sent)
+    ]
+    if impossible:
+        yield invalid(
+            f"{format_count(len(impossible), 'request')} of {spec.name} have impossible times,"
+            f" starting at number {impossible[0]}: the record is damaged"
+        )
+
+
+def _note_skipped(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest]
+) -> Iterator[VerdictFinding]:
+    """Note skipped requests, because little is known about the target during that time."""
+    if not skipped:
+        return
+    message = f"{spec.name}: {format_count(len(skipped), 'request')} skipped: session busy"
+    gaps = [
+        later.due - earlier.due
+        for earlier, later in pairwise(requests)
+        if earlier.ok and later.number - earlier.number > 1
+    ]
+    if gaps:
+        message += f"; requests were up to {format_seconds(max(gaps))} apart: a shorter outage could have been missed"
+    yield note(message)
+
+
+def _check_gaps(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest], times: RunTimes
+) -> Iterator[VerdictFinding]:
+    """Detect requests that are missing from the record or recorded twice."""
+    missing, first_missing, duplicates = 0, 0, 0
+    interval, timeout = spec.probe.every, spec.probe.timeout
+    scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
+    ordered = sorted(scheduled, key=lambda request: request.number)
+    for earlier, later in pairwise(ordered):
+        absent = later.number - earlier.number - 1
+        if absent < 0:
+            duplicates += 1
+        elif absent:
+            # Requests still in flight at the end of the record are not missing.
+            finished = int((times.ended - timeout - earlier.due) / interval)
+            dropped = max(0, min(absent, finished))
+            if dropped and not missing:
+                first_missing = earlier.number + 1
+            missing += dropped
+    if missing:
+        yield invalid(
+            f"the prober starved: {format_count(missing, 'request')} of {spec.name} never sent,"
+            f" starting at number {first_missing}"
+        )
+    if duplicates:
+        yield invalid(f"{format_count(duplicates, 'request')} of {spec.name} recorded twice: the record is damaged")
+    newest = max(request.due for request in scheduled)
+    slack = interval + timeout
+    if times.reverted is not None and newest < times.reverted - slack:
+        yield invalid(
+            f"{spec.name} stopped {format_seconds(times.reverted - newest)} before the fault was reverted:"
+            " later outages would have been missed"
+        )
+    elif newest < times.stopped - slack - _STOPPING_SECONDS:
+        yield invalid(f"{spec.name} stopped {format_seconds(times.stopped - newest)} before the other probes")
+
+
+def without_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest]) -> Sequence[SentRequest]:
+    """Return the requests that did not fail in drkit's own tunnel.
+
+    If the probe deliberately passes through the faulted node, the tunnel is part of the measurement and all requests
+    count.
+    """
+    via_faulted_node = spec.probe.options.get("via") == VIA_AFFECTED
+    return requests if via_faulted_node else [request for request in requests if not request.tunnel_failed]
+
+
+def check_tunnel_failures(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], since: float
+) -> Iterator[VerdictFinding]:
+    """Yield a finding if tunnel failures left the target unobserved."""
+    delivered = without_tunnel_failures(spec, requests)
+    if len(delivered) == len(requests):
+        return
+    downtime = _longest_tunnel_downtime([request for request in requests if request.due >= since])
+    message = f"{format_count(len(requests) - len(delivered), 'request')} of {spec.name} failed in the tunnel"
+    if spec.is_judged and downtime > max(spec.probe.window or 0.0, spec.probe.every):
+        yield invalid(f"{message}: the target was unobserved for {format_seconds(downtime)}, longer than its window")
+    else:
+        yield note(f"{message} because its node was unreachable: this does not count as an outage")
+
+
+def check_adjacent_tunnel_failures(
+    spec: ExpectedSeries, requests: Sequence[SentRequest], outages: Sequence[Outage]
+) -> Iterator[VerdictFinding]:
+    """Yield a finding for each outage that an adjacent tunnel failure makes impossible to judge.
+
+    ``requests`` must include the tunnel failures and be sorted by due time.
+    """
+    window = spec.probe.window
+    if not window or not spec.is_judged or len(without_tunnel_failures(spec, requests)) == len(requests):
+        return
+    for outage in outages:
+        end = requests[-1].due if outage.first_success is None else outage.first_success
+        before = _tunnel_downtime_before(requests, outage.first_failure)
+        after = (
+            max(0.0, end - outage.last_failure - spec.probe.every) if _tunnel_downtime_before(requests, end) else 0.0
+        )
+        shortest, longest = outage.observed_seconds - after, outage.seconds + before
+        if shortest <= window < longest:
+            yield invalid(
+                f"{spec.name} was down for {format_seconds(max(0.0, shortest))} to {format_seconds(longest)},"
+                f" and its window is {format_seconds(window)}: the tunnel failed just before or after the outage"
+            )
+
+
+def _tunnel_downtime_before(requests: Sequence[SentRequest], due: float) -> float:
+    """Return for how many seconds the tunnel had been failing at time ``due``."""
+    since = due
+    for request in reversed(requests[: bisect_left(requests, due, key=attrgetter("due"))]):
+        if not request.tunnel_failed:
+            break
+        since = request.due
+    return due - since
+
+
+def _longest_tunnel_downtime(requests: Sequence[SentRequest]) -> float:
+    longest, start = 0.0, None
+    for request in requests:
+        if start is not None:
+            longest = max(longest, request.due - start)
+        start = (request.due if start is None else start) if request.tunnel_failed else None
+    return longest

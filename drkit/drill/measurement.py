@@ -1,0 +1,200 @@
+"""The measurement during a drill: probe connections, the prober process and the cluster watcher."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from drkit.cluster.nodes.connect import is_port_open
+from drkit.common.errors import ClusterBusy, PreflightFailed, ProberFailed
+from drkit.drill.probe_database import ROLE
+from drkit.drill.probes import prober
+from drkit.drill.probes.prober import TunnelPool
+from drkit.drill.probes.prober_config import (
+    ConfiguredProbe,
+    ControlRequest,
+    DnsRequest,
+    HttpRequest,
+    KubeApiRequest,
+    ProbeAddress,
+    SqlRequest,
+    TcpRequest,
+)
+from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED
+from drkit.drill.watch import wait_events
+from drkit.drill.watch.watcher import ClusterWatcher
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from drkit.cluster.kube.api import WatchableApi
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.cluster.nodes.node import Node
+    from drkit.drill.probes.prober import ProberProcess
+    from drkit.drill.probes.prober_config import AnyRequest
+    from drkit.drill.record import Recorder
+    from drkit.drill.resolved_scenario import Probe
+    from drkit.postgres.pod_access import PodDatabase
+    from drkit.providers.provider import TargetHealth
+
+
+_WATCH_SECONDS = 30.0
+
+_PORTS = {"http": 80, "https": 443}
+
+
+@dataclass(frozen=True)
+class RunGuard:
+    """The conditions for a drill to continue: the prober is running and the lease is held."""
+
+    prober: ProberProcess
+    lease_lost: Callable[[], str]
+
+    def check_alive(self) -> None:
+        """Raise ``ProberFailed`` if the prober has exited, or ``ClusterBusy`` if the lease is lost."""
+        self.prober.check_alive()
+        if reason := self.lease_lost():
+            raise ClusterBusy(f"the drill lost the cluster's Lease: {reason}")
+
+
+@dataclass(frozen=True)
+class ProbeContext:
+    """The addresses and credentials that probes need to connect.
+
+    Attributes:
+        run: the drill's id.
+        access: the credentials for the Kubernetes API.
+        ingress_address: overrides name resolution for HTTP probes, unless empty.
+        passwords: the probe role's password, by PostgreSQL cluster.
+        unaffected_nodes: the nodes to tunnel through, preferred ones first.
+    """
+
+    run: str
+    access: ApiAccess
+    ingress_address: str
+    passwords: Mapping[str, str]
+    unaffected_nodes: Sequence[Node]
+    affected_nodes: Sequence[Node] = ()
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The probes and watchers of a drill, started and stopped together.
+
+    Attributes:
+        apis: one client per API server.
+        targets: returns the load balancer's health checks, if available.
+        poll_interval: seconds between calls to ``targets``.
+        lease_lost: returns how the lease was lost, or an empty string.
+        instances: the PostgreSQL instances whose wait events are recorded, each with its cluster's name.
+    """
+
+    probes: Sequence[Probe]
+    context: ProbeContext
+    apis: Sequence[WatchableApi]
+    targets: Callable[[], Iterable[TargetHealth]] | None
+    poll_interval: float
+    lease_lost: Callable[[], str]
+    instances: Sequence[tuple[str, PodDatabase]]
+
+    @contextmanager
+    def __call__(self, recorder: Recorder) -> Iterator[RunGuard]:
+        """Probe and watch for the duration of the context.
+
+        Raises:
+            ProberFailed: the prober or a watch did not start.
+            PreflightFailed: there is no route to a probe's endpoint.
+        """
+        with ExitStack() as stack:
+            watcher = stack.enter_context(ClusterWatcher(recorder, self.apis, self.targets, self.poll_interval))
+            stack.enter_context(wait_events.sample_wait_events(recorder, self.instances))
+            tunnels = stack.enter_context(TunnelPool())
+            configs = connect_probes(self.probes, self.context, tunnels)
+            running = stack.enter_context(prober.start_prober(recorder.path, recorder.start, configs, tunnels))
+            missing = watcher.wait_for_sync(_WATCH_SECONDS)
+            if missing:
+                raise ProberFailed(f"watches did not start within {_WATCH_SECONDS:.0f} s: {', '.join(missing)}")
+            yield RunGuard(running, self.lease_lost)
+
+
+def connect_probes(probes: Sequence[Probe], context: ProbeContext, tunnels: TunnelPool) -> list[ConfiguredProbe]:
+    """Return the connection settings of every probe, opening tunnels as needed.
+
+    Raises:
+        PreflightFailed: no node is available for a tunnel.
+        NodeUnreachable: a tunnel could not be opened.
+    """
+    return [ConfiguredProbe(probe, _connection(probe, context, tunnels)) for probe in probes]
+
+
+def _connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> AnyRequest:
+    options = probe.options
+    if probe.kind == HTTP:
+        return HttpRequest(options["url"], _http_address(options, context.ingress_address))
+    if probe.kind == TCP:
+        return TcpRequest(_parse_address(options["address"]))
+    if probe.kind in {SQL_READ, SQL_WRITE}:
+        return _sql_connection(probe, context, tunnels)
+    if probe.kind == KUBE_API:
+        return _api_connection(options, context, tunnels)
+    if probe.kind == DNS:
+        return DnsRequest(_tunnel_to(options["address"], context.unaffected_nodes, tunnels), options["host"], tcp=True)
+    if probe.kind == CONTROL:
+        return ControlRequest()
+    raise TypeError(f"no probe of kind {probe.kind}")
+
+
+def _http_address(options: Mapping[str, str], ingress_address: str) -> ProbeAddress | None:
+    if "address" in options:
+        return _parse_address(options["address"])
+    if not ingress_address:
+        return None
+    parts = urlsplit(options["url"])
+    return ProbeAddress(ingress_address, parts.port or _PORTS[parts.scheme])
+
+
+def _sql_connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> SqlRequest:
+    via = context.affected_nodes if probe.options["via"] == VIA_AFFECTED else context.unaffected_nodes
+    address = _tunnel_to(probe.options["address"], via, tunnels)
+    database, password = probe.options["database"], context.passwords[probe.options["cluster"]]
+    # Inside the cluster, PgBouncer and PostgreSQL use no TLS or certificates for internal names.
+    dsn = f"host={address.host} port={address.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
+    return SqlRequest(dsn, context.run, address)
+
+
+def _api_connection(options: Mapping[str, str], context: ProbeContext, tunnels: TunnelPool) -> KubeApiRequest:
+    """Connect directly if the server is reachable, otherwise through a node."""
+    server = options["server"]
+    parts = urlsplit(server)
+    host, port = parts.hostname or "", parts.port or _PORTS[parts.scheme]
+    if options.get("via") == VIA_AFFECTED:
+        return KubeApiRequest(
+            replace(context.access, server=server), _tunnel_to(f"{host}:{port}", context.affected_nodes, tunnels)
+        )
+    if server == context.access.server:
+        return KubeApiRequest(context.access)
+    # The certificate covers all of a server's addresses, not only the one in the kubeconfig.
+    access = replace(context.access, server=server)
+    if is_port_open(host, port):
+        return KubeApiRequest(access)
+    return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.unaffected_nodes, tunnels))
+
+
+def _tunnel_to(address: str, nodes: Sequence[Node], tunnels: TunnelPool) -> ProbeAddress:
+    target = _parse_address(address)
+    if not nodes:
+        raise PreflightFailed(
+            f"every node is hit by a fault: none is left for a tunnel to {address}",
+            "probe a public endpoint, or target fewer nodes",
+        )
+    name = f"{address} by {nodes[0].name}"
+    if name not in tunnels.addresses:
+        tunnels.open(name, nodes, target.host, target.port)
+    return replace(target, way=name)
+
+
+def _parse_address(address: str) -> ProbeAddress:
+    host, _, port = address.rpartition(":")
+    return ProbeAddress(host.strip("[]"), int(port))

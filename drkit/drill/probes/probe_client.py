@@ -1,0 +1,342 @@
+"""The interface of probe clients, and the connections and errors that all of them share."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import socket
+import ssl
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from drkit.drill.record import TUNNEL
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from drkit.drill.probes.prober_config import ProbeAddress
+
+
+TLS_SHUTDOWN_SECONDS = 1.0
+"""Timeout for the peer's TLS shutdown. asyncio's default is 30 seconds."""
+_MAX_BUFFER_BYTES = 16 * 1024 * 1024
+
+Address = tuple[str, int]
+
+_LOCAL_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL})
+"""Errors caused by the prober running out of file descriptors, memory or ports."""
+_ERRNO_REASONS = {
+    errno.ECONNREFUSED: "refused",
+    errno.ECONNRESET: "reset",
+    errno.EPIPE: "reset",
+    errno.ECONNABORTED: "reset",
+    errno.ETIMEDOUT: "timeout",
+    errno.EHOSTUNREACH: "no route",
+    errno.ENETUNREACH: "no route",
+    errno.EHOSTDOWN: "no route",
+    errno.ENETDOWN: "no route",
+}
+_MAX_REASON_LENGTH = 80
+
+
+class RequestFailed(Exception):
+    """A failed probe request, with a short reason such as ``refused`` or ``503``."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class LocalProberError(Exception):
+    """A fatal error that lies with the prober and not with a target."""
+
+
+@dataclass(frozen=True)
+class ProbeReply:
+    """The result of a successful request.
+
+    Attributes:
+        server: for SQL, the address of the server that responded.
+        timeline: for SQL, the server's timeline if it is a primary.
+    """
+
+    server: str = ""
+    timeline: int | None = None
+
+
+EMPTY_REPLY = ProbeReply()
+"""The reply of all probes other than SQL."""
+
+
+class ProbeConnection(Protocol):
+    """A connection that carries one request at a time. Any call may be canceled."""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the last request may have taken effect although no response arrived."""
+        ...
+
+    @property
+    def ended(self) -> bool:
+        """Whether the peer has closed the connection or announced that it will."""
+        ...
+
+    async def request(self, row: int | None) -> ProbeReply:
+        """Send one request and wait for the complete response.
+
+        Args:
+            row: the row number, if the probe writes.
+
+        Raises:
+            RequestFailed, OSError, EOFError: the response is wrong or incomplete.
+        """
+        ...
+
+    def close(self) -> None:
+        """Close the connection immediately."""
+        ...
+
+
+class ProbeClient(Protocol):
+    """A client for one probe's target."""
+
+    @property
+    def writes(self) -> bool:
+        """Whether each request writes a row."""
+        ...
+
+    @property
+    def reconnects(self) -> bool:
+        """Whether real clients reconnect transparently when the peer closes an idle connection."""
+        ...
+
+    async def open(self) -> ProbeConnection:
+        """Open a connection. Raises the same errors as ``ProbeConnection.request``."""
+        ...
+
+
+class ProbeStream(asyncio.Protocol):
+    """A buffered TCP connection, with or without TLS. Created by ``Dialer.connect``.
+
+    asyncio's own streams do not report a closed connection while unread data remains, which is exactly the case after a
+    server's final error message.
+
+    Attributes:
+        buffer: bytes received and not yet consumed.
+        ended: whether the peer closed the connection or it broke.
+    """
+
+    def __init__(self) -> None:
+        self.buffer = b""
+        self.ended = False
+        self._error: Exception | None = None
+        self._transport: asyncio.Transport | None = None
+        self._waiter: asyncio.Future[None] | None = None
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        assert self._transport is not None  # noqa: S101 - set before the stream is handed out
+        return self._transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)  # noqa: S101 - guaranteed by asyncio
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.buffer += data
+        if len(self.buffer) > _MAX_BUFFER_BYTES:
+            self.transport.abort()
+        self._notify_waiter()
+
+    def eof_received(self) -> None:
+        self.ended = True
+        self._notify_waiter()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.ended, self._error = True, exc
+        self._notify_waiter()
+
+    def _notify_waiter(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def write(self, data: bytes) -> None:
+        """Send data. Errors surface on the next receive."""
+        self.transport.write(data)
+
+    async def receive(self) -> None:
+        """Wait until more data arrives.
+
+        Raises:
+            EOFError: the peer closed the connection.
+            OSError: the connection broke.
+        """
+        if not self.ended:
+            self._waiter = asyncio.get_running_loop().create_future()
+            size = len(self.buffer)
+            await self._waiter
+            if len(self.buffer) > size:
+                return
+        raise self._error or EOFError
+
+    async def receive_at_least(self, size: int) -> None:
+        """Wait until the buffer holds ``size`` bytes. Raises the same errors as ``receive``."""
+        while len(self.buffer) < size:
+            await self.receive()
+
+    def take(self, size: int | None = None) -> bytes:
+        """Remove and return the first ``size`` bytes of the buffer, or all of it."""
+        data = self.buffer if size is None else self.buffer[:size]
+        self.buffer = self.buffer[len(data) :]
+        return data
+
+    async def start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
+        """Upgrade the connection to TLS. Raises ``OSError``."""
+        tls_transport = await asyncio.get_running_loop().start_tls(
+            self.transport, self, context, server_hostname=server_name, ssl_shutdown_timeout=TLS_SHUTDOWN_SECONDS
+        )
+        if tls_transport is None:
+            raise EOFError
+        self._transport = tls_transport
+
+    def close(self) -> None:
+        """Abort the connection and discard unsent data, so that a hanging peer ties up no resources."""
+        self.transport.abort()
+
+
+class StreamConnection:
+    """Base class of probe connections over a stream whose requests have no side effects."""
+
+    in_doubt = False
+
+    def __init__(self, stream: ProbeStream) -> None:
+        self._stream = stream
+
+    @property
+    def ended(self) -> bool:
+        return self._stream.ended
+
+    def close(self) -> None:
+        self._stream.close()
+
+
+def create_tls_context(authority: str = "") -> ssl.SSLContext:
+    """Return a TLS context that verifies peers against ``authority`` (PEM) or the system trust store.
+
+    Raises:
+        ValueError: ``authority`` is not valid PEM.
+    """
+    try:
+        context = ssl.create_default_context(cadata=authority or None)
+    except ssl.SSLError as error:
+        raise ValueError(f"the certificate authority is not valid PEM: {error.reason}") from error
+    # Cluster CAs often omit the key identifiers that newer Python versions require.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def sanitize_reason(text: str) -> str:
+    """Reduce text from a target to one short, printable line."""
+    cleaned = "".join(char if char.isprintable() else " " for char in text[: 4 * _MAX_REASON_LENGTH])
+    return " ".join(cleaned.split())[:_MAX_REASON_LENGTH]
+
+
+def failure_reason(error: BaseException) -> str:
+    """Return a short reason for a failed request.
+
+    Raises:
+        LocalProberError: the cause lies on this machine and not with the target.
+    """
+    if isinstance(error, RequestFailed):
+        return error.reason
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return sanitize_reason(f"certificate: {error.verify_message}")
+    if isinstance(error, ssl.SSLError):
+        return sanitize_reason(f"TLS: {getattr(error, 'reason', None) or error}")
+    if isinstance(error, TimeoutError):
+        return "timeout"
+    if isinstance(error, EOFError):
+        return "closed"
+    if isinstance(error, OSError):
+        if error.errno in _LOCAL_ERRNOS:
+            raise LocalProberError(f"the prober ran out of local resources: {error.strerror}") from error
+        return _ERRNO_REASONS.get(error.errno or 0) or sanitize_reason(error.strerror or str(error))
+    raise error
+
+
+class TunnelAddresses:
+    """The current local addresses of the tunnels. The parent reopens tunnels that are reported broken."""
+
+    def __init__(self, addresses: dict[str, Address | None], on_broken: Callable[[str], None]) -> None:
+        self.addresses, self._on_broken = addresses, on_broken
+
+    def lookup(self, tunnel: str) -> Address:
+        """Return the local address of a tunnel. Raises ``RequestFailed`` if the tunnel is broken."""
+        address = self.addresses.get(tunnel)
+        if address is None:
+            raise RequestFailed(TUNNEL)
+        return address
+
+    def mark_broken(self, tunnel: str, address: Address) -> None:
+        """Report a tunnel to the parent as broken, unless its address has changed in the meantime."""
+        if self.addresses.get(tunnel) == address:
+            self.addresses[tunnel] = None
+            self._on_broken(tunnel)
+
+
+class Dialer:
+    """A factory for connections to one target, directly or through a tunnel.
+
+    Raises:
+        LocalProberError: the host name cannot be resolved.
+    """
+
+    def __init__(self, target: ProbeAddress, tunnels: TunnelAddresses) -> None:
+        self._tunnel, self._tunnels = target.way, tunnels
+        self._addresses = itertools.cycle([] if target.way else resolve_host(target.host, target.port))
+
+    def next_address(self) -> Address:
+        """Return the address for the next request. Raises ``RequestFailed`` if the tunnel is broken."""
+        return self._tunnels.lookup(self._tunnel) if self._tunnel else next(self._addresses)
+
+    async def connect(self, context: ssl.SSLContext | None = None, server_name: str | None = None) -> ProbeStream:
+        """Open a TCP connection, with TLS if ``context`` is given.
+
+        Raises:
+            RequestFailed: the tunnel is broken.
+            OSError: the connection fails.
+        """
+        address = self.next_address()
+        try:
+            _, stream = await asyncio.get_running_loop().create_connection(
+                ProbeStream,
+                *address,
+                ssl=context,
+                server_hostname=server_name,
+                ssl_shutdown_timeout=None if context is None else TLS_SHUTDOWN_SECONDS,
+            )
+        except ConnectionRefusedError as error:
+            if not self._tunnel:
+                raise
+            self._tunnels.mark_broken(self._tunnel, address)
+            raise RequestFailed(TUNNEL) from error
+        return stream
+
+
+def resolve_host(host: str, port: int) -> Sequence[Address]:
+    """Return a host's addresses in the address family that this machine prefers.
+
+    Raises:
+        LocalProberError: the host name cannot be resolved.
+    """
+    try:
+        results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    except OSError as error:
+        raise LocalProberError(
+            f"cannot resolve {host}: {error.strerror}; configure an address to connect to"
+        ) from error
+    family = results[0][0]
+    return list(
+        dict.fromkeys((str(address[0]), int(address[1])) for kind, _, _, _, address in results if kind == family)
+    )

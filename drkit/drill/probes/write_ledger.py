@@ -1,0 +1,167 @@
+"""The table that write probes fill, and the reading of its rows from every instance.
+
+Each row holds the drill's id, the probe's name and a number. There is deliberately no unique constraint: a write that a
+pooler or client repeats must be visible.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.drill.record import InstanceRows
+from drkit.postgres.sql_session import StatementFailed, quote_literal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from drkit.drill.record import Recorder
+    from drkit.postgres.sql_session import ManagedSession
+
+
+DATABASE = "drkit_drill"
+SCHEMA = "drkit_drill"
+TABLE = "drkit_drill.writes"
+SETUP_STATEMENTS = (
+    f"create schema if not exists {SCHEMA}",
+    f"""create table if not exists {TABLE} (
+    run text not null, probe text not null, number bigint not null,
+    written timestamptz not null default pg_catalog.clock_timestamp())""",
+)
+"""Statements that create the table. Run them in the probes' database, as the probes' user."""
+
+_POLL_SECONDS, _RETRY_SECONDS = 0.2, 1.0
+_PRIMARY, _REPLICA = "primary", "replica"
+
+
+class InstanceAccess(Protocol):
+    """Access to one instance's database, inside its pod or by connection string."""
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+
+@dataclass(frozen=True)
+class LedgerInstance:
+    """A PostgreSQL instance: its name in the record and access to the probes' database."""
+
+    name: str
+    access: InstanceAccess
+
+
+@dataclass
+class _InstanceState:
+    """The session and role of an instance, or the reason why it cannot be read."""
+
+    name: str
+    session: ManagedSession | None = None
+    role: str = ""
+    error: str = ""
+
+
+def compact_rows(counts: Iterable[tuple[int, int]]) -> tuple[tuple[tuple[int, int], ...], dict[str, int]]:
+    """Return row numbers as closed ranges, and the counts of duplicated numbers.
+
+    Args:
+        counts: pairs of row number and count, sorted by number.
+    """
+    ranges: list[tuple[int, int]] = []
+    duplicates: dict[str, int] = {}
+    for number, count in counts:
+        if count > 1:
+            duplicates[str(number)] = count
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1] = ranges[-1][0], number
+        else:
+            ranges.append((number, number))
+    return tuple(ranges), duplicates
+
+
+def read_all_instances(
+    recorder: Recorder, run: str, probes: Sequence[str], instances: Sequence[LedgerInstance], *, timeout: float
+) -> list[InstanceRows]:
+    """Return record entries with the rows of every instance.
+
+    Call this after all instances have rejoined and the probes have stopped. A replica is read once it has caught up
+    with the primary. An instance that cannot be read gets an entry with the reason.
+
+    Args:
+        recorder: used only as a clock.
+        run: the drill's id.
+        probes: the names of the write probes.
+        timeout: total seconds to wait for connections and replication.
+    """
+    deadline = time.monotonic() + timeout
+    with ExitStack() as stack:
+        states = [_connect_with_retry(instance, stack, deadline) for instance in instances]
+        _await_replay(states, deadline)
+        return [_read_rows(recorder.at(), run, probe, state) for probe in probes for state in states]
+
+
+def _connect_with_retry(instance: LedgerInstance, stack: ExitStack, deadline: float) -> _InstanceState:
+    """Retry until the deadline: a restarted kubelet may refuse exec although its node is Ready."""
+    while (state := _connect(instance, stack)).session is None and time.monotonic() < deadline:
+        process.pause(_RETRY_SECONDS)
+    return state
+
+
+def _connect(instance: LedgerInstance, stack: ExitStack) -> _InstanceState:
+    state = _InstanceState(instance.name)
+    try:
+        session = instance.access.connect()
+        stack.callback(session.close)
+        row = session.execute("select pg_catalog.pg_is_in_recovery()").fetchone()
+        state.role = _REPLICA if row is not None and row[0] else _PRIMARY
+        state.session = session
+    except (SourceFailed, StatementFailed) as error:
+        state.error = process.tail(str(error))
+    return state
+
+
+def _await_replay(states: Sequence[_InstanceState], deadline: float) -> None:
+    """Wait for the replicas to catch up, and mark those that miss the deadline as unreadable."""
+    lsn = next((_current_lsn(state) for state in states if state.role == _PRIMARY), None)
+    waiting = [state for state in states if state.role == _REPLICA]
+    while lsn is not None and (waiting := [state for state in waiting if not _has_replayed(state, lsn)]):
+        if time.monotonic() > deadline:
+            for state in waiting:
+                state.session, state.error = None, "it has not caught up with the primary"
+            return
+        process.pause(_POLL_SECONDS)
+
+
+def _current_lsn(primary: _InstanceState) -> str | None:
+    assert primary.session is not None  # noqa: S101 - a role implies a session
+    try:
+        row = primary.session.execute("select pg_catalog.pg_current_wal_lsn()::text").fetchone()
+    except StatementFailed:
+        return None
+    return None if row is None else str(row[0])
+
+
+def _has_replayed(replica: _InstanceState, lsn: str) -> bool:
+    """Return whether the replica has reached ``lsn``. A failed query also ends the wait."""
+    assert replica.session is not None  # noqa: S101 - a role implies a session
+    difference = f"pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_last_wal_replay_lsn(), {quote_literal(lsn)})"
+    try:
+        row = replica.session.execute(f"select coalesce({difference} >= 0, false)").fetchone()
+    except StatementFailed:
+        return True
+    return row is not None and bool(row[0])
+
+
+def _read_rows(at: float, run: str, probe: str, state: _InstanceState) -> InstanceRows:
+    if state.session is None:
+        return InstanceRows(at, probe, state.name, state.role, said=state.error)
+    condition = f"run = {quote_literal(run)} and probe = {quote_literal(probe)}"
+    query = f"select number, count(*) from {TABLE} where {condition} group by number"  # noqa: S608 - literals
+    try:
+        counts = sorted((int(number), int(count)) for number, count in state.session.execute(query))
+    except StatementFailed as error:
+        return InstanceRows(at, probe, state.name, state.role, said=process.tail(str(error)))
+    return InstanceRows(at, probe, state.name, state.role, *compact_rows(counts))

@@ -1,0 +1,362 @@
+"""One scenario from start to finish: resolve it, check its safety, run its phases, and judge it."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from drkit import __version__
+from drkit.audit.drill_prediction import DrillPrediction, predict_drill
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.common.clock import format_timestamp_ms
+from drkit.common.config.loader import load_config
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.drill import cluster_health, history, probe_database
+from drkit.drill.choose_targets import resolve_scenario
+from drkit.drill.cluster_health import NODE, POD
+from drkit.drill.faults.factory import create_fault
+from drkit.drill.faults.fault import FaultContext
+from drkit.drill.judge import record_file
+from drkit.drill.measurement import Measurement, ProbeContext
+from drkit.drill.patch_check import PatchSurvivalCheck
+from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
+from drkit.drill.probes.write_ledger import LedgerInstance, read_all_instances
+from drkit.drill.record import BeginEntry
+from drkit.drill.report import report_files
+from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE
+from drkit.drill.safety.collect_preconditions import (
+    affected_hosts,
+    collect_preconditions,
+    find_local_node,
+    find_mismatched_servers,
+    replication_problems,
+)
+from drkit.drill.safety.reachability import unreachable_services
+from drkit.drill.safety.refusals import (
+    ALL,
+    FORCEABLE,
+    NO_WATCHDOG,
+    blocking_refusals,
+    find_refusals,
+    overridden_refusals,
+)
+from drkit.drill.snapshot import take_snapshot
+from drkit.drill.target_cluster import find_stand_ins
+from drkit.points import catalog
+from drkit.points.removed_sources import backed_up_names
+from drkit.points.signing import load_verifier
+from drkit.postgres.pod_access import PodDatabase
+from drkit.restore.engine.attempt import running_restores
+from drkit.vault.configured import open_vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from drkit.cluster.lease import HeldLease
+    from drkit.common.clock import Clock
+    from drkit.common.progress import Reporter
+    from drkit.drill.cluster_health import Objects
+    from drkit.drill.faults.fault import Fault, FaultAssessment
+    from drkit.drill.record import RecordEntry, Recorder
+    from drkit.drill.report.report_files import DrillFiles
+    from drkit.drill.resolved_scenario import Drill
+    from drkit.drill.safety.refusals import Preconditions, Refusal
+    from drkit.drill.scenario.model import Scenario
+    from drkit.drill.snapshot import ClusterSnapshot
+    from drkit.drill.target_cluster import DrillCluster
+    from drkit.drill.verdict import Verdict
+    from drkit.points.catalog import Catalog
+    from drkit.providers.provider import TargetHealth
+
+
+_LAB_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
+"""Intervals for polling the load balancer. Hetzner allows 3600 requests per hour."""
+_LEDGER_SECONDS = 60.0
+"""How long replicas may take to catch up once the cluster is healthy."""
+
+
+@dataclass(frozen=True)
+class DrillPlan:
+    """A scenario planned against the current state of the cluster.
+
+    Attributes:
+        run: the drill's id.
+        faults: in the order of the drill's injections, like ``assessments``.
+        baseline: the cluster's health at planning time.
+        predicted: the outages predicted from the cluster's settings.
+        applied_patches: the patches that must survive the drill.
+    """
+
+    run: str
+    drill: Drill
+    objects: Objects
+    snapshot: ClusterSnapshot
+    faults: tuple[Fault, ...]
+    assessments: tuple[FaultAssessment, ...]
+    baseline: cluster_health.HealthBaseline
+    refusals: tuple[Refusal, ...]
+    predicted: DrillPrediction
+    applied_patches: Mapping[int, str]
+
+
+class ScenarioRunner:
+    """Plans and runs scenarios on one cluster.
+
+    Args:
+        forced: the names of the refusals that the user overrides.
+    """
+
+    def __init__(
+        self, config_file: Path, cluster: DrillCluster, clock: Clock, reporter: Reporter, forced: Collection[str] = ()
+    ) -> None:
+        self._config_file, self._config, self._cluster = config_file, load_config(config_file), cluster
+        self._clock, self._reporter = clock, reporter
+        self._forced = frozenset(FORCEABLE if ALL in forced else forced)
+
+    def plan(self, name: str, scenario: Scenario, lease: HeldLease | None = None) -> DrillPlan:
+        """Resolve a scenario and run its safety checks, without changing the cluster.
+
+        Args:
+            lease: the cluster's lease, if this process holds it.
+
+        Raises:
+            PreflightFailed: the cluster is missing something that the scenario needs.
+            SourceFailed: the API or a node does not respond.
+        """
+        cluster_objects = cluster_health.list_objects(self._cluster.kube)
+        snapshot = self._snapshot(cluster_objects)
+        chosen = resolve_scenario(name, scenario, snapshot)
+        drill = replace(chosen, probes=(*chosen.probes, CONTROL_PROBE))
+        run_id = history.reserve_run_name(name, self._clock) if lease else history.run_name(name, self._clock.now())
+        context = self._fault_context(run_id, drill, cluster_objects)
+        faults = tuple(create_fault(injection, context, number) for number, injection in enumerate(drill.injections))
+        assessments = tuple(fault.prepare() for fault in faults)
+        baseline = cluster_health.HealthBaseline(self._cluster.fail_fast_api, self._clock, self._target_health)
+        preconditions = self._preconditions(drill, cluster_objects, snapshot, assessments, baseline, lease)
+        reasons = find_refusals(drill, preconditions)
+        predicted, applied_patches = self._predict(drill), self._patch_check(drill).read_applied()
+        return DrillPlan(
+            run_id, drill, cluster_objects, snapshot, faults, assessments, baseline, reasons, predicted, applied_patches
+        )
+
+    def _snapshot(self, cluster_objects: Objects) -> ClusterSnapshot:
+        """Return the snapshot, limited to the PostgreSQL cluster in ``drills.database`` if that is set."""
+        snapshot = take_snapshot(
+            cluster_objects,
+            targets=None if self._target_health is None else self._target_health(),
+            health=[check.url for check in self._config.health],
+            # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
+            servers=[] if self._config.cluster.kubeconfig == "ssh" else [self._cluster.access.server],
+        )
+        configured = self._config.drills.database
+        if configured is None:
+            return snapshot
+        return replace(snapshot, postgres=tuple(cluster for cluster in snapshot.postgres if str(cluster) == configured))
+
+    def _fault_context(self, run_id: str, drill: Drill, cluster_objects: Objects) -> FaultContext:
+        affected = affected_hosts(drill, self._config.drills.watchdog, cluster_objects[NODE])
+        return FaultContext(
+            run_id,
+            self._cluster.name,
+            self._cluster.nodes,
+            self._cluster.servers,
+            self._cluster.kube,
+            self._cluster.power,
+            self._cluster.watchdog and self._cluster.watchdog.avoiding(affected),
+            NO_WATCHDOG in self._forced,
+            self._config.drills.k3s_binary,
+            self._own_pod,
+        )
+
+    def _preconditions(
+        self,
+        drill: Drill,
+        cluster_objects: Objects,
+        snapshot: ClusterSnapshot,
+        assessments: Sequence[FaultAssessment],
+        baseline: cluster_health.HealthBaseline,
+        lease: HeldLease | None,
+    ) -> Preconditions:
+        return collect_preconditions(
+            now=self._clock.now(),
+            drills=self._config.drills,
+            lab=self._cluster.in_lab,
+            assessments=assessments,
+            objects=cluster_objects,
+            problems=[*baseline.capture(cluster_objects), *replication_problems(self._cluster.kube, snapshot.postgres)],
+            api=self._cluster.fail_fast_api,
+            read_catalog=self._read_catalog,
+            configured_sources=backed_up_names(self._config),
+            holder=lease.identity if lease else "",
+            nodes=self._cluster.nodes,
+            restores=running_restores(self._config.clusters),
+            local_node=find_local_node(self._cluster.nodes, cluster_objects[POD], self._own_pod),
+            mismatched_servers=find_mismatched_servers(self._cluster.power, drill, assessments, cluster_objects[NODE]),
+            unreachable=unreachable_services(
+                self._cluster.kube, cluster_objects, snapshot, drill.probes, *self._cluster.tunnel_nodes(assessments)
+            ),
+        )
+
+    @property
+    def _own_pod(self) -> str:
+        """The name of the pod that drkit runs in, or an empty string."""
+        return socket.gethostname() if self._config.cluster.kubeconfig == "in-cluster" else ""
+
+    @property
+    def _target_health(self) -> Callable[[], Sequence[TargetHealth]] | None:
+        """A function that reads the load balancer's health checks, or None without a provider."""
+        power = self._cluster.power
+        return None if power is None else partial(power.target_health, self._cluster.nodes.keys())
+
+    def _patch_check(self, drill: Drill) -> PatchSurvivalCheck:
+        return PatchSurvivalCheck(self._cluster.kube, self._config.patches, drill)
+
+    def _predict(self, drill: Drill) -> DrillPrediction:
+        """Predict the outages. A failed prediction is only a warning."""
+        try:
+            servers = [self._cluster.nodes[name] for name in self._cluster.servers]
+            return predict_drill(self._cluster.kube, servers, self._config, drill)
+        except DrkitError as error:
+            self._reporter.warn(f"cannot predict outages: {error.message}")
+            return DrillPrediction()
+
+    def _read_catalog(self) -> Catalog:
+        config = self._config
+        return catalog.read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
+
+    def execute(self, plan: DrillPlan, lease: HeldLease) -> tuple[Verdict, DrillFiles]:
+        """Run a planned drill, judge it, and write its reports. The drill stops if the lease is lost.
+
+        Raises:
+            PreflightFailed: the drill was refused. Nothing was changed.
+            Interrupted: a signal arrived. The faults were reverted.
+            DrkitError: the drill failed. The faults were reverted.
+        """
+        self._enforce_refusals(plan)
+        path = history.record_path(plan.run)
+        with self._probe_databases(plan.drill) as passwords:
+            try:
+                begin = partial(self._begin_entry, plan)
+                run_phases(path, begin, plan.drill, self._components(plan, passwords, lease), self._reporter)
+            finally:
+                judged = self._judge(path)
+        return judged
+
+    def _enforce_refusals(self, plan: DrillPlan) -> None:
+        """Report warnings and overridden refusals, and raise if any refusal remains."""
+        for refusal in plan.refusals:
+            if refusal.warns:
+                self._reporter.warn(refusal.sentence)
+        for refusal in overridden_refusals(plan.refusals, self._forced):
+            self._reporter.warn(f"forced, {refusal.name}: {refusal.sentence}")
+        blocking = blocking_refusals(plan.refusals, self._forced)
+        if blocking:
+            names = [refusal.name for refusal in blocking if refusal.may_be_forced]
+            force = f"; to override: {' '.join(f'--force {name}' for name in dict.fromkeys(names))}" if names else ""
+            raise PreflightFailed(
+                "\n".join(f"{refusal.name}: {refusal.sentence}" for refusal in blocking), f"nothing was touched{force}"
+            )
+
+    def _judge(self, path: Path) -> tuple[Verdict, DrillFiles]:
+        """Judge the record and write the reports, even if the drill ended early."""
+        verdict = record_file.judge_file(path)
+        return verdict, report_files.write_reports(path, verdict)
+
+    def _begin_entry(self, plan: DrillPlan, at: float) -> BeginEntry:
+        return BeginEntry(
+            at,
+            plan.run,
+            format_timestamp_ms(self._clock.now()),
+            plan.drill.as_json(),
+            __version__,
+            self._cluster.name,
+            lab=self._cluster.in_lab,
+            stand_ins=find_stand_ins(plan.objects),
+            predicted=plan.predicted.windows,
+            paths=plan.predicted.paths,
+        )
+
+    def _components(self, plan: DrillPlan, passwords: Mapping[str, str], lease: HeldLease) -> DrillComponents:
+        context = ProbeContext(
+            plan.run,
+            self._cluster.access,
+            self._config.drills.address or "",
+            passwords,
+            *self._cluster.tunnel_nodes(plan.assessments),
+        )
+        poll_interval = _LAB_POLL_SECONDS if self._cluster.in_lab else _PROVIDER_POLL_SECONDS
+        probed = {probe.options.get("cluster") for probe in plan.drill.probes}
+        instances = [
+            (str(cluster), PodDatabase(self._cluster.kube, cluster.namespace, pod, "postgres"))
+            for cluster in plan.snapshot.postgres
+            if str(cluster) in probed
+            for pod in cluster.instances
+        ]
+        return DrillComponents(
+            plan.faults,
+            Measurement(
+                plan.drill.probes,
+                context,
+                self._cluster.apis,
+                self._target_health,
+                poll_interval,
+                lambda: lease.lost,
+                instances,
+            ),
+            plan.baseline.problems,
+            plan.baseline.node_problems,
+            lambda recorder: chain(
+                self._read_rows(recorder, plan),
+                self._patch_check(plan.drill).final_events(recorder, plan.applied_patches),
+            ),
+            partial(run_concurrently, plan.drill.during, self._config_file),
+        )
+
+    @contextmanager
+    def _probe_databases(self, drill: Drill) -> Iterator[dict[str, str]]:
+        """Create the probe databases for the context, and yield their passwords by cluster."""
+        clusters = dict.fromkeys(
+            probe.options["cluster"] for probe in drill.probes if probe.kind in {SQL_READ, SQL_WRITE}
+        )
+        # Register each cluster first: an interrupted creation must be cleaned up too.
+        passwords: dict[str, str] = {}
+        try:
+            for cluster in clusters:
+                passwords[cluster] = ""
+                passwords[cluster] = probe_database.create_database(self._cluster.kube, _parse_cluster(cluster))
+            yield passwords
+        finally:
+            for cluster in passwords:
+                try:
+                    probe_database.drop_database(self._cluster.kube, _parse_cluster(cluster))
+                except DrkitError as error:
+                    self._reporter.warn(f"{cluster}: could not drop the drill's database: {error.message}")
+
+    def _read_rows(self, recorder: Recorder, plan: DrillPlan) -> Iterable[RecordEntry]:
+        """Yield the rows of every write probe from every instance of its cluster."""
+        for probe in plan.drill.probes:
+            if probe.kind == SQL_WRITE:
+                cluster = _parse_cluster(probe.options["cluster"])
+                info = next(candidate for candidate in plan.snapshot.postgres if str(candidate) == str(cluster))
+                yield from read_all_instances(
+                    recorder,
+                    plan.run,
+                    [probe.name],
+                    [
+                        LedgerInstance(
+                            name, PodDatabase(self._cluster.kube, cluster.namespace, name, probe.options["database"])
+                        )
+                        for name in info.instances
+                    ],
+                    timeout=_LEDGER_SECONDS,
+                )
+
+
+def _parse_cluster(name: str) -> PostgresCluster:
+    namespace, _, short_name = name.partition("/")
+    return PostgresCluster(namespace, short_name)

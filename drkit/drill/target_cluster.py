@@ -1,0 +1,204 @@
+"""The cluster under test: connections to its API, nodes, provider and watchdog."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from drkit.cluster.k3s import API_PORT, KUBECONFIG, api_port
+from drkit.cluster.kube import client, connect, fields, kubeconfig
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes.connect import connect_node, is_port_open
+from drkit.cluster.nodes.inventory import cluster_machines
+from drkit.common.config import secrets
+from drkit.common.config.sections import LOCAL_WATCHDOG
+from drkit.common.errors import ConfigurationError, KubeUnreachable
+from drkit.drill import cluster_health
+from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
+from drkit.drill.snapshot import join_host_port
+from drkit.providers.factory import create_power_control
+from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.providers.power_control import PowerControlSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.client import HttpApi
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.drill.faults.fault import FaultAssessment
+    from drkit.drill.faults.watchdog import Watchdog
+    from drkit.providers.power_control import PowerControl
+
+
+_STAND_IN_MARKER = "stand-in"
+
+
+@dataclass(frozen=True)
+class DrillCluster:
+    """The connections to the cluster under test.
+
+    Attributes:
+        fail_fast_api: like ``kube``, with short timeouts.
+        apis: one client per reachable API server, ``fail_fast_api`` first.
+        access: the API's address and credentials.
+        nodes: by node name, servers first.
+        servers: the names of the control plane nodes.
+        power: the provider's control of server power and the load balancer, if configured.
+    """
+
+    name: str
+    kube: HttpApi
+    fail_fast_api: HttpApi
+    apis: tuple[HttpApi, ...]
+    access: ApiAccess
+    nodes: Mapping[str, Node]
+    servers: tuple[str, ...]
+    power: PowerControl | None
+    watchdog: Watchdog | None
+    in_lab: bool
+
+    def tunnel_nodes(self, assessments: Sequence[FaultAssessment]) -> tuple[Sequence[Node], Sequence[Node]]:
+        """Return the nodes that stay reachable over SSH, preferred ones first, and the affected nodes."""
+        # If the configuration lists only some servers, there is no SSH access to the others.
+        affected = [name for assessment in assessments for name in assessment.affected_nodes if name in self.nodes]
+        disrupted = {
+            name
+            for assessment in assessments
+            if assessment.disrupts_ssh or assessment.powers_off
+            for name in assessment.affected_nodes
+        }
+        by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.servers))
+        return [self.nodes[name] for name in by_preference if name not in disrupted], [
+            self.nodes[name] for name in affected
+        ]
+
+
+def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
+    """Connect to the configured cluster and discover its nodes.
+
+    Raises:
+        ConfigurationError: no cluster is configured.
+        SourceFailed: the API does not respond.
+        PreflightFailed: the provider does not respond.
+    """
+    cluster = config.cluster
+    connected = connect_cluster(cluster)
+    if connected is None:
+        raise ConfigurationError(
+            "cluster.kubeconfig: a drill needs the cluster's API", "set the path of a kubeconfig, or kubeconfig: ssh"
+        )
+    machines = cluster_machines(cluster, connected)
+    nodes = {machine.name: connect_node(machine.name, machine.address, cluster.ssh) for machine in machines}
+    servers = tuple(machine.name for machine in machines if machine.is_server)
+    hosts = [nodes[name] for name in servers]
+    power = _connect_provider(config, reporter)
+    if config.drills.in_lab and power is not None:
+        require_lab(cluster.name, nodes, power)
+    access = _api_access(config, hosts)
+    through_ssh = cluster.kubeconfig == "ssh"
+    fail_fast_api = (
+        connect.connect_over_ssh(hosts, FAIL_FAST_LIMITS) if through_ssh else client.connect(access, FAIL_FAST_LIMITS)
+    )
+    addresses = [machine.address for machine in machines if machine.is_server]
+    return DrillCluster(
+        cluster.name,
+        connected,
+        fail_fast_api,
+        (fail_fast_api, *_other_api_clients(access, addresses)),
+        access,
+        nodes,
+        servers,
+        power,
+        _create_watchdog(config, nodes),
+        config.drills.in_lab,
+    )
+
+
+def require_lab(name: str, nodes: Iterable[str], power: PowerControl) -> None:
+    """Check that a cluster configured as a lab really is one, since labs allow every scenario.
+
+    Raises:
+        ConfigurationError: a node is not part of the lab, as when a lab's drkit.yaml was copied.
+    """
+    foreign = [node for node in nodes if not power.has_server(node)]
+    if foreign:
+        raise ConfigurationError(
+            f"drills.provider is lab, but {', '.join(foreign)} is not part of the lab {name}",
+            "for a real cluster, set drills.provider to hetzner or remove it",
+        )
+
+
+def _other_api_clients(access: ApiAccess, servers: Sequence[str]) -> list[HttpApi]:
+    """Return clients for the reachable servers that the kubeconfig does not name."""
+    others = [
+        server for server in servers if server != urlsplit(access.server).hostname and is_port_open(server, API_PORT)
+    ]
+    return [
+        client.connect(replace(access, server=f"https://{join_host_port(server, API_PORT)}"), FAIL_FAST_LIMITS)
+        for server in others
+    ]
+
+
+def _api_access(config: Config, servers: list[Node]) -> ApiAccess:
+    """Return the API credentials. With ``kubeconfig: ssh``, read a server's admin kubeconfig."""
+    if isinstance(config.cluster.kubeconfig, Path):
+        return kubeconfig.load_kubeconfig(config.cluster.kubeconfig)
+    if config.cluster.kubeconfig == "in-cluster":
+        return kubeconfig.load_in_cluster_access()
+    for node in servers:
+        content = node.read(KUBECONFIG)
+        if content is not None:
+            return kubeconfig.parse_remote_kubeconfig(
+                Path(KUBECONFIG), content, f"https://{join_host_port('127.0.0.1', api_port(content))}"
+            )
+    raise KubeUnreachable(f"no server has a {KUBECONFIG}", "see cluster.servers in drkit.yaml")
+
+
+def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None:
+    if config.drills.in_lab:
+        return create_power_control(PowerControlSpec("lab", {"lab": config.cluster.name}), reporter)
+    if config.drills.token is None:
+        return None
+    token = secrets.fetch(config.drills.token, "drills.token")
+    return create_power_control(PowerControlSpec("hetzner", {"token": token, "endpoint": cloud_endpoint()}), reporter)
+
+
+def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | None:
+    host = config.drills.watchdog
+    if host is None:
+        return None
+    if host == LOCAL_WATCHDOG:
+        return LocalWatchdog()
+    node = nodes.get(host) or connect_node(host, host, config.cluster.ssh)
+    return HostWatchdog(node, [other for other in nodes.values() if other is not node])
+
+
+def find_stand_ins(objects: Mapping[str, Sequence[Object]]) -> tuple[str, ...]:
+    """Return the workloads whose name or labels mark them as simulations of a real component."""
+    kinds = (cluster_health.DEPLOYMENT, cluster_health.STATEFUL_SET, cluster_health.DAEMON_SET)
+    return tuple(
+        sorted(
+            {
+                _qualified_name(workload)
+                for kind in kinds
+                for workload in objects.get(kind, ())
+                if _is_stand_in(workload)
+            }
+        )
+    )
+
+
+def _qualified_name(workload: Object) -> str:
+    return f"{fields.text(workload, 'metadata', 'namespace')}/{fields.text(workload, 'metadata', 'name')}"
+
+
+def _is_stand_in(workload: Object) -> bool:
+    labels = fields.strings(workload, "metadata", "labels")
+    return any(_STAND_IN_MARKER in word for word in (fields.text(workload, "metadata", "name"), *labels.values()))

@@ -1,0 +1,269 @@
+"""The supported subset of a CloudNativePG ``Cluster``, and its translation to Patroni's configuration.
+
+Fields and defaults follow https://cloudnative-pg.io/documentation/1.25/cloudnative-pg.v1/.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+Object = dict[str, Any]
+
+CLUSTER_LABEL = "cnpg.io/cluster"
+INSTANCE_LABEL = "cnpg.io/instanceName"
+INSTANCE_ROLE_LABEL = "cnpg.io/instanceRole"
+OLD_ROLE_LABEL = "role"
+POD_ROLE_LABEL = "cnpg.io/podRole"
+PRIMARY, REPLICA = "primary", "replica"
+API_VERSION = "postgresql.cnpg.io/v1"
+
+REPLICATION_USER = "streaming_replica"
+POOLER_USER = "cnpg_pooler_pgbouncer"
+CERTIFICATES = "/etc/cnpg-stand-in-certificates"
+_REPLICATION_LOGIN = {
+    "username": REPLICATION_USER,
+    "sslmode": "verify-ca",
+    "sslrootcert": f"{CERTIFICATES}/ca.crt",
+    "sslcert": f"{CERTIFICATES}/replication.crt",
+    "sslkey": f"{CERTIFICATES}/replication.key",
+}
+_TLS = {
+    "ssl": "on",
+    "ssl_ca_file": f"{CERTIFICATES}/ca.crt",
+    "ssl_cert_file": f"{CERTIFICATES}/server.crt",
+    "ssl_key_file": f"{CERTIFICATES}/server.key",
+}
+SOCKET_DIRECTORY = "/controller/run"
+"""The same directory as in CloudNativePG."""
+
+DATA = "/var/lib/postgresql/data/pgdata"
+PORT = 5432
+REST_PORT = 8008
+
+LEASE_SECONDS = 20
+"""Patroni's minimum. Failover takes this long plus a loop or two; the real operator measured 19 to 29 s."""
+
+LOOP_SECONDS = 5
+RETRY_SECONDS = 5
+
+PARAMETERS = {
+    # CloudNativePG's own defaults.
+    "max_connections": "100",
+    "wal_level": "logical",
+    "wal_log_hints": "on",
+    "wal_keep_size": "512MB",
+    "wal_sender_timeout": "5s",
+    "wal_receiver_timeout": "5s",
+    "hot_standby": "on",
+    "max_replication_slots": "32",
+    "max_worker_processes": "32",
+    "password_encryption": "scram-sha-256",
+}
+
+
+@dataclass(frozen=True)
+class InitdbSpec:
+    """The ``bootstrap.initdb`` section of a Cluster."""
+
+    database: str
+    owner: str
+    secret: str
+    post_init: tuple[str, ...] = ()
+    post_init_application: tuple[str, ...] = ()
+    encoding: str = "UTF8"
+    collate: str = "C"
+    ctype: str = "C"
+
+
+@dataclass(frozen=True)
+class ClusterSpec:
+    """A cluster of PostgreSQL instances."""
+
+    namespace: str
+    name: str
+    uid: str
+    instances: int
+    image: str
+    pull_policy: str
+    size: str
+    storage_class: str | None
+    bootstrap: InitdbSpec
+    affinity: Mapping[str, Any]
+    superuser_access: bool
+    synchronous: Mapping[str, Any] | None
+    parameters: Mapping[str, str] = field(default_factory=dict)
+    resources: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def app_secret(self) -> str:
+        """The secret with the owner's password."""
+        return self.bootstrap.secret
+
+    @property
+    def superuser_secret(self) -> str:
+        """The Secret with the superuser's password. It exists only with ``enableSuperuserAccess``."""
+        return f"{self.name}-superuser"
+
+    @property
+    def ca_secret(self) -> str:
+        """The Secret with the CA that signs the certificates of servers and clients."""
+        return f"{self.name}-ca"
+
+    @property
+    def server_secret(self) -> str:
+        """The Secret with the servers' certificate."""
+        return f"{self.name}-server"
+
+    @property
+    def replication_secret(self) -> str:
+        """The Secret with the client certificate of ``streaming_replica``."""
+        return f"{self.name}-replication"
+
+    @property
+    def pooler_secret(self) -> str:
+        """The Secret with PgBouncer's client certificate."""
+        return f"{self.name}-pooler"
+
+    @property
+    def config_map(self) -> str:
+        return f"{self.name}-stand-in"
+
+    def instance_name(self, number: int) -> str:
+        """Return the name shared by an instance, its pod and its volume claim."""
+        return f"{self.name}-{number}"
+
+    def instance_number(self, instance: str) -> int:
+        return int(instance.removeprefix(f"{self.name}-"))
+
+
+def parse_cluster(cluster: Object) -> ClusterSpec:
+    """Parse a Cluster object. The API server has already checked the required fields."""
+    metadata, spec = cluster["metadata"], cluster["spec"]
+    name = metadata["name"]
+    initdb = spec.get("bootstrap", {}).get("initdb", {})
+    database = initdb.get("database") or "app"
+    postgresql = spec.get("postgresql", {})
+    return ClusterSpec(
+        namespace=metadata["namespace"],
+        name=name,
+        uid=metadata["uid"],
+        instances=spec["instances"],
+        image=spec["imageName"],
+        pull_policy=spec.get("imagePullPolicy", "IfNotPresent"),
+        size=spec["storage"]["size"],
+        storage_class=spec["storage"].get("storageClass"),
+        bootstrap=InitdbSpec(
+            database=database,
+            owner=initdb.get("owner") or database,
+            secret=initdb.get("secret", {}).get("name") or f"{name}-app",
+            post_init=tuple(initdb.get("postInitSQL", ())),
+            post_init_application=tuple(initdb.get("postInitApplicationSQL", ())),
+            encoding=initdb.get("encoding") or "UTF8",
+            collate=initdb.get("localeCollate") or "C",
+            ctype=initdb.get("localeCType") or "C",
+        ),
+        affinity=spec.get("affinity", {}),
+        superuser_access=bool(spec.get("enableSuperuserAccess", False)),
+        synchronous=postgresql.get("synchronous"),
+        parameters=dict(postgresql.get("parameters", {})),
+        resources=dict(spec.get("resources", {})),
+    )
+
+
+def owned_metadata(spec: ClusterSpec, name: str, labels: Mapping[str, str] | None = None) -> Object:
+    """Return the metadata of an object that is labeled with the cluster and deleted with it."""
+    return {
+        "name": name,
+        "namespace": spec.namespace,
+        "labels": {CLUSTER_LABEL: spec.name, **(labels or {})},
+        "ownerReferences": [owner_reference(spec)],
+    }
+
+
+def owner_reference(spec: ClusterSpec) -> Object:
+    """Return a controller reference to the cluster."""
+    return {
+        "apiVersion": API_VERSION,
+        "kind": "Cluster",
+        "name": spec.name,
+        "uid": spec.uid,
+        "controller": True,
+        "blockOwnerDeletion": True,
+    }
+
+
+def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
+    """Return the Patroni 4.0 configuration that all instances share (https://patroni.readthedocs.io).
+
+    Per-instance settings are passed in the environment.
+    """
+    synchronous = spec.synchronous or {}
+    strict = synchronous.get("dataDurability", "required") == "required"
+    return {
+        "scope": spec.name,
+        "kubernetes": {
+            "namespace": spec.namespace,
+            "labels": {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"},
+            "scope_label": CLUSTER_LABEL,
+            "role_label": INSTANCE_ROLE_LABEL,
+            "tmp_role_label": OLD_ROLE_LABEL,
+            "leader_label_value": PRIMARY,
+            "follower_label_value": REPLICA,
+            "use_endpoints": False,
+        },
+        "restapi": {"listen": f"0.0.0.0:{REST_PORT}"},
+        "bootstrap": {
+            "dcs": {
+                "ttl": LEASE_SECONDS,
+                "loop_wait": LOOP_SECONDS,
+                "retry_timeout": RETRY_SECONDS,
+                # As in CloudNativePG, the primary survives an API server outage if it can reach its replicas.
+                "failsafe_mode": True,
+                "synchronous_mode": bool(synchronous),
+                "synchronous_mode_strict": bool(synchronous) and strict,
+                "synchronous_node_count": int(synchronous.get("number", 1)),
+                "postgresql": {
+                    "use_pg_rewind": True,
+                    "use_slots": True,
+                    "parameters": {**PARAMETERS, **spec.parameters},
+                },
+            },
+            "initdb": [
+                {"encoding": spec.bootstrap.encoding},
+                {"locale": "C"},
+                {"lc-collate": spec.bootstrap.collate},
+                {"lc-ctype": spec.bootstrap.ctype},
+            ],
+            "post_init": "python3 /controller/instance.py bootstrap",
+        },
+        "postgresql": {
+            "listen": f"0.0.0.0:{PORT}",
+            "data_dir": DATA,
+            "pgpass": f"{SOCKET_DIRECTORY}/pgpass",
+            "use_unix_socket": True,
+            # Clone replicas without waiting for a spread checkpoint.
+            "basebackup": [{"checkpoint": "fast"}],
+            "remove_data_directory_on_rewind_failure": True,
+            "remove_data_directory_on_diverged_timelines": True,
+            "parameters": {"unix_socket_directories": SOCKET_DIRECTORY, **_TLS},
+            "pg_hba": [
+                "local all postgres peer",
+                # CloudNativePG's fixed rules (pkg/postgres/configuration.go).
+                f"hostssl postgres {REPLICATION_USER} all cert",
+                f"hostssl replication {REPLICATION_USER} all cert",
+                f"hostssl all {POOLER_USER} all cert",
+                "host all all all scram-sha-256",
+            ],
+            "authentication": {
+                # Peer authentication over the socket needs no password.
+                "superuser": {"username": "postgres"},
+                "replication": _REPLICATION_LOGIN,
+                "rewind": _REPLICATION_LOGIN,
+            },
+        },
+    }

@@ -1,0 +1,122 @@
+"""Connecting to the Docker engine and running commands in its containers."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import DrkitError, PreflightFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import docker.models.containers
+    from docker import DockerClient
+
+
+LABEL = "dev.drkit.lab"
+"""The label on all of a lab's Docker resources. Its value is the lab's name."""
+
+MIN_API_VERSION = (1, 41)
+"""Docker 20.10, which introduced private cgroup namespaces."""
+
+_TIMEOUT_SECONDS = 600
+"""Per request. Importing a large image takes minutes."""
+
+_STDOUT, _STDERR = 1, 2
+_FRAME_HEADER_BYTES = 8
+"""The stream number, three padding bytes and the payload length."""
+
+
+def connect() -> DockerClient:
+    """Connect to the engine at ``DOCKER_HOST``, or to the local engine.
+
+    Raises:
+        PreflightFailed: the engine is unreachable or cannot run a lab.
+    """
+    try:
+        import docker  # noqa: PLC0415 - optional dependency
+        from docker.errors import DockerException  # noqa: PLC0415 - see above
+    except ModuleNotFoundError as error:
+        raise PreflightFailed(
+            "the lab needs the Python package docker", "install it: pip install 'drkit[lab]'"
+        ) from error
+    if platform.system() != "Linux":
+        raise PreflightFailed(
+            "the lab requires Linux, because it connects to containers by their IP addresses",
+            "run it in a virtual machine with Debian and Docker",
+        )
+    try:
+        client = docker.from_env(timeout=_TIMEOUT_SECONDS)
+        version = client.version()
+    except DockerException as error:
+        raise _connection_error(error) from error
+    if version.get("Os") != "linux" or _parse_version(version["ApiVersion"]) < MIN_API_VERSION:
+        raise PreflightFailed(
+            f"unsupported Docker engine: {version.get('Version')} ({version.get('Os')})",
+            "the lab needs Docker 20.10 or newer on Linux",
+        )
+    return client
+
+
+def _connection_error(error: Exception) -> PreflightFailed:
+    text = str(error)
+    if "Permission denied" in text:
+        return PreflightFailed(
+            "cannot connect to the Docker engine: permission denied",
+            "run it as root, or: sudo usermod -aG docker $USER, and log in again",
+        )
+    if host := os.environ.get("DOCKER_HOST"):
+        return PreflightFailed(
+            f"cannot connect to the Docker engine at {host}: {text}", "start it, or unset DOCKER_HOST"
+        )
+    if shutil.which("dockerd", path="/usr/bin:/usr/sbin:/usr/local/bin:/usr/local/sbin") is None:
+        return PreflightFailed("Docker is not installed", "install it (Debian: apt-get install docker.io debootstrap)")
+    has_systemd = Path("/run/systemd/system").is_dir()
+    start = "sudo systemctl start docker" if has_systemd else "sudo sh -c 'dockerd >/var/log/dockerd.log 2>&1 &'"
+    return PreflightFailed(f"cannot connect to the Docker engine: {text}", f"start it: {start}")
+
+
+def _parse_version(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in version.split("."))
+
+
+def exec_in(container: docker.models.containers.Container, *argv: str) -> tuple[int | None, str]:
+    """Run a command in a container. Return its exit code and stdout, plus stderr if it failed.
+
+    docker-py's ``exec_run`` hijacks the socket and drops data that was already buffered, which truncates about one
+    output in several hundred. Reading a plain response body avoids that.
+
+    Raises:
+        DockerException: the engine rejected the command, for example because the container is stopped.
+        DrkitError: the container exited before the command started.
+    """
+    assert container.client is not None  # noqa: S101 - containers always come from a client
+    api = container.client.api
+    exec_id = api.exec_create(container.id, list(argv))["Id"]
+    # No timeout: a command may be silent for a long time.
+    response = api.post(
+        f"{api.base_url}/v{api.api_version}/exec/{exec_id}/start", json={"Detach": False, "Tty": False}, timeout=None
+    )
+    if not response.ok:
+        raise DrkitError(f"{container.name}: {argv[0]} could not be started: {response.text.strip()}")
+    code = api.exec_inspect(exec_id)["ExitCode"]
+    # Drop stderr on success, because interleaved warnings would corrupt JSON output.
+    streams = {_STDOUT} if code == 0 else {_STDOUT, _STDERR}
+    output = b"".join(block for stream, block in parse_frames(response.content) if stream in streams)
+    return code, output.decode(errors="replace")
+
+
+def parse_frames(body: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the stream number and payload of each frame.
+
+    Source: docs.docker.com/reference/api/engine, "Attach to a container", stream format.
+    """
+    offset = 0
+    while offset < len(body):
+        end = offset + _FRAME_HEADER_BYTES + int.from_bytes(body[offset + 4 : offset + _FRAME_HEADER_BYTES], "big")
+        yield body[offset], body[offset + _FRAME_HEADER_BYTES : end]
+        offset = end

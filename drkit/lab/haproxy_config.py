@@ -1,0 +1,151 @@
+"""An HAProxy configuration that checks its targets the way a Hetzner load balancer does.
+
+Hetzner's API requires an ``interval`` of at least 3 s and a ``timeout`` between 1 s and the interval. A target is
+removed after ``retries`` consecutive failed checks and restored after as many successful ones.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import DrkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+
+ADMIN_SOCKET = "/run/haproxy.sock"
+
+CONFIG_PATH = "/etc/haproxy/haproxy.cfg"
+_STATE_PREFIX = "# drkit: "
+"""Marks the comment that stores the ``HaproxyState`` as JSON."""
+
+STATS_HEADER = "# pxname,"
+"""The start of HAProxy's response to ``show stat``."""
+
+MIN_INTERVAL = 3
+MIN_TIMEOUT = 1
+
+
+@dataclass(frozen=True)
+class HaproxyCheck:
+    """A TCP health check; times in seconds. The defaults are the reference cluster's.
+
+    Raises:
+        ValueError: Hetzner would reject these values.
+    """
+
+    interval: int = 15
+    timeout: int = 10
+    retries: int = 3
+
+    def __post_init__(self) -> None:
+        if self.interval < MIN_INTERVAL or not MIN_TIMEOUT <= self.timeout <= self.interval:
+            raise ValueError(f"interval {self.interval} s, timeout {self.timeout} s")
+        if self.retries < 1:
+            raise ValueError(f"{self.retries} retries")
+
+
+@dataclass(frozen=True)
+class HaproxyService:
+    """A listening port of the load balancer and the target port that it forwards to.
+
+    Attributes:
+        proxy: whether to use the PROXY protocol.
+        checked: the health check port, or 0 for the destination port.
+    """
+
+    listen: int
+    destination: int
+    check: HaproxyCheck = HaproxyCheck()
+    proxy: bool = False
+    checked: int = 0
+
+
+INGRESS = (HaproxyService(80, 80), HaproxyService(443, 443))
+
+
+@dataclass(frozen=True)
+class HaproxyState:
+    """The services and targets of a load balancer.
+
+    Attributes:
+        targets: the address of each target by name. All services share the targets.
+        before: by restore ID, the targets before that restore changed them.
+    """
+
+    services: tuple[HaproxyService, ...]
+    targets: Mapping[str, str]
+    before: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+
+def render_config(
+    services: Sequence[HaproxyService],
+    targets: Mapping[str, str],
+    before: Mapping[str, Mapping[str, str]] | None = None,
+) -> str:
+    """Return HAProxy's configuration file, which ``parse_config`` can read back."""
+    state = asdict(HaproxyState(tuple(services), dict(targets), dict(before or {})))
+    lines = [
+        "# drkit lab: a stand-in for a Hetzner load balancer",
+        _STATE_PREFIX + json.dumps(state, sort_keys=True),
+        "global",
+        "    log stdout format raw local0 notice",
+        f"    stats socket {ADMIN_SOCKET} mode 600 level admin",
+        "    maxconn 4096",
+        "defaults",
+        "    mode tcp",
+        "    log global",
+        "    option dontlognull",
+        "    timeout client 5m",
+        "    timeout server 5m",
+    ]
+    for service in services:
+        check = service.check
+        options = f" port {service.checked}" if service.checked else ""
+        options += " send-proxy-v2" if service.proxy else ""
+        lines += [
+            f"listen port-{service.listen}",
+            f"    bind :{service.listen}",
+            "    balance roundrobin",
+            # A TCP check fails if it cannot connect within this time.
+            f"    timeout connect {check.timeout}s",
+            f"    timeout check {check.timeout}s",
+            # "fastinter" and "downinter" default to "inter": Hetzner does not check a failing target more often.
+            f"    default-server check inter {check.interval}s fall {check.retries} rise {check.retries}{options}",
+        ]
+        lines += [f"    server {name} {address}:{service.destination}" for name, address in sorted(targets.items())]
+    return "\n".join([*lines, ""])
+
+
+def parse_config(text: str) -> HaproxyState:
+    """Return the state stored in a configuration file.
+
+    Raises:
+        DrkitError: the file was not written by ``render_config``.
+    """
+    comment = next((line for line in text.splitlines() if line.startswith(_STATE_PREFIX)), None)
+    if comment is None:
+        raise DrkitError("the lab's load balancer was set up by another version of drkit", "drkit lab down, then up")
+    state = json.loads(comment.removeprefix(_STATE_PREFIX))
+    services = (
+        HaproxyService(**{**service, "check": HaproxyCheck(**service["check"])}) for service in state["services"]
+    )
+    return HaproxyState(tuple(services), state["targets"], state["before"])
+
+
+def parse_health(statistics: str) -> dict[tuple[str, int], bool]:
+    """Return the health of each target by name and listening port. Unchecked targets are omitted.
+
+    Args:
+        statistics: the CSV output of ``show stat`` (HAProxy management guide, 9.1).
+    """
+    healthy = {}
+    for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
+        section, name, status = row["pxname"], row["svname"], row["status"]
+        if section.startswith("port-") and name not in {"FRONTEND", "BACKEND"} and row["check_status"] != "INI":
+            healthy[name, int(section.removeprefix("port-"))] = status.startswith("UP")
+    return healthy

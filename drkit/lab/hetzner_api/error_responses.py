@@ -1,0 +1,163 @@
+"""The API's error responses, and the injection of errors, delays and limits."""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class ErrorResponse(Exception):
+    """An API error with its HTTP status and Hetzner's error code."""
+
+    def __init__(self, status: int, code: str, message: str, details: Any = None) -> None:
+        super().__init__(message)
+        self.status, self.code, self.message, self.details = status, code, message, details
+
+    def document(self) -> dict[str, Any]:
+        """Return the response body."""
+        return {"error": {"code": self.code, "message": self.message, "details": self.details or {}}}
+
+
+def not_found(resource: str) -> ErrorResponse:
+    """Return the error for a missing resource."""
+    return ErrorResponse(404, "not_found", f"{resource} not found")
+
+
+def invalid_input(field: str, reason: str) -> ErrorResponse:
+    """Return the error for an invalid request field."""
+    fields = {"fields": [{"name": field, "messages": [reason]}]}
+    return ErrorResponse(422, "invalid_input", f"invalid input in field '{field}': {reason}", fields)
+
+
+def not_unique(field: str, description: str) -> ErrorResponse:
+    """Return the error for a value that another resource already uses."""
+    return ErrorResponse(409, "uniqueness_error", f"{description} is already used", {"fields": [{"name": field}]})
+
+
+def locked(resource: str) -> ErrorResponse:
+    """Return the error for a resource with a running action."""
+    return ErrorResponse(423, "locked", f"{resource} is locked: an action is running")
+
+
+class DropConnection(Exception):
+    """Raised to close the connection without a response."""
+
+
+@dataclass
+class RequestFault:
+    """An error to inject into matching requests.
+
+    Attributes:
+        path: a regular expression for the full path below ``/v1``.
+        method: the HTTP method, or empty for any.
+        times: the remaining number of requests to affect.
+        status: the HTTP status to respond with.
+        code: Hetzner's error code, or empty to imitate a proxy's response.
+        after: whether to execute the request before failing.
+        cut: whether to close the connection without a response.
+        delay: seconds to wait first.
+        passes: the number of matching requests to let through first.
+    """
+
+    path: str
+    method: str = ""
+    times: int = 1
+    status: int = 0
+    code: str = ""
+    after: bool = False
+    cut: bool = False
+    delay: float = 0.0
+    passes: int = 0
+    message: str = ""
+
+    def consume(self, method: str, path: str) -> bool:
+        """Count a request, and return whether the fault applies to it."""
+        if self.times <= 0 or (self.method and self.method != method) or not re.fullmatch(self.path, path):
+            return False
+        if self.passes > 0:
+            self.passes -= 1
+            return False
+        self.times -= 1
+        return True
+
+    def trigger(self) -> None:
+        """Raise the configured ``DropConnection`` or ``ErrorResponse``, if any."""
+        if self.cut:
+            raise DropConnection
+        if self.status:
+            raise ErrorResponse(self.status, self.code, self.message or f"injected error: {self.code or self.status}")
+
+
+@dataclass
+class FailedAction:
+    """An error to inject into the next ``times`` actions of a command, such as ``create_server``."""
+
+    command: str
+    code: str
+    times: int = 1
+
+
+@dataclass
+class InjectedErrors:
+    """The errors, delays and limits that are currently injected.
+
+    Attributes:
+        seconds: the minimum duration of each action.
+        sold_out: unavailable pairs of server type and location.
+        limits: the maximum number of resources in each collection.
+        removals: when a type or image becomes unavailable (RFC 3339), by name.
+        date: the API changes that Hetzner has announced up to this day are in force.
+    """
+
+    seconds: float = 0.0
+    sold_out: set[tuple[str, str]] = field(default_factory=set)
+    limits: dict[str, int] = field(default_factory=dict)
+    faults: list[RequestFault] = field(default_factory=list)
+    failing: list[FailedAction] = field(default_factory=list)
+    removals: dict[str, str] = field(default_factory=dict)
+    date: str = "2026-12-01"
+
+    def configure(self, document: Mapping[str, Any]) -> None:
+        """Set attributes from a JSON document, with ``sold_out`` in the form ``[["cax11", "nbg1"]]``.
+
+        Raises:
+            ErrorResponse: the document is invalid.
+        """
+        try:
+            self.date = str(document.get("date", self.date))
+            self.removals = dict(document.get("removals", self.removals))
+            if "seconds" in document:
+                self.seconds = float(document["seconds"])
+            if "sold_out" in document:
+                self.sold_out = {(str(kind), str(location)) for kind, location in document["sold_out"]}
+            if "limits" in document:
+                self.limits = {str(name): int(limit) for name, limit in document["limits"].items()}
+            if "faults" in document:
+                self.faults = [RequestFault(**entry) for entry in document["faults"]]
+            if "failing" in document:
+                self.failing = [FailedAction(**entry) for entry in document["failing"]]
+        except (TypeError, ValueError, AttributeError) as error:
+            raise ErrorResponse(422, "invalid_input", str(error)) from error
+
+    def before_request(self, method: str, path: str) -> RequestFault | None:
+        """Trigger the faults for a request. Return a fault that the caller must trigger after executing it."""
+        for fault in self.faults:
+            if fault.consume(method, path):
+                time.sleep(fault.delay)
+                if fault.after:
+                    return fault
+                fault.trigger()
+        return None
+
+    def action_error(self, command: str) -> str:
+        """Return the error code that an action must fail with, or an empty string."""
+        for failure in self.failing:
+            if failure.command == command and failure.times > 0:
+                failure.times -= 1
+                return failure.code
+        return ""

@@ -1,0 +1,161 @@
+"""Image definitions that need no Docker engine: build recipes, file layers and image archives.
+
+An image's tag is a hash of its inputs, so each image is built only once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+
+REPOSITORY = "drkit-lab"
+RECIPES_DIRECTORY = Path(__file__).parent / "images"
+"""Has one directory per image, with a Dockerfile and the files that it copies."""
+
+DEBIAN_SUITE = "trixie"
+BASE_IMAGE = f"{REPOSITORY}/base:{DEBIAN_SUITE}"
+"""The pulled and the debootstrapped image have the same packages, so they share one tag."""
+
+POSTGRES = "postgresql"
+"""The workload's PostgreSQL image, which scratch servers use too."""
+_HASH_DIGITS = 12
+
+_EPOCH = "1970-01-01T00:00:00Z"
+_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+@dataclass(frozen=True)
+class ContextFile:
+    """A file of a build context."""
+
+    name: str
+    content: bytes
+
+
+@dataclass(frozen=True)
+class ImageRecipe:
+    """A build context and its base image."""
+
+    name: str
+    base: str
+    files: tuple[ContextFile, ...]
+
+    @property
+    def tag(self) -> str:
+        """The image's tag, which depends only on the recipe's content."""
+        digest = hashlib.sha256(self.base.encode())
+        for file in sorted(self.files, key=lambda file: file.name):
+            for part in (file.name.encode(), file.content):
+                digest.update(len(part).to_bytes(8, "big"))
+                digest.update(part)
+        return f"{REPOSITORY}/{self.name}:{digest.hexdigest()[:_HASH_DIGITS]}"
+
+    def context(self) -> bytes:
+        """Return the build context as a reproducible tar archive."""
+        buffer = io.BytesIO()
+        with tarfile.open(fileobj=buffer, mode="w") as archive:
+            for file in sorted(self.files, key=lambda file: file.name):
+                entry = tarfile.TarInfo(file.name)
+                entry.size, entry.mode = len(file.content), 0o644
+                archive.addfile(entry, io.BytesIO(file.content))
+        return buffer.getvalue()
+
+
+@dataclass(frozen=True)
+class ImageLayer:
+    """Files to add to a base image that are too large to hold in a recipe.
+
+    Attributes:
+        digest: identifies the content of the files.
+        write_files: writes the files below a directory that becomes ``/``.
+    """
+
+    name: str
+    base: str
+    digest: str
+    write_files: Callable[[Path], None]
+
+    @property
+    def tag(self) -> str:
+        return f"{REPOSITORY}/{self.name}:{_short_hash(f'{self.base} {self.digest}')}"
+
+
+def _short_hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:_HASH_DIGITS]
+
+
+def read_recipe(name: str, base: str = BASE_IMAGE) -> ImageRecipe:
+    """Read the recipe in ``images/<name>``."""
+    directory = RECIPES_DIRECTORY / name
+    files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
+    return ImageRecipe(
+        name, base, tuple(ContextFile(str(path.relative_to(directory)), path.read_bytes()) for path in files)
+    )
+
+
+@dataclass(frozen=True)
+class StaticImage:
+    """An image that contains only static programs. ``programs`` pairs each path in it with a source file."""
+
+    name: str
+    programs: tuple[tuple[str, Path], ...]
+    entrypoint: tuple[str, ...]
+
+
+def oci_architecture(machine: str) -> str:
+    """Translate the output of ``uname -m`` to an OCI architecture name."""
+    return _ARCHITECTURES.get(machine, machine)
+
+
+def write_image_archive(image: StaticImage, path: Path, machine: str) -> None:
+    """Write a reproducible archive for ``ctr images import`` and ``docker load``."""
+    layer = _layer_archive(image.programs)
+    digest = hashlib.sha256(layer).hexdigest()
+    configuration = json.dumps(
+        {
+            "architecture": oci_architecture(machine),
+            "os": "linux",
+            "created": _EPOCH,
+            "config": {
+                "Entrypoint": list(image.entrypoint),
+                "Env": ["PATH=/"],
+                "Labels": {"drkit.lab": "an image of drkit's lab, built from published sources"},
+            },
+            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
+            "history": [{"created": _EPOCH, "created_by": "drkit lab"}],
+        }
+    ).encode()
+    name = f"{hashlib.sha256(configuration).hexdigest()}.json"
+    manifest = json.dumps([{"Config": name, "RepoTags": [image.name], "Layers": [f"{digest}/layer.tar"]}]).encode()
+    temporary = path.with_suffix(".new")
+    with tarfile.open(temporary, "w") as archive:
+        _add_file(archive, name, configuration, 0o644)
+        _add_file(archive, f"{digest}/layer.tar", layer, 0o644)
+        _add_file(archive, "manifest.json", manifest, 0o644)
+    temporary.replace(path)
+
+
+def _layer_archive(programs: Sequence[tuple[str, Path]]) -> bytes:
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        tmp = tarfile.TarInfo("tmp")
+        tmp.type, tmp.mode = tarfile.DIRTYPE, 0o1777
+        archive.addfile(tmp)
+        for name, path in programs:
+            _add_file(archive, name.lstrip("/"), path.read_bytes(), 0o755)
+    return content.getvalue()
+
+
+def _add_file(archive: tarfile.TarFile, name: str, content: bytes, mode: int) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.size, entry.mode = len(content), mode
+    archive.addfile(entry, io.BytesIO(content))

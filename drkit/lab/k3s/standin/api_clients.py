@@ -1,0 +1,277 @@
+"""HTTPS clients for the Kubernetes API and for a server's supervisor, and the join token format."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import http.client
+import json
+import ssl
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from .components import SUPERVISOR_PORT
+from .log import FatalError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+MERGE = "application/merge-patch+json"
+_JSON = "application/json"
+_API_TIMEOUT_SECONDS = 15.0
+_NOT_FOUND = 404
+_CONFLICT = 409
+_FIRST_ERROR_STATUS = 400
+
+_TOKEN_PREFIX = "K10"
+_HASH_DIGITS = 64
+
+_SUPERVISOR_TIMEOUT_SECONDS = 15.0
+_CONNECT_SECONDS = 4.0
+"""Short, because a powered-off server never responds and another one may be available."""
+_OK = 200
+_FORBIDDEN = {401, 403}
+
+
+class NodeApiError(Exception):
+    """A failed API request. ``status`` is 0 if the API server was unreachable."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class NodeApiClient:
+    """An API client that uses a client certificate. Failed requests raise ``NodeApiError``."""
+
+    def __init__(self, server: str, authority: Path, stem: Path) -> None:
+        parts = urlsplit(server)
+        self._host = parts.hostname or ""
+        self._port = parts.port or 443
+        self._context = ssl.create_default_context(cafile=str(authority))
+        self._context.load_cert_chain(f"{stem}.crt", f"{stem}.key")
+
+    def is_ready(self) -> bool:
+        try:
+            self._send("GET", "/readyz", None, _JSON)
+        except NodeApiError:
+            return False
+        return True
+
+    def get(self, path: str) -> dict[str, Any] | None:
+        """Return the object at ``path``, or None if it does not exist."""
+        try:
+            return self._json("GET", path)
+        except NodeApiError as error:
+            if error.status == _NOT_FOUND:
+                return None
+            raise
+
+    def list(self, path: str) -> list[dict[str, Any]]:
+        """List a collection from the API server's cache, which may be slightly stale."""
+        items = self._json("GET", f"{path}?resourceVersion=0").get("items")
+        return items or []
+
+    def create(self, path: str, body: dict[str, Any]) -> bool:
+        """Create an object. Return False if it already exists."""
+        try:
+            self._json("POST", path, body)
+        except NodeApiError as error:
+            if error.status == _CONFLICT:
+                return False
+            raise
+        return True
+
+    def patch(self, path: str, body: dict[str, Any]) -> None:
+        """Merge ``body`` into an object."""
+        self._json("PATCH", path, body, MERGE)
+
+    def delete(self, path: str) -> None:
+        """Delete an object if it exists."""
+        if self.get(path) is not None:
+            self._json("DELETE", path)
+
+    def _json(
+        self, method: str, path: str, body: dict[str, Any] | None = None, content_type: str = _JSON
+    ) -> dict[str, Any]:
+        document: dict[str, Any] = json.loads(self._send(method, path, body, content_type))
+        return document
+
+    def _send(self, method: str, path: str, body: dict[str, Any] | None, content_type: str) -> bytes:
+        connection = http.client.HTTPSConnection(
+            self._host, self._port, timeout=_API_TIMEOUT_SECONDS, context=self._context
+        )
+        try:
+            connection.request(
+                method,
+                path,
+                None if body is None else json.dumps(body),
+                {"Content-Type": content_type, "Accept": _JSON},
+            )
+            response = connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise NodeApiError(f"the API server at {self._host}:{self._port} is unreachable: {error}") from error
+        finally:
+            connection.close()
+        if response.status >= _FIRST_ERROR_STATUS:
+            raise NodeApiError(
+                f"{method} {path}: {response.status} {content.decode(errors='replace')[:300]}", response.status
+            )
+        return content
+
+
+@dataclass(frozen=True)
+class JoinToken:
+    """A parsed token: ``K10<CA hash>::<user>:<password>``, or only a password (docs.k3s.io/cli/token)."""
+
+    password: str
+    user: str = ""
+    ca_hash: str = ""
+
+
+def ca_hash(certificate: bytes) -> str:
+    """Return the hash of a PEM CA certificate as it appears in a token."""
+    return hashlib.sha256(certificate).hexdigest()
+
+
+def format_token(password: str, user: str, certificate: bytes) -> str:
+    """Return a full token for a PEM CA certificate."""
+    return f"{_TOKEN_PREFIX}{ca_hash(certificate)}::{user}:{password}"
+
+
+def parse_token(text: str) -> JoinToken:
+    """Parse a full or password-only token.
+
+    Raises:
+        FatalError: the token is empty or malformed.
+    """
+    text = text.strip()
+    if text.startswith(_TOKEN_PREFIX) and "::" in text:
+        digest, _, rest = text[len(_TOKEN_PREFIX) :].partition("::")
+        user, separator, password = rest.partition(":")
+        if separator and password and len(digest) == _HASH_DIGITS:
+            return JoinToken(password, user, digest)
+        raise FatalError(
+            "failed to normalize token; must be in format K10<CA-HASH>::<USERNAME>:<PASSWORD> or <PASSWORD>"
+        )
+    if not text:
+        raise FatalError("failed to normalize token; it is empty")
+    return JoinToken(text)
+
+
+def check_ca_hash(token: JoinToken, certificate: bytes) -> None:
+    """Raise ``FatalError`` if a CA certificate does not match the token's hash."""
+    if token.ca_hash and token.ca_hash != ca_hash(certificate):
+        raise FatalError(f"token CA hash does not match the Cluster CA certificate hash: {token.ca_hash}")
+
+
+class SupervisorUnavailable(Exception):
+    """The supervisor is unreachable or not ready. The request can be retried."""
+
+
+class SupervisorRejected(Exception):
+    """The supervisor rejected the credentials."""
+
+
+def supervisor_address(server: str) -> tuple[str, int]:
+    """Return the supervisor's host and port for a ``server:`` URL, whose own port is the API server's.
+
+    Raises:
+        FatalError: the URL is invalid.
+    """
+    parts = urlsplit(server)
+    if parts.scheme != "https" or not parts.hostname:
+        raise FatalError(f"invalid server URL {server}: it must begin with https://")
+    return parts.hostname, SUPERVISOR_PORT
+
+
+@dataclass(frozen=True)
+class SupervisorClient:
+    """A client that trusts only the cluster's CA.
+
+    Failed requests raise ``SupervisorUnavailable`` or ``SupervisorRejected``.
+    """
+
+    host: str
+    port: int
+    user: str
+    password: str
+    authority: bytes
+    timeout: float = _SUPERVISOR_TIMEOUT_SECONDS
+
+    def get(self, path: str) -> Any:
+        """Send a GET request and parse the JSON response."""
+        return json.loads(self.request("GET", path))
+
+    def request(
+        self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+    ) -> bytes:
+        """Send a request and return the response body."""
+        context = ssl.create_default_context(cadata=self.authority.decode())
+        # The host may be a load balancer, so verify only the CA.
+        context.check_hostname = False
+        credentials = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+        return _exchange(
+            http.client.HTTPSConnection(self.host, self.port, timeout=_CONNECT_SECONDS, context=context),
+            method,
+            path,
+            body,
+            {"Authorization": f"Basic {credentials}", **(headers or {})},
+            timeout=self.timeout,
+        )
+
+
+def connect_supervisor(server: str, token: str, user: str) -> SupervisorClient:
+    """Fetch the cluster's CA, verify it against the token, and return a client.
+
+    Args:
+        user: ``server`` or ``node``. Used if the token contains no user.
+
+    Raises:
+        SupervisorUnavailable: the server is unreachable.
+        FatalError: the CA does not match the token, or the token or URL is malformed.
+    """
+    host, port = supervisor_address(server)
+    parsed = parse_token(token)
+    unverified = ssl.create_default_context()
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE  # the fetched CA is checked against the token below
+    authority = _exchange(
+        http.client.HTTPSConnection(host, port, timeout=_CONNECT_SECONDS, context=unverified),
+        "GET",
+        "/cacerts",
+        None,
+        {},
+    )
+    check_ca_hash(parsed, authority)
+    return SupervisorClient(host, port, parsed.user or user, parsed.password, authority)
+
+
+def _exchange(
+    connection: http.client.HTTPSConnection,
+    method: str,
+    path: str,
+    body: bytes | None,
+    headers: dict[str, str],
+    *,
+    timeout: float = _SUPERVISOR_TIMEOUT_SECONDS,
+) -> bytes:
+    try:
+        connection.connect()
+        connection.sock.settimeout(timeout)
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        content = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {error}") from error
+    finally:
+        connection.close()
+    if response.status == _OK:
+        return content
+    text = content.decode(errors="replace").strip()
+    if response.status in _FORBIDDEN:
+        raise SupervisorRejected(text)
+    raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {response.status} {text}")

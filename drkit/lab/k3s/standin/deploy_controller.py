@@ -1,0 +1,160 @@
+"""The deploy controller, which applies every file in ``server/manifests``."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from importlib import resources
+from typing import TYPE_CHECKING, Any
+
+from . import VERSION, log, paths
+from .api_clients import NodeApiError
+from .log import FatalError
+from .processes import run
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from .api_clients import NodeApiClient
+    from .settings import StandInSettings
+
+
+PACKAGED = {"rolebindings": "rolebindings.yaml", "coredns": "coredns.yaml", "local-storage": "local-storage.yaml"}
+"""The packaged manifests, by the name used in ``disable:``."""
+
+_ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
+_SUFFIXES = (".yaml", ".yml", ".json")
+
+
+def render_manifest(text: str, settings: StandInSettings, resolvers: Iterable[str]) -> str:
+    """Fill in a packaged manifest. Without a name server that pods can reach, CoreDNS forwards nothing."""
+    upstreams = " ".join(resolvers)
+    forward = f"        forward . {upstreams}" if upstreams else ""
+    rendered = text.replace("@DOMAIN@", settings.cluster_domain).replace("@CLUSTER_DNS@", settings.cluster_dns)
+    rendered = rendered.replace("@VERSION@", VERSION)
+    return rendered.replace("    @FORWARD@\n", f"{forward}\n" if forward else "")
+
+
+def write_packaged(settings: StandInSettings, resolvers: Iterable[str]) -> list[Path]:
+    """Write the enabled packaged manifests to ``server/manifests``. Return the disabled ones to remove."""
+    paths.MANIFESTS.mkdir(mode=0o700, parents=True, exist_ok=True)
+    disabled = []
+    names = list(resolvers)
+    for name, file in PACKAGED.items():
+        path = paths.MANIFESTS / file
+        if name in settings.disable:
+            if path.exists():
+                disabled.append(path)
+            continue
+        text = render_manifest(read_packaged(file), settings, names)
+        if not path.exists() or path.read_text() != text:
+            path.write_text(text)
+            path.chmod(0o600)
+    return disabled
+
+
+def read_packaged(file: str) -> str:
+    """Return the template of a packaged manifest."""
+    return (resources.files(__package__) / "packaged" / file).read_text(encoding="utf-8")
+
+
+def select_manifests(files: Iterable[str]) -> list[str]:
+    """Return the manifests to deploy. A ``.skip`` file applies to its base name in every directory, as in k3s."""
+    names = {path: path.rpartition("/")[2] for path in files}
+    present = set(names.values())
+    return sorted(path for path, name in names.items() if name.endswith(_SUFFIXES) and f"{name}.skip" not in present)
+
+
+class Deployer:
+    """A controller that applies all manifests at startup, and afterwards those that change.
+
+    As in k3s (pkg/deploy/controller.go), the first pass ignores checksums, so a restart reverts manual changes in the
+    cluster. An Addon object records the checksum of each applied file.
+    """
+
+    def __init__(self, kube: NodeApiClient) -> None:
+        self._kube = kube
+        self._failed: dict[str, str] = {}
+        self._deployed: set[str] = set()
+
+    def install_crd(self) -> None:
+        """Install the Addon CRD, or raise ``FatalError``."""
+        _kubectl(["apply", "--server-side", "--force-conflicts", "-f", "-"], read_packaged("addon-crd.yaml"))
+        _kubectl(["wait", "--for=condition=Established", "--timeout=60s", "crd/addons.k3s.cattle.io"])
+
+    def remove(self, path: Path) -> None:
+        """Delete a disabled manifest and its objects."""
+        log.info(f"Removing the disabled {path.name}")
+        _kubectl(["delete", "--ignore-not-found", "--wait=false", "-f", str(path)])
+        path.unlink()
+        _kubectl(["-n", "kube-system", "delete", "--ignore-not-found", "addons.k3s.cattle.io", _addon_name(path)])
+
+    def refresh(self) -> None:
+        """Apply the manifests that have changed.
+
+        Raises:
+            NodeApiError: an API request failed.
+        """
+        for name in select_manifests(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file()):
+            path = paths.MANIFESTS / name
+            checksum = hashlib.sha256(path.read_bytes()).hexdigest()
+            addon = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
+            if name in self._deployed and addon is not None and addon["spec"].get("checksum") == checksum:
+                continue
+            self._deploy(path, checksum, addon_exists=addon is not None)
+
+    def _deploy(self, path: Path, checksum: str, *, addon_exists: bool) -> None:
+        try:
+            _kubectl(["apply", "--server-side", "--force-conflicts", "--field-manager=deploy@k3s", "-f", str(path)])
+        except FatalError as error:
+            # Retry in every pass, because a missing CRD may arrive later. Log each error once.
+            if self._failed.get(str(path)) != str(error):
+                log.error(f"Failed to process config: failed to process {path}: {error}")
+                self._failed[str(path)] = str(error)
+            return
+        log.info(f"Applied manifest {path}")
+        self._deployed.add(str(path))
+        spec = {"source": str(path), "checksum": checksum}
+        if addon_exists:
+            self._kube.patch(f"{_ADDONS}/{_addon_name(path)}", {"spec": spec})
+        else:
+            self._kube.create(
+                _ADDONS,
+                {
+                    "apiVersion": "k3s.cattle.io/v1",
+                    "kind": "Addon",
+                    "metadata": {"name": _addon_name(path), "namespace": "kube-system"},
+                    "spec": spec,
+                },
+            )
+
+
+def _addon_name(path: Path) -> str:
+    return path.stem.lower().replace("_", "-")
+
+
+def _kubectl(arguments: list[str], stdin: str | None = None) -> None:
+    run([paths.program("kubectl"), f"--kubeconfig={paths.KUBECONFIG}", *arguments], stdin)
+
+
+def node_hosts(nodes: Iterable[dict[str, Any]]) -> str:
+    """Return a hosts file with the nodes' names for CoreDNS."""
+    lines = []
+    for node in nodes:
+        addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
+        if "InternalIP" in addresses:
+            lines.append(f"{addresses['InternalIP']} {node['metadata']['name']}")
+    return "".join(f"{line}\n" for line in sorted(lines))
+
+
+def install_crd_with_retry(deployer: Deployer) -> None:
+    """Install the Addon CRD, retrying until the API server accepts it."""
+    while True:
+        try:
+            deployer.install_crd()
+        except (FatalError, NodeApiError) as error:
+            log.warning(f"Waiting for the API server to accept addons: {error}")
+            time.sleep(2.0)
+        else:
+            return

@@ -1,0 +1,177 @@
+"""An etcdctl-based client for etcd and kine, and the controller for etcd's membership.
+
+The controller follows k3s's pkg/etcd/member_controller.go.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from . import bootstrap, log, paths
+from .components import ETCD_CLIENT_PORT
+from .log import FatalError
+from .processes import run
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .api_clients import NodeApiClient
+
+
+_TIMEOUT_SECONDS = 20.0
+
+MEMBER_ANNOTATION = "etcd.k3s.cattle.io/node-name"
+FINALIZER = "wrangler.cattle.io/managed-etcd-controller"
+
+
+@dataclass(frozen=True)
+class EtcdPeer:
+    """A member of an etcd cluster; ``name`` is empty until it has started for the first time."""
+
+    number: str
+    name: str
+    peer: str
+    learner: bool
+
+    @property
+    def node(self) -> str:
+        """The node's name, which is the member's name without its random suffix."""
+        return self.name.rpartition("-")[0]
+
+
+@dataclass(frozen=True)
+class EtcdctlClient:
+    """A client for one endpoint. HTTPS endpoints use this server's client certificate."""
+
+    endpoint: str
+
+    def _etcdctl(
+        self, *arguments: str, stdin: str | None = None, seconds: float = _TIMEOUT_SECONDS, command_timeout: str = "10s"
+    ) -> str:
+        tls = paths.TLS / "etcd"
+        tls_args = (
+            [f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"]
+            if self.endpoint.startswith("https:")
+            else []
+        )
+        argv = [
+            paths.program("etcdctl"),
+            f"--endpoints={self.endpoint}",
+            *tls_args,
+            f"--command-timeout={command_timeout}",
+            *arguments,
+        ]
+        return run(argv, stdin, seconds)
+
+    def is_healthy(self) -> bool:
+        """Return whether a quorum read succeeds."""
+        try:
+            # This is polled, so use a short timeout.
+            self._bundles(command_timeout="2s")
+        except FatalError:
+            return False
+        return True
+
+    def _bundles(self, command_timeout: str = "10s") -> list[tuple[str, str, int]]:
+        response = json.loads(
+            self._etcdctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", command_timeout=command_timeout)
+        )
+        return [
+            (_decode_base64(entry["key"]), _decode_base64(entry.get("value", "")), entry["mod_revision"])
+            for entry in response.get("kvs", [])
+        ]
+
+    def load_bundle(self, password: str) -> bootstrap.Bundle | None:
+        """Return the decrypted bootstrap data, or None if the datastore has none.
+
+        Raises:
+            FatalError: the token is wrong, or the datastore is unreachable.
+        """
+        bundles = {key: value for key, value, _ in self._bundles()}
+        key = bootstrap.select_key(list(bundles), password)
+        return None if key is None else bootstrap.load(bootstrap.decrypt(password, bundles[key]))
+
+    def save_bundle(self, password: str, bundle: bootstrap.Bundle) -> None:
+        """Store the bootstrap data, unless another server already has."""
+        key = json.dumps(bootstrap.storage_key(password))
+        value = json.dumps(bootstrap.encrypt(password, bootstrap.dump(bundle)))
+        # kine supports only this form of a create transaction.
+        self._etcdctl("txn", stdin=f'mod({key}) = "0"\n\nput {key} {value}\n\n\n')
+
+    def members(self) -> list[EtcdPeer]:
+        response: dict[str, Any] = json.loads(self._etcdctl("member", "list", "--write-out=json"))
+        return [
+            EtcdPeer(
+                f"{entry['ID']:x}",
+                entry.get("name", ""),
+                entry["peerURLs"][0],
+                entry.get("isLearner", False),
+            )
+            for entry in response["members"]
+        ]
+
+    def add_learner(self, name: str, peer: str) -> None:
+        """Add a non-voting member."""
+        self._etcdctl("member", "add", name, "--learner", f"--peer-urls={peer}", command_timeout="4s")
+
+    def promote(self, member_id: str) -> None:
+        """Make a learner a voting member. etcd refuses until the learner has caught up."""
+        self._etcdctl("member", "promote", member_id)
+
+    def remove(self, member_id: str) -> None:
+        self._etcdctl("member", "remove", member_id)
+
+    def update_peer_url(self, member_id: str, peer: str) -> None:
+        self._etcdctl("member", "update", member_id, f"--peer-urls={peer}")
+
+    def save_snapshot(self, path: str) -> None:
+        """Write a consistent copy to ``path``."""
+        self._etcdctl("snapshot", "save", path, seconds=600.0)
+
+
+def local_etcd() -> EtcdctlClient:
+    """Return a client for this server's etcd member."""
+    return EtcdctlClient(f"https://127.0.0.1:{ETCD_CLIENT_PORT}")
+
+
+def initial_cluster(members: Sequence[EtcdPeer], name: str, peer: str) -> str:
+    """Return ``--initial-cluster`` for a joining member: all started members and itself."""
+    started = {member.peer: member.name for member in members if member.name}
+    return ",".join(f"{member_name}={url}" for url, member_name in {**started, peer: name}.items())
+
+
+def _decode_base64(encoded: str) -> str:
+    return base64.b64decode(encoded).decode()
+
+
+def promote_learners(store: EtcdctlClient) -> None:
+    """Promote every learner that has started."""
+    for member in store.members():
+        if member.learner and member.name:
+            store.promote(member.number)
+            log.info(f"Promoted learner {member.name}")
+
+
+def reconcile_finalizer(kube: NodeApiClient, store: EtcdctlClient, metadata: dict[str, Any]) -> None:
+    """Add the finalizer to a Node; once the Node is deleted, remove its etcd member and then the finalizer.
+
+    Raises:
+        FatalError: etcd refuses to remove the member, as it does for the last one. The finalizer stays.
+    """
+    finalizers = metadata.get("finalizers", [])
+    deleted = "deletionTimestamp" in metadata
+    if not deleted and FINALIZER not in finalizers:
+        finalizers = [*finalizers, FINALIZER]
+    elif deleted and FINALIZER in finalizers:
+        for member in store.members():
+            if member.name == metadata.get("annotations", {}).get(MEMBER_ANNOTATION):
+                log.info(f"Removing etcd member {member.name} from cluster")
+                store.remove(member.number)
+        finalizers = [name for name in finalizers if name != FINALIZER]
+    else:
+        return
+    patch = {"finalizers": finalizers, "resourceVersion": metadata["resourceVersion"]}
+    kube.patch(f"/api/v1/nodes/{metadata['name']}", {"metadata": patch})

@@ -1,0 +1,439 @@
+"""The ``lab`` provider and its power control: servers are containers in a running lab."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from docker.errors import DockerException
+
+from drkit.common.errors import PreflightFailed, ProviderFailed
+from drkit.lab import containers, extra_nodes, traffic_routing
+from drkit.lab.containers import check_inotify
+from drkit.lab.docker_engine import LABEL
+from drkit.lab.lifecycle import RUNNING
+from drkit.lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, docker_name
+from drkit.providers import naming
+from drkit.providers.desired_resources import AGENT, SERVER
+from drkit.providers.power_control import BalancerAttachment, PowerControlSpec, RemoteRevertScript
+from drkit.providers.provider import (
+    ADOPTED,
+    HEALTHY,
+    REMOVED,
+    REVERTED,
+    UNHEALTHY,
+    UNKNOWN,
+    DnsChange,
+    DnsRecordSet,
+    OldServerStatus,
+    ProvisionedLoadBalancer,
+    ProvisionedServer,
+    ResourceResult,
+    TargetHealth,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+    from docker import DockerClient
+    from docker.models.containers import Container
+
+    from drkit.lab.topology import LabTopology
+    from drkit.providers.power_control import ProviderRevert
+
+
+RESTORE_LABEL = f"{LABEL}.restore"
+"""Label on each container that a restore created, with the lab's name and the restore's id."""
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime
+
+    import docker.models.containers
+    from docker import DockerClient
+
+    from drkit.common.progress import Reporter
+    from drkit.lab.dnsmasq import LabDnsState
+    from drkit.lab.topology import LabTopology
+    from drkit.providers.desired_resources import DesiredResources
+
+    Machine = docker.models.containers.Container
+
+
+class LabProvider:
+    """A ``Provider`` that adds containers to a running lab.
+
+    Host keys are read from the containers through the Docker engine, not over the network.
+    """
+
+    name = "lab"
+
+    def __init__(self, engine: DockerClient, lab: str, reporter: Reporter) -> None:
+        self._engine, self._name, self._reporter = engine, lab, reporter
+
+    def check(self, desired: DesiredResources) -> tuple[str, ...]:
+        with self._lab() as lab:
+            problems = []
+            for server in desired.servers:
+                existing = extra_nodes.find_member(self._engine, lab, server.name)
+                if (
+                    existing is not None
+                    and not self._is_created_by(existing, desired.restore_id)
+                    and not desired.replace
+                ):
+                    problems.append(
+                        f"{server.name}: a container with this name exists and was not created by this restore"
+                    )
+            if desired.balancer is not None and desired.balancer.name != lab.first(ContainerRole.BALANCER).member:
+                problems.append(
+                    f"load balancer {desired.balancer.name}: the lab only has {lab.first(ContainerRole.BALANCER).member}"
+                )
+            if problems:
+                raise PreflightFailed("\n".join([f"lab {self._name}:", *problems]), "see clusters in drkit.yaml")
+            counts = {role: sum(server.role == role for server in desired.servers) for role in (SERVER, AGENT)}
+            check_inotify(LabSpec(self._name, max(1, counts[SERVER]), counts[AGENT]))
+            return ()
+
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
+        """Adopt the lab's network. A lab has no firewall."""
+        with self._lab() as lab:
+            return tuple(ResourceResult("network", lab.network, ADOPTED) for _ in desired.servers[:1])
+
+    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+        spec = desired.server(name)
+        with self._lab() as lab:
+            container = extra_nodes.find_member(self._engine, lab, name)
+            if container is not None and not self._is_created_by(container, desired.restore_id):
+                self._retire(lab, container, desired)
+                container = None
+            machine_spec = extra_nodes.ExtraNode(
+                member=name,
+                volume_id=naming.short_id(desired.restore_id),
+                authorized_keys=tuple(ssh_key.public_key for ssh_key in desired.keys),
+                labels={
+                    **naming.mark_created(desired.restore_id, expires=desired.expires),
+                    RESTORE_LABEL: self._label_value(desired.restore_id),
+                    naming.NODE_NAME: spec.node_name,
+                },
+            )
+            if container is None:
+                container = extra_nodes.create_node(self._engine, lab, machine_spec, self._reporter)
+            elif container.status != RUNNING:
+                extra_nodes.provision_node(
+                    container, lab, machine_spec
+                )  # an earlier run may have stopped before this step
+            extra_nodes.power_on(container)
+            container.reload()
+            address = extra_nodes.container_address(container, lab)
+            key = extra_nodes.wait_for_ssh(container, address)
+        return ProvisionedServer(
+            name, spec.node_name, address, (address,), (address,), (key,), spec.server_type, spec.location
+        )
+
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+        """Store nothing, because the key is always read from the container."""
+        return replace(server, host_keys=host_keys, has_bootstrap_key=False)
+
+    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+        with self._lab() as lab:
+            created = (
+                container for container in self._members(lab) if self._is_created_by(container, desired.restore_id)
+            )
+            return frozenset(filter(None, (extra_nodes.container_address(container, lab) for container in created)))
+
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+        with self._lab() as lab:
+            return {
+                str(machine.labels[MEMBER_LABEL]): frozenset({extra_nodes.container_address(machine, lab)})
+                for machine in self._members(lab)
+                if self._is_created_by(machine, restore_id) and machine.status == RUNNING
+            }
+
+    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with self._lab() as lab:
+            existing = self._old_containers(lab, desired)
+            addresses = {
+                name: frozenset({extra_nodes.container_address(container, lab)}) for name, container in existing.items()
+            }
+            statuses = {
+                name: OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses[name])
+                for name, container in existing.items()
+            }
+            return tuple(
+                statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
+            )
+
+    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with self._lab() as lab:
+            old_containers = self._old_containers(lab, desired).values()
+            addresses = {extra_nodes.container_address(container, lab) for container in old_containers}
+            if desired.balancer is not None:
+                self._update_targets(
+                    lab,
+                    desired.restore_id,
+                    lambda targets: {name: address for name, address in targets.items() if address not in addresses},
+                )
+            for container in old_containers:
+                extra_nodes.cut_power(container)
+        return self.old_server_statuses(desired)
+
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
+        if desired.balancer is None:
+            return None
+        with self._lab() as lab:
+            targets = {name: self._address(lab, desired, name) for name in desired.balancer.targets}
+            self._update_targets(lab, desired.restore_id, lambda _: targets)
+            address = lab.first(ContainerRole.BALANCER).address
+        return ProvisionedLoadBalancer(desired.balancer.name, (address,), ADOPTED, desired.balancer.targets)
+
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+        if desired.balancer is None:
+            return ()
+        with self._lab() as lab:
+            return read_target_health(self._container(lab, ContainerRole.BALANCER), desired.balancer.targets)
+
+    def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
+        _require_a_record(name, kind)
+        with self._lab() as lab:
+            return _find_record(traffic_routing.read_dns(self._container(lab, ContainerRole.DNS)), name, kind)
+
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
+        _require_a_record(record.name, record.kind)
+        with self._lab() as lab, traffic_routing.lock_routing(self._name):
+            container = self._container(lab, ContainerRole.DNS)
+            current = traffic_routing.read_dns(container)
+            originals = dict(current.before.get(restore_id, {}))
+            if record.name not in originals:
+                existing = _find_record(current, record.name, record.kind)
+                originals[record.name] = None if existing is None else [list(existing.values), existing.ttl]
+            traffic_routing.update_dns(
+                container,
+                replace(
+                    current,
+                    records={**current.records, record.name: list(record.values)},
+                    ttls={**current.ttls, record.name: record.ttl},
+                    before={**current.before, restore_id: originals},
+                ),
+            )
+        original = originals[record.name]
+        return DnsChange(
+            None if original is None else DnsRecordSet(record.name, record.kind, tuple(original[0]), original[1]),
+            record,
+        )
+
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
+        """Revert the restore. Fenced nodes stay off: the user decides which cluster runs."""
+        with self._lab() as lab:
+            results = [*self._revert_records(lab, restore_id), *self._revert_targets(lab, restore_id)]
+            filters: dict[str, Any] = {"label": f"{RESTORE_LABEL}={self._label_value(restore_id)}"}
+            created = self._engine.containers.list(all=True, filters=filters, ignore_removed=True)
+            results += [ResourceResult("server", str(container.labels[MEMBER_LABEL]), REMOVED) for container in created]
+            containers.remove_all(self._engine, self._label_value(restore_id), RESTORE_LABEL)
+            return (*results, *self._revert_names(lab, restore_id))
+
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
+        with self._lab() as lab:
+            return naming.expired_restore_ids((container.labels for container in self._members(lab)), now)
+
+    @contextmanager
+    def _lab(self) -> Iterator[LabTopology]:
+        try:
+            yield extra_nodes.require_lab(self._engine, self._name)
+        except DockerException as error:
+            raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
+
+    def _label_value(self, restore_id: str) -> str:
+        return f"{self._name}/{restore_id}"
+
+    def _is_created_by(self, container: Machine, restore_id: str) -> bool:
+        return bool(container.labels.get(RESTORE_LABEL) == self._label_value(restore_id))
+
+    def _container(self, lab: LabTopology, role: ContainerRole) -> Machine:
+        return self._engine.containers.get(lab.first(role).name)
+
+    def _retire(self, lab: LabTopology, container: Machine, desired: DesiredResources) -> None:
+        member = str(container.labels[MEMBER_LABEL])
+        if not desired.replace or member not in {server.name for server in desired.old_servers}:
+            raise ProviderFailed(
+                f"container {container.name} exists and was not created by this restore",
+                "rename it, or use --replace",
+                code="taken",
+            )
+        extra_nodes.cut_power(container)
+        container.rename(docker_name(lab.spec.name, naming.retired_name(member, desired.restore_id)))
+
+    def _old_containers(self, lab: LabTopology, desired: DesiredResources) -> dict[str, Machine]:
+        """Return the old cluster's remaining containers by name."""
+        names = {server.name for server in desired.old_servers}
+        others = (
+            container for container in self._members(lab) if not self._is_created_by(container, desired.restore_id)
+        )
+        return {name: container for container in others if (name := str(container.labels[MEMBER_LABEL])) in names}
+
+    def _members(self, lab: LabTopology) -> list[Machine]:
+        filters: dict[str, Any] = {"label": f"{LABEL}={lab.spec.name}"}
+        return list(self._engine.containers.list(all=True, filters=filters, ignore_removed=True))
+
+    def _revert_names(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
+        for container in self._members(lab):
+            member = str(container.labels[MEMBER_LABEL])
+            if container.name == docker_name(lab.spec.name, naming.retired_name(member, restore_id)):
+                container.rename(docker_name(lab.spec.name, member))
+                yield ResourceResult("server", member, REVERTED)
+
+    def _address(self, lab: LabTopology, desired: DesiredResources, name: str) -> str:
+        container = extra_nodes.find_member(self._engine, lab, name)
+        if container is None or not self._is_created_by(container, desired.restore_id):
+            raise ProviderFailed(f"server {name} not found", "use --resume to create it")
+        return extra_nodes.container_address(container, lab)
+
+    def _update_targets(self, lab: LabTopology, restore_id: str, update: Any) -> None:
+        """Change the load balancer's targets, and record the original ones in its configuration."""
+        with traffic_routing.lock_routing(self._name):
+            container = self._container(lab, ContainerRole.BALANCER)
+            current = traffic_routing.read_balancer(container)
+            before = {**current.before, restore_id: current.before.get(restore_id, current.targets)}
+            desired = replace(current, targets=update(current.targets), before=before)
+            if desired != current:
+                traffic_routing.update_balancer(container, desired)
+
+    def _revert_targets(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
+        with traffic_routing.lock_routing(self._name):
+            container = self._container(lab, ContainerRole.BALANCER)
+            current = traffic_routing.read_balancer(container)
+            if restore_id in current.before:
+                remaining = {name: targets for name, targets in current.before.items() if name != restore_id}
+                traffic_routing.update_balancer(
+                    container, replace(current, targets=current.before[restore_id], before=remaining)
+                )
+                yield ResourceResult("load balancer", lab.first(ContainerRole.BALANCER).member, REVERTED)
+
+    def _revert_records(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
+        with traffic_routing.lock_routing(self._name):
+            container = self._container(lab, ContainerRole.DNS)
+            current = traffic_routing.read_dns(container)
+            originals = current.before.get(restore_id)
+            if originals is None:
+                return
+            records, ttls = dict(current.records), dict(current.ttls)
+            for name, original in originals.items():
+                records.pop(name, None)
+                ttls.pop(name, None)
+                if original is not None:
+                    records[name], ttls[name] = original
+            remaining = {name: originals for name, originals in current.before.items() if name != restore_id}
+            traffic_routing.update_dns(container, replace(current, records=records, ttls=ttls, before=remaining))
+            for name, original in originals.items():
+                yield ResourceResult("record", name, REMOVED if original is None else REVERTED)
+
+
+def _require_a_record(name: str, kind: str) -> None:
+    if kind != "A":
+        raise PreflightFailed(f"{name} {kind}: the lab's DNS supports only IPv4 addresses", "use an A record")
+
+
+def _find_record(answers: LabDnsState, name: str, kind: str) -> DnsRecordSet | None:
+    values = answers.records.get(name)
+    return None if values is None else DnsRecordSet(name, kind, tuple(values), answers.ttls.get(name))
+
+
+def read_target_health(balancer: Container, names: Collection[str]) -> tuple[TargetHealth, ...]:
+    """Return the health of the named targets of a lab's load balancer."""
+    statuses = {True: HEALTHY, False: UNHEALTHY, None: UNKNOWN}
+    setting, checks = traffic_routing.read_balancer_and_health(balancer)
+    return tuple(
+        TargetHealth(name, service.listen, statuses[checks.get((name, service.listen))])
+        for name in setting.targets
+        if name in names
+        for service in setting.services
+    )
+
+
+class LabPower:
+    """``PowerControl`` for lab containers. It works only on the machine that runs the Docker engine."""
+
+    name = "the lab"
+
+    def __init__(self, engine: DockerClient, lab: str) -> None:
+        self._engine, self._lab = engine, lab
+
+    def has_server(self, server: str) -> bool:
+        with self._topology() as lab:
+            return extra_nodes.find_member(self._engine, lab, server) is not None
+
+    def addresses(self, server: str) -> frozenset[str]:
+        with self._topology() as lab:
+            return frozenset({extra_nodes.container_address(self._machine(lab, server), lab)})
+
+    def is_off(self, server: str) -> bool:
+        with self._topology() as lab:
+            return bool(self._machine(lab, server).status != RUNNING)
+
+    def power_off(self, server: str) -> None:
+        with self._topology() as lab:
+            extra_nodes.cut_power(self._machine(lab, server))
+
+    def power_on(self, server: str) -> bool:
+        with self._topology() as lab:
+            container = self._machine(lab, server)
+            was_off = bool(container.status != RUNNING)
+            if was_off:
+                extra_nodes.power_on(container)
+            return was_off
+
+    def reset(self, server: str) -> None:
+        with self._topology() as lab:
+            container = self._machine(lab, server)
+            extra_nodes.cut_power(container)
+            extra_nodes.power_on(container)
+
+    def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
+        with self._topology() as lab:
+            address = traffic_routing.read_balancer(self._balancer(lab)).targets.get(server)
+            balancer = lab.first(ContainerRole.BALANCER).member
+            return () if address is None else (BalancerAttachment(balancer, {"name": server, "address": address}),)
+
+    def detach(self, attachment: BalancerAttachment) -> None:
+        self._update_targets(
+            lambda targets: {name: address for name, address in targets.items() if name != attachment.target["name"]}
+        )
+
+    def attach(self, attachment: BalancerAttachment) -> None:
+        self._update_targets(
+            lambda targets: {**targets, str(attachment.target["name"]): str(attachment.target["address"])}
+        )
+
+    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+        with self._topology() as lab:
+            return read_target_health(self._balancer(lab), wanted)
+
+    def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:  # noqa: ARG002 - the engine is local
+        return None
+
+    def spec(self) -> PowerControlSpec:
+        return PowerControlSpec("lab", {"lab": self._lab})
+
+    @contextmanager
+    def _topology(self) -> Iterator[LabTopology]:
+        try:
+            yield extra_nodes.require_lab(self._engine, self._lab)
+        except DockerException as error:
+            raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
+
+    def _machine(self, lab: LabTopology, server: str) -> Container:
+        container = extra_nodes.find_member(self._engine, lab, server)
+        if container is None:
+            raise ProviderFailed(f"the lab {self._lab} has no machine {server}")
+        return container
+
+    def _balancer(self, lab: LabTopology) -> Container:
+        return self._engine.containers.get(lab.first(ContainerRole.BALANCER).name)
+
+    def _update_targets(self, update: Callable[[Mapping[str, str]], dict[str, Any]]) -> None:
+        with self._topology() as lab, traffic_routing.lock_routing(self._lab):
+            container = self._balancer(lab)
+            current = traffic_routing.read_balancer(container)
+            desired = replace(current, targets=update(current.targets))
+            if desired != current:
+                traffic_routing.update_balancer(container, desired)

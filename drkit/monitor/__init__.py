@@ -1,0 +1,1 @@
+"""Status, Prometheus metrics and notifications."""

@@ -1,0 +1,182 @@
+"""Metrics export as text, to a file, to a Pushgateway or over HTTP. Process metrics are not included."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+from urllib.error import URLError
+from urllib.parse import urlsplit
+
+from prometheus_client import CollectorRegistry, exposition, push_to_gateway, start_http_server
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from drkit.common import state
+from drkit.common.config.job_sections import validate_gateway_url
+from drkit.common.errors import NotDelivered, UsageError
+from drkit.monitor.metric_samples import FAMILIES, build_samples, drop_duplicates
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from prometheus_client import Metric
+
+    from drkit.common.config.job_sections import MetricsScope
+    from drkit.monitor.metric_samples import MetricSample
+    from drkit.monitor.status.assess import StatusAssessment
+
+
+_PUSH_TIMEOUT_SECONDS = 30.0
+JOB = "drkit"
+
+PART, VAULT = LABELS = ("part", "vault")
+"""Grouping labels of scoped pushes."""
+_JOB_METRIC_PREFIXES = (
+    "drkit_build_info",
+    "drkit_drill_",
+    "drkit_job_",
+    "drkit_point_verified_",
+    "drkit_proof_",
+    "drkit_verification_",
+)
+_COLLECTED_METRIC = "drkit_collected_timestamp_seconds"
+
+
+class _SampleCollector(Collector):
+    def __init__(self, cluster: str, get_samples: Callable[[], Iterable[MetricSample]]) -> None:
+        self._cluster, self._get_samples = cluster, get_samples
+
+    def collect(self) -> Iterator[Metric]:
+        unique = drop_duplicates(self._get_samples())
+        for family in FAMILIES.values():
+            values = [sample for sample in unique if sample.name == family.name]
+            gauge = GaugeMetricFamily(family.name, family.help, labels=("cluster", *family.labels))
+            for sample in values:
+                gauge.add_metric([self._cluster, *sample.labels], float(sample.value))
+            if values:
+                yield gauge
+
+
+def status_registry(get_status: Callable[[], StatusAssessment]) -> CollectorRegistry:
+    """Return a registry that calls ``get_status`` on every collection."""
+    return _sample_registry(get_status().facts.status.cluster, lambda: build_samples(get_status()))
+
+
+def _sample_registry(cluster: str, get_samples: Callable[[], Iterable[MetricSample]]) -> CollectorRegistry:
+    result = CollectorRegistry(auto_describe=False)
+    result.register(_SampleCollector(cluster, get_samples))
+    return result
+
+
+def render_metrics(assessment: StatusAssessment) -> str:
+    """Return the metrics in the Prometheus text format."""
+    return exposition.generate_latest(status_registry(lambda: assessment)).decode()
+
+
+def write_textfile(assessment: StatusAssessment, path: Path) -> None:
+    """Atomically write a world-readable file for node_exporter's textfile collector.
+
+    Raises:
+        UsageError: the path is unsuitable; see ``check_textfile_path``.
+        NotDelivered: the file cannot be written.
+    """
+    check_textfile_path(path)
+    try:
+        state.write_durably(path, render_metrics(assessment), mode=0o644)
+    except OSError as error:
+        raise NotDelivered(
+            f"{path} cannot be written: {error.strerror or error}",
+            "grant this user write access; for the systemd service, regenerate the unit: drkit schedule unit",
+        ) from error
+
+
+def check_textfile_path(path: Path) -> None:
+    """Check that node_exporter's textfile collector would read a file at this path.
+
+    Raises:
+        UsageError: the name does not end in ``.prom``, or the directory does not exist.
+    """
+    if path.suffix != ".prom":
+        raise UsageError(f"{path}: node_exporter only reads files that end in .prom")
+    if not path.parent.is_dir():
+        raise UsageError(f"{path.parent} is not a directory", "use node_exporter's --collector.textfile.directory")
+
+
+def push_metrics(assessment: StatusAssessment, url: str, scope: MetricsScope | None = None) -> None:
+    """Replace this cluster's metrics under the job ``drkit`` on a Pushgateway.
+
+    Args:
+        url: the gateway's URL. It must not contain a password, which other local users could see.
+        scope: restricts the push to one job and its vaults; other groups are left unchanged.
+
+    Raises:
+        UsageError: the URL is invalid.
+        NotDelivered: the gateway is unreachable or rejects the metrics.
+    """
+    try:
+        validate_gateway_url(url)
+    except ValueError as error:
+        raise UsageError(f"--push: {error}") from None
+    cluster, all_samples = assessment.facts.status.cluster, list(build_samples(assessment))
+    for key, group in group_samples(all_samples, scope):
+        _push_group(url, _sample_registry(cluster, partial(iter, group)), {"cluster": cluster, **key})
+
+
+def _push_group(url: str, metrics: CollectorRegistry, key: dict[str, str]) -> None:
+    try:
+        push_to_gateway(url, JOB, metrics, grouping_key=key, timeout=_PUSH_TIMEOUT_SECONDS)
+    except (URLError, OSError, ValueError) as error:
+        address = urlsplit(url)
+        raise NotDelivered(
+            f"the Pushgateway {address.scheme}://{address.netloc} did not accept the metrics: {error}",
+            "check that the Pushgateway is running and reachable from this machine",
+        ) from error
+
+
+@contextmanager
+def serve_metrics(get_status: Callable[[], StatusAssessment], address: str, port: int) -> Iterator[int]:
+    """Serve metrics over HTTP, without authentication or TLS, and yield the port.
+
+    Args:
+        get_status: called on every scrape, so it must be fast.
+        port: 0 selects a free port.
+
+    Raises:
+        UsageError: the address cannot be bound.
+    """
+    try:
+        server, thread = start_http_server(port, address, status_registry(get_status))
+    except (OSError, OverflowError) as error:
+        raise UsageError(f"--serve: cannot listen on {address} port {port}: {error}") from error
+    try:
+        yield server.server_port
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()
+
+
+def group_samples(
+    all_samples: Sequence[MetricSample], scope: MetricsScope | None
+) -> Iterator[tuple[Mapping[str, str], Sequence[MetricSample]]]:
+    """Yield the Pushgateway groups to replace, each with its grouping labels other than ``cluster``.
+
+    A push replaces an entire group, and a CronJob pod knows only its own job and vaults. With one shared group, pods
+    would erase each other's metrics. If every pod pushed all that it sees, stale and fresh values would coexist.
+    """
+    if scope is None:
+        yield {}, all_samples
+        return
+    yield {PART: scope.name}, [sample for sample in all_samples if sample.name.startswith(_JOB_METRIC_PREFIXES)]
+    for vault in scope.vaults:
+        yield (
+            {VAULT: vault},
+            [sample for sample in all_samples if sample.name == _COLLECTED_METRIC or _vault_label(sample) == vault],
+        )
+
+
+def _vault_label(sample: MetricSample) -> str | None:
+    labels = FAMILIES[sample.name].labels
+    return sample.labels[labels.index(VAULT)] if VAULT in labels else None

@@ -1,0 +1,335 @@
+"""The facts behind the status and the metrics, gathered read-only from the vaults and from local records."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.escrow import export_bundle
+from drkit.backup.escrow.bundle import CONFIG
+from drkit.backup.escrow.collect_keys import collect_local_key_material
+from drkit.backup.verify import results
+from drkit.cluster.kube import fields
+from drkit.common import state
+from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
+from drkit.drill import history
+from drkit.drill.report import report_files
+from drkit.points import age_limits, archive_names, shrinkage
+from drkit.points.catalog import build_catalog, open_descriptor
+from drkit.points.missing_archives import explain_missing_archives, find_missing_archives
+from drkit.points.recoverability import assess_recoverability
+from drkit.providers.hetzner import storage_box
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from datetime import datetime
+    from pathlib import Path
+
+    from drkit.backup.verify.results import ReadCoverage
+    from drkit.common.config.model import Config
+    from drkit.drill.verdict import Verdict
+    from drkit.points.catalog import Catalog, VaultListings
+    from drkit.points.descriptor import Descriptor, Shrinkage
+    from drkit.points.missing_archives import ArchiveCheck, RecordedArchives
+    from drkit.points.recoverability import Recoverability
+    from drkit.points.signing import Verifier
+    from drkit.providers.hetzner.storage_box import StorageBox
+    from drkit.vault.vault import Vault
+
+
+_MAX_REPORT_BYTES = 16 * 1024 * 1024
+_NO_REPOSITORY = "there is no repository yet"
+
+
+@dataclass(frozen=True)
+class VaultFacts:
+    """The state of a vault.
+
+    Attributes:
+        answers: whether the vault could be queried.
+        schedule: the cron expression from ``drkit.yaml``, if any.
+        every: the longest interval between scheduled runs, in seconds.
+        points: the number of recovery points with a descriptor in this vault.
+        unsealed: the number of archives from runs that never sealed a point.
+        busy: whether another process holds the vault's lock.
+        in_parts: whether CronJob pods write to separate repositories instead of this one.
+        coverage: which archives were read recently; None if the vault is unreachable.
+        storage_box: the Storage Box that holds the vault, if a token gives access to it.
+        storage_box_error: why the Storage Box could not be queried.
+    """
+
+    name: str
+    answers: bool
+    error: str = ""
+    schedule: str = ""
+    every: float | None = None
+    points: int = 0
+    unsealed: int = 0
+    busy: bool = False
+    in_parts: bool = False
+    coverage: ReadCoverage | None = None
+    storage_box: StorageBox | None = None
+    storage_box_error: str = ""
+
+
+@dataclass(frozen=True)
+class PointFacts:
+    """The state of a recovery point. Times are RFC 3339 in UTC.
+
+    Attributes:
+        complete: whether all sources are present, apart from pruned ones.
+        level: ``checksums`` or ``restored``; empty unless the entire point was verified.
+        at: time of that verification.
+    """
+
+    id: str
+    created: str
+    complete: bool
+    level: str = ""
+    at: str = ""
+
+
+@dataclass(frozen=True)
+class RestoreFacts:
+    """The newest restore to a target.
+
+    Attributes:
+        seconds: the measured RTO, including verification.
+        oldest: the measured RPO: the age in seconds of the oldest backup used, at the start of the restore.
+        finished: whether the restore finished with all fingerprints matching.
+    """
+
+    target: str
+    restore: str
+    started: str
+    mode: str
+    seconds: float
+    oldest: float | None
+    finished: bool
+
+
+@dataclass(frozen=True)
+class JobFacts:
+    """The state of a scheduled job. Times are RFC 3339 in UTC, or None if there was no such run.
+
+    Attributes:
+        name: such as ``backup/databases``.
+        failing: whether the last conclusive run failed.
+        began: start of the last run.
+        ended: end of the last run.
+        succeeded: end of the last successful run.
+        due: time of the next run.
+        every: the longest interval between runs, in seconds.
+    """
+
+    name: str
+    kind: str
+    failing: bool
+    exit_code: int | None = None
+    began: str | None = None
+    ended: str | None = None
+    succeeded: str | None = None
+    due: str | None = None
+    every: float | None = None
+    summary: str = ""
+
+
+@dataclass(frozen=True)
+class EscrowFacts:
+    """The export time of the escrow bundle (RFC 3339, UTC; None without a bundle), and the keys changed since."""
+
+    made: str | None
+    newer: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class StatusFacts:
+    """All facts about a cluster's backups, restores, drills and jobs at one moment.
+
+    Attributes:
+        points: newest first.
+        drills: the newest verdict of each scenario.
+        restores: the newest restore to each target, newest first.
+        jobs: empty if no scheduler has run on this machine.
+        escrow: None if the bundle was not checked.
+        deep_verify_interval: the longest configured interval between deep verifications, in seconds.
+        verification_failures: messages of unresolved verification failures on this machine, by key.
+        shrinkage: each unaccepted loss, with the id of the point that reports it.
+    """
+
+    now: datetime
+    status: Recoverability
+    vaults: tuple[VaultFacts, ...]
+    points: tuple[PointFacts, ...] = ()
+    drills: tuple[Verdict, ...] = ()
+    restores: tuple[RestoreFacts, ...] = ()
+    jobs: tuple[JobFacts, ...] = ()
+    escrow: EscrowFacts | None = None
+    deep_verify_interval: float | None = None
+    verification_failures: Mapping[str, str] = field(default_factory=dict)
+    shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
+
+
+def gather_facts(
+    config: Config,
+    vaults: Mapping[str, Vault],
+    verifier: Verifier,
+    recorded: Mapping[str, RecordedArchives],
+    responses: VaultListings,
+    now: datetime,
+    jobs: Sequence[JobFacts] = (),
+    escrow: EscrowFacts | None = None,
+) -> StatusFacts:
+    """Return the current status facts. An unreachable vault is recorded as a fact instead of raising.
+
+    Args:
+        recorded: the archives that this machine had recorded before the vaults were listed.
+        responses: the listings and errors of the vaults.
+    """
+    cluster = archive_names.slug(config.cluster.name)
+    catalog = explain_missing_archives(build_catalog(cluster, responses.listings, verifier), config.retention, recorded)
+    missing = find_missing_archives(cluster, responses.listings, recorded, config.retention, verifier)
+    catalog = replace(catalog, problems=(*responses.unreachable, *_missing_archive_errors(missing), *catalog.problems))
+    catalog, newest = _read_newest_descriptor(catalog, vaults, verifier)
+    return StatusFacts(
+        now=now,
+        status=assess_recoverability(config, catalog, now, newest),
+        vaults=tuple(_with_storage_box(_vault_facts(name, config, responses, catalog, now), config) for name in vaults),
+        points=tuple(
+            PointFacts(
+                point.id,
+                format_timestamp(point.created),
+                point.complete or point.partly_pruned,
+                *((point.verified.level, point.verified.at) if point.verified else ()),
+            )
+            for point in catalog.points
+        ),
+        drills=read_latest_drills(config.cluster.name),
+        restores=read_latest_restores(state.state_dir() / "reports"),
+        jobs=tuple(jobs),
+        shrinkage=tuple(shrinkage.unaccepted_losses(catalog.points)),
+        escrow=escrow,
+        deep_verify_interval=age_limits.longest_interval(config.schedule.verify_deep.cron)
+        if config.schedule.verify_deep
+        else None,
+        verification_failures={
+            key: f"{failure.text} (found {failure.at})"
+            for key, failure in results.read_known_problems(config.cluster.name).items()
+        },
+    )
+
+
+def _missing_archive_errors(results: Mapping[str, ArchiveCheck]) -> Iterator[DrkitError]:
+    """Yield one error per vault, without archive names so that the alert is stable. ``drkit verify`` lists them."""
+    for vault, result in results.items():
+        if result.missing:
+            yield VerificationFailed(
+                f"vault {vault}: sealed archives are missing or changed, and were not pruned by retention"
+            )
+
+
+def _read_newest_descriptor(
+    catalog: Catalog, vaults: Mapping[str, Vault], verifier: Verifier
+) -> tuple[Catalog, Descriptor | None]:
+    point = catalog.newest_cluster_point
+    try:
+        newest = None if point is None else open_descriptor(point, vaults, verifier)
+    except DrkitError as error:
+        return replace(catalog, problems=(*catalog.problems, error)), None
+    return catalog, newest
+
+
+def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: Catalog, now: datetime) -> VaultFacts:
+    configured = config.vaults.get(name)
+    schedule = configured.schedule or "" if configured else ""
+    failed = responses.failed.get(name)
+    missing = isinstance(failed, NoRepository)
+    reads = results.last_reads(catalog.points, name, results.load_read_log(config.cluster.name), now)
+    return VaultFacts(
+        name,
+        failed is None or missing,
+        _NO_REPOSITORY if missing else failed.message if failed else "",
+        schedule,
+        age_limits.longest_interval(schedule) if schedule else None,
+        sum(name in point.vaults for point in catalog.points),
+        len(catalog.unsealed.get(name, ())),
+        isinstance(failed, VaultLocked),
+        name in config.shares.values(),
+        results.measure_coverage(reads, now, configured.read_every) if configured and failed is None else None,
+    )
+
+
+def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
+    if vault.name not in storage_box.vault_names(config):
+        return vault
+    try:
+        result = storage_box.storage_box_for_vault(config, vault.name)
+    except DrkitError as error:
+        return replace(vault, storage_box_error=error.message)
+    return replace(vault, storage_box=result[1] if result else None)
+
+
+def read_latest_drills(cluster: str) -> tuple[Verdict, ...]:
+    """Return the newest verdict of each scenario, sorted by name. Unreadable files are skipped."""
+    verdicts = []
+    for scenario, past in sorted(history.newest_runs(cluster).items()):
+        try:
+            verdicts.append(report_files.read_verdict(history.drills_dir() / f"{past.run}{history.VERDICT_SUFFIX}"))
+        except (OSError, ValueError):
+            continue
+        if verdicts[-1].scenario != scenario:
+            verdicts.pop()
+    return tuple(verdicts)
+
+
+def read_latest_restores(reports: Path) -> tuple[RestoreFacts, ...]:
+    """Return the newest restore to each target from the report directory, newest first."""
+    newest: list[RestoreFacts | None] = []
+    for directory in sorted(reports.glob("*/")):
+        parsed = (_read_restore_report(path) for path in sorted(directory.glob("*.json"), reverse=True))
+        newest.append(next((restore for restore in parsed if restore is not None), None))
+    return tuple(sorted((restore for restore in newest if restore), key=lambda restore: restore.started, reverse=True))
+
+
+def _read_restore_report(path: Path) -> RestoreFacts | None:
+    try:
+        if path.stat().st_size > _MAX_REPORT_BYTES:
+            return None
+        document: Any = json.loads(path.read_text(encoding="utf-8"))
+        started = fields.text(document, "started")
+        parse_timestamp(started)
+        seconds = float(document["rto_seconds"])
+        ages = [float(backup["age"]) for backup in document["draws_on"]]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        return None
+    return RestoreFacts(
+        fields.text(document, "target"),
+        fields.text(document, "restore"),
+        started,
+        fields.text(document, "mode"),
+        seconds,
+        max(ages, default=None),
+        document.get("proofs_equal") is True,
+    )
+
+
+def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
+    """Return the state of the last escrow bundle from the local record, without contacting a vault.
+
+    Only changed keys make a bundle outdated; a changed configuration does not. ``drkit check`` is more thorough.
+
+    Returns:
+        None inside a pod, which exports no bundle, or if a key is unreadable.
+    """
+    if config.cluster.kubeconfig == "in-cluster":
+        return None
+    last = export_bundle.read_export_record(config.cluster.name)
+    if last is None:
+        return EscrowFacts(None)
+    try:
+        newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
+    except ConfigurationError:
+        return None
+    return EscrowFacts(last.made, tuple(name for name in newer if name != CONFIG))

@@ -1,1 +1,0 @@
-"""Prometheus metrics about backups, restores, drills and jobs."""

@@ -1,0 +1,161 @@
+"""Recoverability of a cluster: the age and last verified restore of each source's newest backup."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.clock import parse_timestamp
+from drkit.common.config.sections import GROUPS, source_matches, source_names
+from drkit.points import removed_sources
+from drkit.points.descriptor import RESTORED
+from drkit.points.selection import backup_group
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from datetime import datetime
+
+    from drkit.common.config.model import Config
+    from drkit.points.catalog import Catalog
+    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.points.point import Point
+    from drkit.points.removed_sources import ExpectedSources
+
+
+_CLOCK_TOLERANCE = timedelta(days=1)
+"""Real time catches up with a smaller clock error before it matters."""
+UNSEALED = "archives of unfinished backups"
+INCOMPLETE = "is incomplete"
+"""Message suffixes by which ``drkit status`` recognizes problems that it reports separately."""
+
+
+@dataclass(frozen=True)
+class SourceStatus:
+    """The backup status of one source.
+
+    Attributes:
+        point: the id of the point with the newest complete backup.
+        age: the age of that backup in seconds, which is the current RPO.
+        proven: the time of the last verified restore (RFC 3339, UTC).
+        vault: the source's first vault; empty if it was never backed up.
+        result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
+        size: the bytes read for the newest complete backup, of which ``added`` were new to the vault.
+        seconds: the duration of that backup, if known.
+        copies: the number of points with a complete backup.
+        gone: whether the source no longer exists.
+    """
+
+    source: str
+    point: str | None
+    age: int | None
+    proven: str | None
+    kind: str = ""
+    vault: str = ""
+    result: str = ""
+    error: str = ""
+    size: int = 0
+    added: int = 0
+    seconds: float | None = None
+    copies: int = 0
+    gone: bool = False
+
+
+@dataclass(frozen=True)
+class Recoverability:
+    """The backup status of all sources of a cluster."""
+
+    cluster: str
+    points: int
+    newest: str | None
+    sources: tuple[SourceStatus, ...]
+    problems: tuple[str, ...]
+    volumes: tuple[dict[str, Any], ...]
+    """The volumes that no source covers; see ``Descriptor.volumes``."""
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def assess_recoverability(
+    config: Config, catalogue: Catalog, now: datetime, descriptor: Descriptor | None
+) -> Recoverability:
+    """Return the status of each source that is configured, was ever complete or is in the newest point.
+
+    ``descriptor`` is that of the newest point with manifests, if it can be read.
+    """
+    configured = removed_sources.expected_sources(config)
+    known = {source.name for point in catalogue.points for source in point.summary.complete_sources}
+    known |= {source.name for point in catalogue.points[:1] for source in point.summary.sources}
+    # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
+    expected = {name for entry in config.databases for name in source_names(entry)}
+    known |= {name for name in expected if not any(source_matches(known_name, name) for known_name in known)}
+    problems = [problem.message for problem in catalogue.problems]
+    problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalogue.unsealed.items() if archives]
+    problems += _incomplete_point_problems(catalogue.points)
+    future = next((point for point in catalogue.points if point.created - now > _CLOCK_TOLERANCE), None)
+    if future is not None:
+        problems.append(
+            f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
+            f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
+        )
+    newest_id = catalogue.points[0].id if catalogue.points else None
+    return Recoverability(
+        config.cluster.name,
+        len(catalogue.points),
+        newest_id,
+        tuple(_source_status(name, catalogue.points, now, configured) for name in sorted(configured.names | known)),
+        tuple(problems),
+        descriptor.volumes if descriptor else (),
+    )
+
+
+def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[str]:
+    """Check the newest cluster point and the newest database point, so that neither hides the other."""
+    newest = [next((point for point in points if _has_group(point, source_group)), None) for source_group in GROUPS]
+    for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
+        if not latest.complete:
+            yield f"the newest recovery point {latest.id} {INCOMPLETE}"
+        elif latest.incomplete_in:
+            yield f"the newest recovery point {latest.id} {INCOMPLETE} in vault {', '.join(latest.incomplete_in)}"
+
+
+def _has_group(point: Point, name: str) -> bool:
+    return any(backup_group(source.kind) == name for source in point.summary.sources)
+
+
+def _source_status(name: str, points: Sequence[Point], now: datetime, configured: ExpectedSources) -> SourceStatus:
+    attempt = next((source for point in points for source in point.sources if source.name == name), None)
+    complete = [(point, source) for point in points for source in point.complete_sources if source.name == name]
+    entries = (source for point in points for source in point.summary.sources if source.name == name)
+    vault = next((source.vault for source in entries), "")
+    if not complete:
+        missing = SourceStatus(name, None, None, None, name.partition("/")[0], vault)
+        return missing if attempt is None else SourceStatus(**{**asdict(missing), **_attempt_fields(attempt)})
+    newest, entry = complete[0]
+    verified_at = next((at for point, _ in complete if (at := point.verification_times(RESTORED).get(name))), None)
+    return SourceStatus(
+        name,
+        newest.id,
+        round((now - newest.created).total_seconds()),
+        verified_at,
+        entry.kind,
+        vault,
+        size=entry.size,
+        added=entry.added,
+        seconds=_duration(entry),
+        copies=len(complete),
+        gone=removed_sources.is_removed(name, entry.kind, points, configured),
+        **_attempt_fields(attempt or entry),
+    )
+
+
+def _attempt_fields(entry: SourceEntry) -> dict[str, Any]:
+    return {"result": entry.status, "error": entry.error}
+
+
+def _duration(entry: SourceEntry) -> float | None:
+    try:
+        return (parse_timestamp(entry.ended) - parse_timestamp(entry.started)).total_seconds()
+    except ValueError:
+        return None

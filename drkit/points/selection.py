@@ -1,0 +1,234 @@
+"""Selection of the archives to restore."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.sections import CLUSTER, DATABASES
+from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.points.removed_sources import is_removed
+from drkit.vault.vault import unconfigured_vault_error
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+    from datetime import datetime
+
+    from drkit.points.descriptor import SourceEntry
+    from drkit.points.point import Point
+    from drkit.points.removed_sources import ExpectedSources
+
+
+KIND_ALIASES = {"databases": ("database", "globals"), "database": ("database", "globals")}
+"""The names that ``--only`` accepts in addition to source kinds."""
+
+
+def backup_group(kind: str) -> str:
+    """Return the group in which a kind of source is backed up: ``databases`` or ``cluster``."""
+    return DATABASES if kind in KIND_ALIASES[DATABASES] else CLUSTER
+
+
+@dataclass(frozen=True)
+class SelectedSource:
+    """One source of a recovery set and the point it comes from."""
+
+    source: SourceEntry
+    point: Point
+
+
+@dataclass(frozen=True)
+class RecoverySet:
+    """The archive to restore for each source, and warnings about the selection."""
+
+    chosen: tuple[SelectedSource, ...]
+    warnings: tuple[str, ...] = ()
+
+
+def matches_selector(source: SourceEntry, selector: str) -> bool:
+    """Return whether a source matches an ``--only`` value, ``KIND`` or ``KIND/NAME``.
+
+    Leading name segments are optional: ``database/docfast`` matches ``database/postgres/main-db/docfast``.
+    """
+    if selector == source.name:
+        return True
+    kind, slash, name = selector.partition("/")
+    if not slash:
+        return source.kind in KIND_ALIASES.get(kind, (kind,))
+    if source.kind != "database" if kind in KIND_ALIASES else source.kind != kind:
+        return False
+    path = source.name.partition("/")[2]
+    return path == name or path.endswith(f"/{name}")
+
+
+def select_newest(
+    points: Sequence[Point],
+    *,
+    at: datetime | None = None,
+    only: Sequence[str] = (),
+    expected: ExpectedSources | None = None,
+) -> RecoverySet:
+    """Select the newest complete archive of each source at or before ``at``.
+
+    Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
+    ``only`` selects it by name.
+
+    Args:
+        points: newest first.
+        only: ``--only`` values; empty selects everything.
+        expected: the configured sources. If None, no source counts as removed.
+
+    Raises:
+        NoSuchPoint: there is no matching backup by that time.
+    """
+    eligible = [point for point in points if at is None or point.created <= at]
+    newest: dict[str, SelectedSource] = {}
+    for point in eligible:
+        for source in point.complete_sources:
+            # The exact time that drkit points lists for a point selects that point.
+            if at is None or at == point.created or _captured_at(source, point) <= at:
+                newest.setdefault(source.name, SelectedSource(source, point))
+    dropped = (
+        []
+        if expected is None
+        else [choice for choice in newest.values() if _is_dropped(choice, eligible, only, expected)]
+    )
+    for choice in dropped:
+        del newest[choice.source.name]
+    omitted = [
+        choice for choice in dropped if not only or any(matches_selector(choice.source, selector) for selector in only)
+    ]
+    chosen = _apply_selectors(newest.values(), only, "by that time" if at else "yet", omitted)
+    incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
+    warnings = [
+        f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}" for point in incomplete.values()
+    ]
+    warnings += fallback_warnings(chosen)
+    for choice in chosen:
+        last = next(
+            point for point in eligible if any(choice.source.name == other.name for other in point.summary.sources)
+        )
+        if last.id != choice.point.id:
+            warnings.append(
+                f"{choice.source.name} comes from {choice.point.id}: the newer {last.id} has no complete backup of it"
+            )
+    for choice in sorted(omitted, key=lambda choice: choice.source.name):
+        name, when = choice.source.name, format_timestamp(choice.point.created)
+        warnings.append(f"{name} is skipped: it was removed after {when}; to restore it: --only {name}, or --at {when}")
+    return RecoverySet(chosen, tuple(warnings))
+
+
+def _captured_at(source: SourceEntry, point: Point) -> datetime:
+    """Return when the data was captured: the start for a dump's snapshot, the end for other sources."""
+    recorded = source.started if source.kind == "database" else source.ended
+    return parse_timestamp(recorded) if recorded else point.created  # very large summaries omit the times
+
+
+def _is_dropped(
+    choice: SelectedSource, points: Sequence[Point], only: Sequence[str], expected: ExpectedSources
+) -> bool:
+    named = any("/" in selector and matches_selector(choice.source, selector) for selector in only)
+    return not named and is_removed(choice.source.name, choice.source.kind, points, expected)
+
+
+def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
+    """Take the sources of ``kinds`` from the same point as ``anchor``, if they are complete there.
+
+    For example, the token and object counts of a newer point may not match the datastore snapshot.
+    """
+    point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
+    same_point = (
+        {} if point is None else {source.name: SelectedSource(source, point) for source in point.complete_sources}
+    )
+    choices = (
+        same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice
+        for choice in selected.chosen
+    )
+    return RecoverySet(tuple(choices), selected.warnings)
+
+
+def select_point(point: Point, *, only: Sequence[str] = (), accept_incomplete: bool) -> RecoverySet:
+    """Select sources from exactly one point.
+
+    Raises:
+        PreflightFailed: a requested source is incomplete, and ``accept_incomplete`` is false.
+        NoSuchPoint: the point has no source that matches ``only``.
+    """
+    warnings: tuple[str, ...] = ()
+    complete = {source.name for source in point.complete_sources}
+    if any(
+        entry.name not in complete
+        for entry in point.sources
+        if not only or any(matches_selector(entry, selector) for selector in only)
+    ):
+        text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
+        if not accept_incomplete:
+            hint = "restore what it has with --accept-incomplete, or choose another: drkit points"
+            if point.pruned_sources:
+                hint += f"; or use the newest backup of each source at that time: --at {point.summary.created}"
+            raise PreflightFailed(text, hint)
+        warnings = (text,)
+    chosen = _apply_selectors((SelectedSource(source, point) for source in point.stored_sources), only, "in this point")
+    return RecoverySet(chosen, (*warnings, *fallback_warnings(chosen)))
+
+
+def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collection[str]) -> None:
+    """Raise ``ConfigurationError`` if a selected archive is in a vault that is no longer configured."""
+    absent: dict[str, list[str]] = {}
+    for choice in chosen:
+        if choice.source.vault not in vaults:
+            absent.setdefault(choice.source.vault, []).append(f"{choice.source.name} of {choice.point.id}")
+    if absent:
+        vault, names = next(iter(absent.items()))
+        error = unconfigured_vault_error(vault, ", ".join(names))
+        error.hint += "; or restore without these sources: --accept-incomplete"
+        raise error
+
+
+def fallback_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
+    """Return warnings for sources whose copy in their first vault is missing or incomplete."""
+    fallbacks: dict[tuple[str, str, str], list[str]] = {}
+    for choice in chosen:
+        first = next(other.vault for other in choice.point.summary.sources if other.name == choice.source.name)
+        if first != choice.source.vault and (choice.source.name, first) not in choice.point.excluded:
+            fallbacks.setdefault((choice.point.id, first, choice.source.vault), []).append(choice.source.name)
+    return [
+        f"recovery point {point} is incomplete in vault {first}: {', '.join(names)} from vault {instead}"
+        for (point, first, instead), names in fallbacks.items()
+    ]
+
+
+def _apply_selectors(
+    chosen: Iterable[SelectedSource], only: Sequence[str], scope: str, omitted: Sequence[SelectedSource] = ()
+) -> tuple[SelectedSource, ...]:
+    chosen = sorted(chosen, key=lambda choice: choice.source.name)
+    for selector in only:
+        if not any(matches_selector(choice.source, selector) for choice in chosen):
+            available = ", ".join(choice.source.name for choice in chosen) or "nothing"
+            options = " ".join(
+                f"--only {choice.source.name}" for choice in omitted if matches_selector(choice.source, selector)
+            )
+            raise NoSuchPoint(
+                f"no complete backup of {selector} {scope} (available: {available})",
+                f"to restore removed sources: {options}" if options else "list them: drkit points show",
+            )
+    selected = tuple(
+        choice for choice in chosen if not only or any(matches_selector(choice.source, selector) for selector in only)
+    )
+    if not selected:
+        raise NoSuchPoint(f"no recovery point {scope}", "create one: drkit backup")
+    return selected
+
+
+def _describe_incomplete(point: Point) -> str:
+    failed = [
+        f"{source.name} is partial" if source.stored else f"{source.name} failed"
+        for source in point.sources
+        if not source.ok
+    ]
+    lost = [
+        f"the archive of {name} is missing or changed"
+        for name in point.missing_sources
+        if name not in point.pruned_sources
+    ]
+    return ", ".join(failed + lost + [f"{name} was removed by retention" for name in point.pruned_sources])

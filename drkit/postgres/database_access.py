@@ -1,0 +1,356 @@
+"""Protocols for dumping and restoring a database, and their implementation for connection strings.
+
+``drkit.postgres.pod_access`` implements the same protocols inside a pod.
+"""
+
+from __future__ import annotations
+
+import select
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.common.state import workspace
+from drkit.postgres import load_dump, parallel_copy, programs
+from drkit.postgres.connection import libpq_environment
+from drkit.postgres.sql_session import StatementFailed
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
+
+    import psycopg
+
+    from drkit.common.errors import DrkitError
+    from drkit.common.piped_process import PipedProcess
+    from drkit.postgres.connection import Dsn
+    from drkit.postgres.sql_session import ManagedSession, QueryResult, TableScan
+
+
+CUSTOM_FORMAT = "pg_dump-custom"
+DIRECTORY_FORMAT = "pg_dump-directory-tar"
+_JOBS = 2
+
+
+class DumpProcess(Protocol):
+    """A program whose output is a dump."""
+
+    def fileno(self) -> int: ...
+
+    def abort(self) -> None:
+        """Kill the program, so that readers get EOF. Thread-safe."""
+        ...
+
+    def finish(self) -> None:
+        """Wait for the program. Raises ``SourceFailed`` with the end of stderr if it failed."""
+        ...
+
+
+class DumpSource(Protocol):
+    """A database that can be dumped."""
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def address(self) -> str:
+        """Identifies the server if its system identifier is unreadable."""
+        ...
+
+    @property
+    def dump_format(self) -> str:
+        """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT``."""
+        ...
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+    def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[DumpProcess]:
+        """Start pg_dump with additional arguments. Leaving the block terminates pg_dump.
+
+        Raises:
+            SourceFailed: pg_dump failed or cannot be started.
+            PreflightFailed: no pg_dump supports this major version.
+        """
+        ...
+
+
+class PsycopgSession:
+    """A session over libpq."""
+
+    def __init__(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
+        self._connection = connection
+
+    def execute(self, query: str, /) -> QueryResult:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            return self._connection.execute(query)
+        except psycopg.Error as error:
+            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
+
+    def scan(self, scans: Sequence[TableScan]) -> None:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            for scan in scans:
+                _scan(self._connection.pgconn, scan)
+        except psycopg.Error as error:
+            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
+
+    def cancel(self) -> None:
+        with suppress(Exception):  # the statement or the connection has already ended
+            self._connection.cancel_safe(timeout=5)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
+    """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
+    from psycopg import (
+        errors,
+        pq,
+    )
+
+    def wait(event: int) -> None:
+        poll = select.poll()
+        poll.register(libpq.socket, event)
+        poll.poll()
+        libpq.consume_input()
+
+    libpq.send_query(scan.statement.encode())
+    while libpq.flush():
+        wait(select.POLLOUT)
+    while True:
+        while libpq.is_busy():
+            wait(select.POLLIN)
+        result = libpq.get_result()
+        if result is None:
+            return
+        if result.status == pq.ExecStatus.COPY_OUT:
+            while _add_received_rows(libpq, scan):
+                wait(select.POLLIN)
+        elif result.status == pq.ExecStatus.COMMAND_OK:
+            scan.rows = result.command_tuples or 0
+        else:
+            raise errors.error_from_result(result)
+
+
+def _add_received_rows(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> bool:
+    """Add the rows in libpq's buffer to the totals, and return whether more will come."""
+    lines = []
+    while (received := libpq.get_copy_data(1))[0] > 0:
+        lines.append(received[1])
+    scan.add(lines)
+    return received[0] == 0
+
+
+@dataclass(frozen=True)
+class NetworkDatabase:
+    """A database that local client programs dump or restore through a connection string."""
+
+    dsn: Dsn
+    staging: Path | None
+    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
+    bin_dirs: tuple[Path, ...]
+
+    @property
+    def display_name(self) -> str:
+        return self.dsn.display_name
+
+    @property
+    def address(self) -> str:
+        parameters = self.dsn.parameters
+        return f"{parameters.get('host') or parameters.get('hostaddr') or ''}:{parameters.get('port', '5432')}"
+
+    @property
+    def dump_format(self) -> str:
+        return CUSTOM_FORMAT if self.staging is None else DIRECTORY_FORMAT
+
+    def connect(self) -> PsycopgSession:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            return PsycopgSession(self.dsn.connect())
+        except psycopg.Error as error:
+            raise SourceFailed(
+                f"{self.display_name}: {process.tail(str(error))}", "check the dsn, then run: drkit check"
+            ) from error
+
+    @contextmanager
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
+        program = programs.find_client("pg_dump", major, self.bin_dirs)
+        with ExitStack() as stack:
+            if self.staging is None:
+                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
+            else:
+                dump = stack.enter_context(workspace(self.staging)) / "dump"
+                running = self._stage(program, dump, arguments)
+            stack.callback(process.stop, running)
+            yield LocalDumpProcess(running, self.display_name, Path(program).name)
+
+    @property
+    def database(self) -> str:
+        return self.dsn.database
+
+    @property
+    def application(self) -> str:
+        return self.dsn.application
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        return (self.database, "postgres", "template1")
+
+    def server(self) -> NetworkDatabase:
+        return self
+
+    def with_database(self, database: str) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_database(database))
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
+        self._pg_restore(major)
+
+    def load_in_transaction(self, major: int, size: int) -> AbstractContextManager[PipedProcess]:  # noqa: ARG002 - reads until EOF
+        return load_dump.transaction_loader(self._pg_restore(major), self.dsn)
+
+    def load_in_sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[load_dump.SectionLoad]:  # noqa: ARG002 - reads until EOF
+        return load_dump.section_loader(parallel_copy.LocalSectionRunner(self._pg_restore(major), self.dsn, jobs))
+
+    def load_directory(self, major: int, dump: Path, mode_option: str) -> None:
+        load_dump.load_directory_dump(self._pg_restore(major), self.dsn, dump, mode_option)
+
+    def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
+        """Return false: a connection string does not identify the server behind it."""
+        return False
+
+    def _pg_restore(self, major: int) -> list[str]:
+        return [programs.find_client("pg_restore", major, self.bin_dirs)]
+
+    def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
+        with libpq_environment(self.dsn) as (env, descriptors):
+            return process.spawn(argv, env=env, pass_fds=descriptors)
+
+    def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Write a parallel directory dump to disk, then stream it as a tar."""
+        argv = [program, "--format=directory", f"--jobs={_JOBS}", "--compress=0", f"--file={dump}", *arguments]
+        child = self._spawn(argv)
+        try:
+            LocalDumpProcess(child, self.display_name, Path(program).name).finish()
+        finally:
+            process.stop(child)
+        # A reproducible archive lets the vault deduplicate an unchanged database.
+        tar = ["tar", "--create", "--file=-", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]
+        return process.spawn([*tar, f"--directory={dump}", "."], env=process.clean_environment())
+
+
+class LocalDumpProcess:
+    """A ``DumpProcess`` on this machine."""
+
+    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str) -> None:
+        self._child, self._label, self._name = child, label, name
+        assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+        self._stderr = process.TailReader(child.stderr)
+
+    def fileno(self) -> int:
+        assert self._child.stdout is not None  # noqa: S101 - spawn's default is a pipe
+        return self._child.stdout.fileno()
+
+    def abort(self) -> None:
+        self._child.kill()
+
+    def finish(self) -> None:
+        status = self._child.wait()
+        if status != 0:
+            outcome = "was killed" if status < 0 else f"ended with status {status}"
+            raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{process.tail(self._stderr.text())}")
+
+
+class DumpLoader(Protocol):
+    """Loads a custom-format dump from a stream. Both methods raise ``RestoreFailed``."""
+
+    def write(self, block: bytes) -> None: ...
+
+    def finish(self) -> None:
+        """Complete the load and check that it succeeded."""
+        ...
+
+
+class DatabaseServer(Protocol):
+    """A running server and a database to restore into, which need not exist yet.
+
+    In all methods, ``major`` is the higher of the server's and the dump's major version, and ``size`` is the dump's
+    size in bytes.
+    """
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    @property
+    def application(self) -> str:
+        """The ``application_name`` by which a restore recognizes its own sessions."""
+        ...
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        """The databases to try, in order, for server-wide queries."""
+        ...
+
+    def with_database(self, database: str) -> DatabaseServer: ...
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
+        """Check for the required programs and disk space, without changing anything.
+
+        Args:
+            disk_bytes: the size of the original database, if known.
+
+        Raises:
+            PreflightFailed: a requirement is not met.
+        """
+        ...
+
+    def load_in_transaction(self, major: int, size: int) -> AbstractContextManager[DumpLoader]:
+        """Start a load that leaves nothing behind if it is interrupted."""
+        ...
+
+    def load_in_sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[DumpLoader]:
+        """Start a faster, non-atomic load into a database that is not in use."""
+        ...
+
+    def load_directory(self, major: int, dump: Path, mode_option: str) -> None:
+        """Load a local directory dump. Raises ``RestoreFailed``.
+
+        Args:
+            mode_option: ``--single-transaction`` or ``--jobs=…``.
+        """
+        ...
+
+    def has_failed_over(self, error: DrkitError) -> bool:
+        """Return whether the server was lost or replaced, so that the work can restart on its successor."""
+        ...
+
+
+class RestoreDestination(Protocol):
+    """A target database, whose server may change during a restore."""
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    def server(self) -> DatabaseServer:
+        """Return the current server. Raises ``SourceFailed`` if there is none."""
+        ...

@@ -1,0 +1,320 @@
+"""Read a database's catalog, and restore the database-level properties that pg_dump omits."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from drkit.postgres.sql_session import SqlSession
+
+
+# Tables whose rows pg_dump writes: ordinary ones and partitions, not those that belong to an extension, except where
+# the extension declares them as configuration. Keep in step with pg_dump's selectDumpableTable.
+_TABLES = """
+select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
+  from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+ where c.relkind = 'r' and c.relpersistence <> 't'
+   and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and not exists (select from pg_catalog.pg_depend d
+                    where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+ order by c.relpages desc, 1
+"""
+
+_SEQUENCES = """
+select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), s.seqincrement
+  from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+  join pg_catalog.pg_sequence s on s.seqrelid = c.oid
+ where not s.seqcycle and c.relpersistence <> 't'
+   and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and not exists (select from pg_catalog.pg_depend d
+                    where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+ order by 1
+"""
+
+# Objects outside the system schemas that no extension owns.
+_USER_OBJECTS = """
+with member as (select classid, objid from pg_catalog.pg_depend where deptype = 'e'),
+     space as (select oid, nspname from pg_catalog.pg_namespace
+                where nspname <> 'information_schema' and nspname !~ '^pg_')
+select * from (
+  select case c.relkind when 'S' then 'sequence' when 'v' then 'view' when 'm' then 'materialized view'
+                        when 'f' then 'foreign table' when 'c' then 'type' else 'table' end as kind,
+         pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(c.relname) as name
+    from pg_catalog.pg_class c join space s on s.oid = c.relnamespace
+   where c.relkind in ('r', 'p', 'S', 'v', 'm', 'f', 'c')
+     and ('pg_catalog.pg_class'::regclass, c.oid) not in (select classid, objid from member)
+  union all
+  select 'function', pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(p.proname)
+    from pg_catalog.pg_proc p join space s on s.oid = p.pronamespace
+   where ('pg_catalog.pg_proc'::regclass, p.oid) not in (select classid, objid from member)
+  union all
+  select 'type', pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(t.typname)
+    from pg_catalog.pg_type t join space s on s.oid = t.typnamespace
+   where t.typtype in ('e', 'd', 'r')
+     and ('pg_catalog.pg_type'::regclass, t.oid) not in (select classid, objid from member)
+  union all
+  select 'schema', pg_catalog.quote_ident(s.nspname) from space s
+   where s.nspname <> 'public'
+     and ('pg_catalog.pg_namespace'::regclass, s.oid) not in (select classid, objid from member)
+  union all
+  select 'large object', oid::text from pg_catalog.pg_largeobject_metadata
+) as found order by 1, 2
+"""
+
+Properties = dict[str, Any]
+"""Keys: owner, provider, collate, ctype, locale, connection_limit, comment, privileges, settings."""
+
+_LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
+_LIST_SETTINGS = frozenset(
+    {
+        "search_path",
+        "temp_tablespaces",
+        "session_preload_libraries",
+        "local_preload_libraries",
+        "unix_socket_directories",
+    }
+)
+"""Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
+_LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")*)"|([^",]+))\s*(?:,|$)')
+_ALTERABLE_PROPERTIES = ("connection_limit", "comment", "privileges", "settings")
+
+
+@dataclass(frozen=True)
+class ServerFacts:
+    """Facts about a server and one of its databases."""
+
+    version: str
+    major: int
+    encoding: str
+    disk_bytes: int
+    """The size of the database on disk."""
+    extensions: dict[str, str]
+    identity: str
+    """The system identifier, or empty if the user may not read it."""
+    clock_offset_seconds: float
+    """The server's clock minus the local clock."""
+
+
+def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
+    """Query the server's facts outside a transaction. ``now`` is the local Unix time."""
+    row = session.execute(
+        """select current_setting('server_version'), current_setting('server_version_num')::int / 10000,
+                  pg_catalog.pg_encoding_to_char(encoding),
+                  extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
+             from pg_catalog.pg_database where datname = current_database()"""
+    ).fetchone()
+    assert row is not None  # noqa: S101 - the current database always exists
+    extensions = session.execute("select extname, extversion from pg_catalog.pg_extension order by 1").fetchall()
+    return ServerFacts(
+        version=str(row[0]).split()[0],
+        major=int(row[1]),
+        encoding=str(row[2]),
+        disk_bytes=int(row[4]),
+        extensions={str(name): str(version) for name, version in extensions},
+        identity=_system_identifier(session),
+        clock_offset_seconds=float(row[3]) - now,
+    )
+
+
+def read_output_settings(session: SqlSession) -> dict[str, str]:
+    """Return the settings that affect a dump's text and that pg_dump does not set itself."""
+    names = ("bytea_output", "xmlbinary")
+    row = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names)).fetchone()
+    assert row is not None  # noqa: S101 - an expression has one row
+    return dict(zip(names, map(str, row), strict=True))
+
+
+def current_role(session: SqlSession) -> str:
+    """Return the role whose privileges the session uses, as ``SET ROLE`` takes it: ``none`` for the user's own."""
+    ((role,),) = session.execute("select pg_catalog.current_setting('role')")
+    return str(role)
+
+
+def find_table(session: SqlSession, name: str) -> str | None:
+    """Return the qualified name of the table that applications get for ``name``, through their search path."""
+    session.execute("begin")
+    session.execute("set local search_path to default")
+    ((oid,),) = session.execute(f"select pg_catalog.to_regclass({quote_literal(name)})::pg_catalog.oid")
+    session.execute("rollback")
+    query = f"select oid::regclass::text from pg_class where relkind in ('r', 'p') and oid = {int(oid or 0)}"  # noqa: S608 - a number
+    row = session.execute(query).fetchone()
+    return None if row is None else str(row[0])
+
+
+def _system_identifier(session: SqlSession) -> str:
+    try:
+        row = session.execute("select system_identifier::text from pg_catalog.pg_control_system()").fetchone()
+    except StatementFailed:
+        return ""
+    return str(row and row[0])
+
+
+def list_tables(session: SqlSession) -> list[str]:
+    """Return the quoted names of all dumped tables, largest first."""
+    return [str(name) for (name,) in session.execute(_TABLES)]
+
+
+def is_replay_paused(session: SqlSession) -> bool:
+    """Return whether the server is a standby with paused WAL replay."""
+    row = session.execute(
+        """select case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_is_wal_replay_paused() else false end"""
+    ).fetchone()
+    return bool(row and row[0])
+
+
+def list_rewritten_tables(session: SqlSession) -> list[str]:
+    """Return the tables that were truncated or rewritten after the session's snapshot.
+
+    Such tables appear empty in the snapshot (PostgreSQL, "Concurrency Control", "Caveats").
+    """
+    rows = session.execute(
+        """select oid::pg_catalog.regclass::text from pg_catalog.pg_class
+            where relkind = 'r' and relfilenode <> 0 and relfilenode <> pg_catalog.pg_relation_filenode(oid)
+            order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def list_sequences(session: SqlSession) -> list[tuple[str, int]]:
+    """Return the quoted name and increment of all dumped sequences that do not cycle."""
+    return [(str(name), int(step)) for name, step in session.execute(_SEQUENCES)]
+
+
+def list_user_objects(session: SqlSession) -> list[tuple[str, str]]:
+    """Return the kind and quoted name of every object that an empty database would not have."""
+    return [(str(kind), str(name)) for kind, name in session.execute(_USER_OBJECTS)]
+
+
+def list_required_roles(session: SqlSession) -> list[str]:
+    """Return the roles in the database's ownerships, privileges and policies, and their members.
+
+    A login role may have all its privileges through membership. The bootstrap superuser is always included, because
+    PostgreSQL records no dependencies on it.
+    """
+    rows = session.execute(
+        """with recursive needed (oid) as (
+               select oid from pg_catalog.pg_roles where oid = 10
+               union select r.oid from pg_catalog.pg_shdepend d join pg_catalog.pg_roles r on r.oid = d.refobjid
+                where d.refclassid = 'pg_catalog.pg_authid'::regclass and r.rolname !~ '^pg_'
+                  and (d.dbid = (select oid from pg_catalog.pg_database where datname = current_database())
+                       or d.classid = 'pg_catalog.pg_database'::regclass
+                          and d.objid = (select oid from pg_catalog.pg_database where datname = current_database()))
+               union select m.member from pg_catalog.pg_auth_members m join needed on m.roleid = needed.oid
+           )
+           select rolname from pg_catalog.pg_roles join needed using (oid) order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def read_properties(session: SqlSession) -> Properties:
+    """Return the current database's properties. Uses JSON because the catalog's columns vary by version."""
+    row = session.execute(
+        """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
+                  pg_catalog.shobj_description(d.oid, 'pg_database')
+             from pg_catalog.pg_database d where d.datname = current_database()"""
+    ).fetchone()
+    assert row is not None  # noqa: S101 - the current database always exists
+    catalog, owner, comment = row
+    privileges = session.execute(
+        """select case a.grantee when 0 then null else pg_catalog.pg_get_userbyid(a.grantee) end,
+                  a.privilege_type, a.is_grantable
+             from pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) a
+            where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
+    ).fetchall()
+    settings = session.execute(
+        """select r.rolname, s.setconfig from pg_catalog.pg_db_role_setting s
+             join pg_catalog.pg_database d on d.oid = s.setdatabase
+             left join pg_catalog.pg_roles r on r.oid = s.setrole
+            where d.datname = current_database() order by 1 nulls first"""
+    ).fetchall()
+    return {
+        "owner": owner,
+        "provider": _LOCALE_PROVIDERS.get(catalog.get("datlocprovider", "c"), "libc"),
+        "collate": catalog["datcollate"],
+        "ctype": catalog["datctype"],
+        "locale": catalog.get("datlocale") or catalog.get("daticulocale") or "",
+        "connection_limit": catalog["datconnlimit"],
+        "comment": comment,
+        # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
+        "privileges": None if catalog["datacl"] is None else [list(grant) for grant in privileges],
+        "settings": [[role, sorted(values)] for role, values in settings],
+    }
+
+
+def create_database_statement(name: str, encoding: str, original: Mapping[str, Any]) -> str:
+    """Return a ``CREATE DATABASE`` statement with the original encoding and locale."""
+    statement = (
+        f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
+        f" lc_collate {quote_literal(original['collate'])} lc_ctype {quote_literal(original['ctype'])}"
+    )
+    provider = original["provider"]
+    if provider != "libc" and original["locale"]:
+        statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
+    return statement
+
+
+def property_statements(
+    name: str, original: Mapping[str, Any], current: Mapping[str, Any], *, resumed: bool = False
+) -> list[str]:
+    """Return the statements that restore the original properties, except those already set in the target.
+
+    Args:
+        resumed: treat a subset of the original properties as the work of an interrupted attempt, and complete it.
+    """
+    database = quote_identifier(name)
+    queries = []
+    if original["connection_limit"] != -1 and current["connection_limit"] == -1:
+        queries.append(f"alter database {database} connection limit {quote_literal(original['connection_limit'])}")
+    if original["comment"] and not current["comment"]:
+        queries.append(f"comment on database {database} is {quote_literal(original['comment'])}")
+    grants, existing = original["privileges"], current["privileges"]
+    if grants is not None and (existing is None or (resumed and all(grant in grants for grant in existing))):
+        queries.append(f"revoke all on database {database} from public")
+        queries += [_grant_statement(database, *grant) for grant in grants]
+    if not current["settings"] or (resumed and _setting_pairs(current) <= _setting_pairs(original)):
+        for role, values in original["settings"]:
+            queries += [_setting_statement(database, role, value) for value in values]
+    return queries
+
+
+def _setting_pairs(properties: Mapping[str, Any]) -> set[tuple[str | None, str]]:
+    return {(role, value) for role, values in properties["settings"] for value in values}
+
+
+def _grant_statement(database: str, grantee: str | None, privilege: str, grantable: bool) -> str:  # noqa: FBT001 - a row
+    recipient = "public" if grantee is None else quote_identifier(grantee)
+    keywords = {"CONNECT": "connect", "CREATE": "create", "TEMPORARY": "temporary"}
+    return f"grant {keywords[privilege]} on database {database} to {recipient}" + (
+        " with grant option" if grantable else ""
+    )
+
+
+def _setting_statement(database: str, role: str | None, value: str) -> str:
+    key, _, text = value.partition("=")
+    items = parse_list_setting(text) if key in _LIST_SETTINGS else [text]
+    # Custom settings of extensions and applications have dotted names.
+    quoted_key = ".".join(map(quote_identifier, key.split(".")))
+    prefix = (
+        f"alter database {database}" if role is None else f"alter role {quote_identifier(role)} in database {database}"
+    )
+    return f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
+
+
+def parse_list_setting(text: str) -> list[str]:
+    """Return the unquoted names in a list setting. As in PostgreSQL, an empty list is one empty name."""
+    names = [quoted.replace('""', '"') if quoted else plain.strip() for quoted, plain in _LIST_ITEM.findall(text)]
+    return names or [""]
+
+
+def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """Describe the properties of a restored database that differ from the original."""
+    compared: Iterable[str] = ("owner", "provider", "collate", "ctype", "locale", *_ALTERABLE_PROPERTIES)
+    return [
+        f"{name} is {current[name]!r}, was {original[name]!r}" for name in compared if original[name] != current[name]
+    ]

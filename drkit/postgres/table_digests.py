@@ -1,0 +1,124 @@
+"""Per-table digests of a data script, for comparing a dump with its restored copy.
+
+The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server. A
+freshly loaded table is read back in load order, so equal contents give equal bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+
+_COPY = re.compile(rb"^COPY (.+) \(.*\) FROM stdin;$|^COPY (.+) FROM stdin;$", re.DOTALL)
+_END = b"\\.\n"
+_LARGE_OBJECTS = re.compile(rb"^SELECT pg_catalog\.(lo_open|lowrite|lo_create|lo_close)\(")
+_SEQUENCE = re.compile(rb"^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|false)\);$")
+
+
+@dataclass(frozen=True)
+class TableDigest:
+    """The line count and hex SHA-256 of one table's data."""
+
+    lines: int
+    sha256: str
+
+
+class ScriptDigester:
+    """Digests a streamed script. Memory use is bounded by one block plus the longest statement."""
+
+    def __init__(self) -> None:
+        self.tables: dict[str, TableDigest] = {}
+        self.sequences: dict[str, str] = {}
+        self._large_objects = hashlib.sha256()
+        self._large_object_lines = 0
+        self._pending = b""
+        self._table: str | None = None
+        self._hash = hashlib.sha256()
+        self._lines = 0
+        self._statement = b""
+
+    def feed(self, block: bytes) -> None:
+        data = self._pending + block
+        while data:
+            data, more = self._consume_rows(data) if self._table is not None else self._consume_statement(data)
+            if not more:
+                break
+        self._pending = data
+
+    def result(self) -> dict[str, TableDigest]:
+        """Return the digests of all tables, large objects and sequences.
+
+        Raises:
+            ValueError: the script ended inside a table's data.
+        """
+        if self._table is not None:
+            raise ValueError(f"the data of {self._table} is truncated")
+        digests = dict(self.tables)
+        digests["(large objects)"] = TableDigest(self._large_object_lines, self._large_objects.hexdigest())
+        for name, value in self.sequences.items():
+            digests[f"(sequence {name})"] = TableDigest(1, value)
+        return digests
+
+    def _consume_rows(self, data: bytes) -> tuple[bytes, bool]:
+        """Hash rows up to the end marker, holding back bytes that may start the marker."""
+        if self._lines == 0 and data.startswith(_END):
+            end = 0
+        else:
+            index = data.find(b"\n" + _END)
+            end = -1 if index < 0 else index + 1
+        if end >= 0:
+            self._hash_rows(data[:end])
+            assert self._table is not None  # noqa: S101 - checked by the caller
+            self.tables[self._table] = TableDigest(self._lines, self._hash.hexdigest())
+            self._table = None
+            return data[end + len(_END) :], True
+        # Hash only complete lines, and keep the newline that may precede the marker.
+        boundary = data.rfind(b"\n", 0, max(0, len(data) - len(_END) - 1))
+        if boundary > 0:
+            self._hash_rows(data[:boundary])
+            data = data[boundary:]
+        return data, False
+
+    def _hash_rows(self, chunk: bytes) -> None:
+        self._hash.update(chunk)
+        self._lines += chunk.count(b"\n")
+
+    def _consume_statement(self, data: bytes) -> tuple[bytes, bool]:
+        end = data.find(b"\n")
+        if end < 0:
+            return data, False
+        line, rest = data[: end + 1], data[end + 1 :]
+        # Quoted names may contain newlines, so these statements continue until their quotes close.
+        self._statement += line
+        if self._statement.startswith((b"COPY ", b"SELECT pg_catalog.setval(")) and self._statement.count(b'"') % 2:
+            return rest, True
+        statement, self._statement = self._statement.rstrip(b"\n"), b""
+        self._handle_statement(statement)
+        return rest, True
+
+    def _handle_statement(self, statement: bytes) -> None:
+        copy = _COPY.match(statement)
+        if copy:
+            self._table = (copy[1] or copy[2]).decode(errors="replace")
+            self._hash, self._lines = hashlib.sha256(), 0
+        elif _LARGE_OBJECTS.match(statement):
+            self._large_objects.update(statement + b"\n")
+            self._large_object_lines += 1
+        elif sequence := _SEQUENCE.match(statement):
+            self.sequences[sequence[1].decode(errors="replace")] = f"{sequence[2].decode()} {sequence[3].decode()}"
+
+
+def diff_digests(archive: dict[str, TableDigest], server: dict[str, TableDigest]) -> list[str]:
+    """Describe each mismatch between the archive and the restored database."""
+    problems = []
+    for name in sorted(archive.keys() | server.keys()):
+        if name not in server:
+            problems.append(f"{name} is in the archive and not in the restored database")
+        elif name not in archive:
+            problems.append(f"{name} is in the restored database and not in the archive")
+        elif archive[name] != server[name]:
+            problems.append(
+                f"{name}: the restored contents differ ({archive[name].lines} lines, {server[name].lines} restored)"
+            )
+    return problems

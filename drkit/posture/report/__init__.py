@@ -1,1 +1,0 @@
-"""An audit shown: as text, SARIF, or one HTML page. Pure."""

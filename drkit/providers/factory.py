@@ -1,0 +1,74 @@
+"""Creation of providers and power controls from their configuration."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from drkit.common.config import secrets
+from drkit.common.config.sections import Server
+from drkit.common.errors import ConfigurationError, ProviderFailed
+from drkit.providers.hetzner import project
+from drkit.providers.ssh_provider import SshProvider
+
+if TYPE_CHECKING:
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.providers.power_control import PowerControl, PowerControlSpec
+    from drkit.providers.provider import Provider
+
+
+def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
+    """Return the provider of the target ``clusters.NAME``, without querying it.
+
+    Raises:
+        ConfigurationError: the API token is missing.
+        PreflightFailed: the target is a lab and the Docker engine is unreachable.
+    """
+    target = config.clusters[name]
+    match target.provider:
+        case "hetzner":
+            from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
+
+            return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
+        case "lab":
+            from drkit.lab import docker_engine  # noqa: PLC0415 - slow to import
+            from drkit.lab.lab_provider import LabProvider  # noqa: PLC0415 - slow to import
+
+            return LabProvider(docker_engine.connect(), config.cluster.name, reporter)
+        case _:
+            machines = [*target.servers, *target.agents]
+            return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
+
+
+def hetzner_token(config: Config, name: str) -> str:
+    """Return the API token of the target ``name``; raise ``ConfigurationError`` if it is missing."""
+    token, section = config.clusters[name].token, f"clusters.{name}.token"
+    if token is None:
+        token, section = config.cluster.token, "cluster.token"
+    if token is None:
+        raise ConfigurationError(
+            f"clusters.{name}.token: expected the API token of a Hetzner project, for reading and writing",
+            f"add it: clusters: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
+        )
+    return secrets.fetch(token, section)
+
+
+def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerControl:
+    """Create the control described by ``PowerControl.spec``.
+
+    Raises:
+        ProviderFailed: the provider is unknown.
+        PreflightFailed: the provider is a lab and the Docker engine is unreachable.
+    """
+    match spec.provider:
+        case "hetzner":
+            from drkit.providers.hetzner.hetzner_power import HetznerPower  # noqa: PLC0415 - slow to import
+
+            return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
+        case "lab":
+            from drkit.lab import docker_engine  # noqa: PLC0415 - slow to import
+            from drkit.lab.lab_provider import LabPower  # noqa: PLC0415 - slow to import
+
+            return LabPower(docker_engine.connect(), spec.arguments["lab"])
+        case _:
+            raise ProviderFailed(f"unknown provider {spec.provider}")

@@ -1,0 +1,236 @@
+"""First boot of a new server: its cloud-config and a host key that is trusted from the first connection.
+
+The provider's API is the only trusted channel to a new server. drkit generates a bootstrap key in memory and never
+writes it to disk. A single API call puts the private key into ``user_data`` and the public key into a label, so no
+server exists without a known key, even if drkit is killed.
+
+Anything on the server, including pods, can read ``user_data`` from the metadata service
+(http://169.254.169.254/hetzner/v1/userdata), and it cannot be changed. The bootstrap key is therefore used only for the
+first contact. ``replace_bootstrap_key`` then has the server generate a key that never leaves it.
+
+For ``ssh_keys`` and ``ssh_deletekeys``, see https://docs.cloud-init.io/en/latest/reference/modules.html#ssh.
+"""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import json
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+
+from drkit.common.errors import ProviderFailed
+from drkit.common.process import tail
+from drkit.common.redaction import register_secret
+from drkit.providers.provider import SSH_PORT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from drkit.cluster.nodes.node import Node
+    from drkit.providers.desired_resources import DesiredNetwork, DesiredServer
+    from drkit.providers.provider import Provider, ProvisionedServer
+
+
+KEY_TYPE = "ssh-ed25519"
+HOST_KEY_LABEL = "drkit-host-key"
+BOOTSTRAP_KEY_LABEL = "drkit-first-key"
+"""Holds the key from ``user_data`` until the server is known to use its own."""
+
+_KEY_BYTES = 32
+_PADDING = "k"
+"""Wraps the base64 text, because a label value must start and end with a letter or digit."""
+_LABEL_VALUE = re.compile(rf"{_PADDING}[A-Za-z0-9_-]{{43}}{_PADDING}")
+_SCRIPT_TIMEOUT_SECONDS = 60.0
+
+# Find sshd's Ed25519 key file and its current public key. In all scripts, "$1" is the public bootstrap key.
+_FIND_KEY_SCRIPT = """set -eu
+file=$(/usr/sbin/sshd -T | awk '$1 == "hostkey" && $2 ~ /ed25519/ {print $2; exit}')
+now=$(ssh-keygen -y -f "$file" | cut -d ' ' -f 1,2)
+"""
+_GENERATE_KEY_SCRIPT = (
+    _FIND_KEY_SCRIPT
+    + """if [ "$now" = "$1" ]; then
+    if [ ! -s "$file.next" ]; then
+        rm -f "$file.making" "$file.making.pub"
+        ssh-keygen -q -t ed25519 -N '' -C "$(hostname)" -f "$file.making"
+        mv "$file.making" "$file.next"
+    fi
+    now=$(ssh-keygen -y -f "$file.next" | cut -d ' ' -f 1,2)
+fi
+echo "$now"
+"""
+)
+_SWITCH_KEY_SCRIPT = (
+    _FIND_KEY_SCRIPT
+    + """if [ "$now" = "$1" ]; then
+    ssh-keygen -y -f "$file.next" >"$file.pub"
+    sync
+    mv "$file.next" "$file"
+    rm -f "$file.making.pub"
+fi
+systemctl reload ssh.service || systemctl reload sshd.service
+"""
+)
+
+# DHCP in private networks sets no default route (since 2025-08-11) and no resolver. A loop works with every network
+# manager and interface name: the private address may arrive late, and a renewed lease may remove the route.
+_DEFAULT_ROUTE = """\
+cat >/etc/drkit-default-route.sh <<'END'
+while :; do
+    ip route replace default via {router}
+    grep -qs '^nameserver' /etc/resolv.conf || printf 'nameserver %s\\n' {resolvers} >>/etc/resolv.conf
+    sleep 2
+done
+END
+cat >/etc/systemd/system/drkit-default-route.service <<'END'
+[Unit]
+Description=Default route through the private network
+[Service]
+ExecStart=/bin/sh /etc/drkit-default-route.sh
+[Install]
+WantedBy=multi-user.target
+END
+mkdir -p /etc/systemd/resolved.conf.d
+printf '[Resolve]\\nFallbackDNS={resolvers}\\n' >/etc/systemd/resolved.conf.d/drkit.conf
+systemctl try-restart --no-block systemd-resolved.service || true
+systemctl enable --now --no-block drkit-default-route.service
+"""
+_RESOLVERS = "185.12.64.1 185.12.64.2"
+# SELinux must allow the port. Ubuntu generates ssh.socket from sshd's configuration.
+_RESTART_SSHD = """\
+if command -v semanage; then semanage port -a -t ssh_port_t -p tcp {port}; fi
+systemctl daemon-reload
+systemctl try-restart ssh.socket
+systemctl restart ssh.service || systemctl restart sshd.service
+"""
+
+
+@dataclass(frozen=True)
+class HostKeyPair:
+    """An SSH host key pair in OpenSSH format."""
+
+    public: str
+    private: str = field(repr=False)
+
+
+def generate_host_key() -> HostKeyPair:
+    """Generate a key pair in memory, and register the private key for redaction."""
+    key = Ed25519PrivateKey.generate()
+    public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
+    return HostKeyPair(public, register_secret(private))
+
+
+def render_user_data(key: HostKeyPair, **settings: object) -> str:
+    """Return a new server's cloud-config: its host key, no login by password, and further ``settings``.
+
+    Login keys are passed through the API's ``ssh_keys``. Without one, Hetzner would email a root password.
+    """
+    config = {
+        **settings,
+        "ssh_deletekeys": True,
+        "ssh_keys": {"ed25519_private": key.private, "ed25519_public": key.public},
+        "ssh_pwauth": False,
+    }
+    # JSON values are valid YAML.
+    return "#cloud-config\n" + "".join(f"{name}: {json.dumps(value)}\n" for name, value in config.items())
+
+
+def key_to_label(public: str) -> str:
+    """Encode a public key as a label value. Raises ``ValueError`` unless it is an Ed25519 key."""
+    kind, _, rest = public.partition(" ")
+    blob = base64.b64decode(rest.split()[0], validate=True)
+    if kind != KEY_TYPE or len(blob) != _prefix_length() + _KEY_BYTES:
+        raise ValueError(f"{public!r} is not an {KEY_TYPE} key")
+    raw = blob[-_KEY_BYTES:]
+    return _PADDING + base64.urlsafe_b64encode(raw).decode().rstrip("=") + _PADDING
+
+
+def key_from_label(value: str) -> str:
+    """Decode a label value into ``ssh-ed25519 AAAA…``. Raises ``ValueError`` if it is malformed."""
+    if not _LABEL_VALUE.fullmatch(value):
+        raise ValueError(f"{value!r} is not a host key")
+    raw = base64.urlsafe_b64decode(value[1:-1] + "=")
+    return f"{KEY_TYPE} {base64.b64encode(_prefix() + raw).decode()}"
+
+
+def host_keys_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the trusted host keys in a server's labels, with the bootstrap key last."""
+    values = [labels[name] for name in (HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL) if name in labels]
+    return tuple(dict.fromkeys(key_from_label(value) for value in values if _LABEL_VALUE.fullmatch(value)))
+
+
+def host_key_labels(keys: Sequence[str]) -> dict[str, str]:
+    """Return the labels for a server's own key, optionally followed by its bootstrap key."""
+    return {name: key_to_label(key) for name, key in zip((HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL), keys, strict=False)}
+
+
+def _prefix() -> bytes:
+    """Return the bytes that precede the raw key in the SSH wire format (RFC 8709)."""
+    return len(KEY_TYPE).to_bytes(4, "big") + KEY_TYPE.encode() + _KEY_BYTES.to_bytes(4, "big")
+
+
+def _prefix_length() -> int:
+    return len(_prefix())
+
+
+def replace_bootstrap_key(
+    provider: Provider, server: ProvisionedServer, node: Node, trust: Callable[[ProvisionedServer], None]
+) -> ProvisionedServer:
+    """Make a new server generate and use its own host key, unless it already does.
+
+    This can be interrupted and repeated: the server's labels always include the key in use.
+
+    Args:
+        node: the SSH connection to the server.
+        trust: makes that connection accept the given server's host keys.
+
+    Raises:
+        NodeUnreachable: the server is unreachable.
+        ProviderFailed: the key could not be replaced.
+    """
+    if not server.has_bootstrap_key:
+        return server
+    bootstrap_key = server.host_keys[-1]
+    own_key = _run_script(node, _GENERATE_KEY_SCRIPT, bootstrap_key).strip()
+    with_both_keys = provider.store_host_keys(server, (own_key, bootstrap_key))
+    trust(with_both_keys)
+    _run_script(node, _SWITCH_KEY_SCRIPT, bootstrap_key)
+    updated = provider.store_host_keys(with_both_keys, (own_key,))
+    trust(updated)
+    return updated
+
+
+def _run_script(node: Node, script: str, bootstrap_key: str) -> str:
+    result = node.run(["sh", "-c", script, "sh", bootstrap_key], deadline=_SCRIPT_TIMEOUT_SECONDS)
+    if result.status != 0:
+        raise ProviderFailed(
+            f"{node.name}: cannot replace the bootstrap host key\n{tail(result.stderr)}",
+            "use an image that has OpenSSH with an Ed25519 host key, such as Debian or Ubuntu",
+        )
+    return result.stdout.decode(errors="replace")
+
+
+def cloud_config_settings(server: DesiredServer, network: DesiredNetwork | None) -> dict[str, Any]:
+    """Return the top-level keys of a server's cloud-config, apart from its host key.
+
+    Hetzner does not return a server's ``user_data``. These are the settings from it that clusters created by
+    kube-hetzner and hetzner-k3s depend on. Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
+    """
+    # On MicroOS the last partition is /var. On other images both paths name the root partition.
+    config: dict[str, Any] = {"growpart": {"devices": ["/", "/var"]}}
+    if server.swap:
+        config["swap"] = {"filename": "/var/swapfile", "size": server.swap, "maxsize": server.swap}
+    if not server.public_ipv4 and network is not None and network.nat_gateway:
+        router = ipaddress.ip_network(network.ip_range)[1]
+        # Unlike runcmd, bootcmd runs before drkit can log in and download k3s.
+        config["bootcmd"] = [_DEFAULT_ROUTE.format(router=router, resolvers=_RESOLVERS)]
+    if server.ssh_port not in {None, SSH_PORT}:
+        config["write_files"] = [{"path": "/etc/ssh/sshd_config.d/drkit.conf", "content": f"Port {server.ssh_port}\n"}]
+        config["runcmd"] = [_RESTART_SSHD.format(port=server.ssh_port)]
+    return config

@@ -1,0 +1,281 @@
+"""A Hetzner Cloud API client on top of ``hcloud`` that retries transient errors and waits for actions.
+
+Resources are plain dicts. See https://docs.hetzner.cloud/ for errors, actions and labels.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from drkit.common import process
+from drkit.common.errors import ProviderFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    import hcloud
+
+    from drkit.common.progress import Reporter
+
+
+RawResource = dict[str, Any]
+"""A resource as returned by the API."""
+
+NOT_FOUND, NOT_UNIQUE, IN_USE = "not_found", "uniqueness_error", "resource_in_use"
+SOLD_OUT = frozenset({"resource_unavailable", "placement_error"})
+"""Error codes for a server type that is currently out of stock in a location."""
+LIMIT_EXCEEDED = "resource_limit_exceeded"
+_TRANSIENT_CODES = frozenset(
+    {"locked", "conflict", "rate_limit_exceeded", "timeout", "unavailable", "server_error", "bad_gateway"}
+)
+_SERVER_ERROR = 500
+"""Statuses from here on are transient server errors, which carry no API error code."""
+
+_PER_PAGE = 50
+_MAX_PAGES = 1000
+_REQUEST_SECONDS = 30.0
+_MAX_BACKOFF_SECONDS = 15.0
+_PROGRESS_INTERVAL_SECONDS = 15.0
+
+_HINTS = {
+    "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
+    "token_readonly": "creating servers needs a token with read and write permission",
+    "forbidden": "creating servers needs a token with read and write permission",
+    "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
+    "protected": "the resource is protected: if the change is intended, disable the protection in the project",
+    LIMIT_EXCEEDED: "ask Hetzner for a higher limit (in the console: Limits), or delete unused resources; then --resume",
+}
+
+
+class HetznerApi:
+    """The API of one project. Thread-safe.
+
+    Args:
+        timeout: seconds to retry transient errors and to wait for an action.
+        pause: seconds between polls, and the initial delay between retries.
+        actions: the path below which actions are polled.
+    """
+
+    def __init__(
+        self,
+        token: str,
+        endpoint: str,
+        reporter: Reporter,
+        *,
+        timeout: float = 900.0,
+        pause: float = 1.0,
+        actions: str = "/actions",
+    ) -> None:
+        self.timeout, self.pause = timeout, pause
+        self.reporter = reporter
+        self._token, self._endpoint = token, endpoint
+        self._actions = actions
+        self._clients = threading.local()
+
+    def get(self, path: str, key: str) -> RawResource | None:
+        """Return a resource, or None if it does not exist."""
+        try:
+            response = self._request("GET", path)
+        except ProviderFailed as error:
+            if error.code == NOT_FOUND:
+                return None
+            raise
+        resource: RawResource = response[key]
+        return resource
+
+    def list_all(self, path: str, key: str, **params: str) -> list[RawResource]:
+        """Return the resources from all pages of a list."""
+        resources: list[RawResource] = []
+        page: int | None = 1
+        for _ in range(_MAX_PAGES):
+            response = self._request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
+            resources += response[key]
+            page = response["meta"]["pagination"]["next_page"]
+            if page is None:
+                return resources
+        raise ProviderFailed(f"Hetzner's API has more than {_MAX_PAGES} pages of {key}")
+
+    def list_unpaged(self, path: str, key: str) -> list[RawResource]:
+        """Return a list that the API does not split into pages."""
+        return list(self._request("GET", path)[key])
+
+    def find_by_name(self, collection: str, name: str) -> RawResource | None:
+        return next(
+            (
+                resource
+                for resource in self.list_all(f"/{collection}", collection, name=name)
+                if resource["name"] == name
+            ),
+            None,
+        )
+
+    def list_by_label(self, collection: str, label: str, value: str) -> list[RawResource]:
+        return self.list_all(f"/{collection}", collection, label_selector=f"{label}=={value}")
+
+    def create(self, collection: str, key: str, body: Mapping[str, Any]) -> tuple[RawResource, list[RawResource]]:
+        """Create a resource, and return it with its running actions.
+
+        If a response is lost, the retry fails because the name is taken. A resource with the same name and labels
+        therefore counts as created.
+
+        Raises:
+            ProviderFailed: with code ``uniqueness_error`` if another resource has the name.
+        """
+        try:
+            response = self.post(f"/{collection}", body)
+        except ProviderFailed as error:
+            existing = self.find_by_name(collection, body["name"]) if error.code == NOT_UNIQUE else None
+            if existing is None or existing["labels"] != body["labels"]:
+                raise
+            return existing, []
+        started = [response.get("action"), *response.get("next_actions", ())]
+        return response[key], [action for action in started if action]
+
+    def post(self, path: str, body: Mapping[str, Any]) -> RawResource:
+        return self._request("POST", path, json=dict(body))
+
+    def update(self, path: str, key: str, **body: Any) -> RawResource:
+        """Change a resource's name or labels."""
+        changed: RawResource = self._request("PUT", path, json=body)[key]
+        return changed
+
+    def run_action(self, path: str, body: Mapping[str, Any] | None = None, *, ignore: Iterable[str] = ()) -> None:
+        """Start an action and wait for it to finish.
+
+        Args:
+            path: such as ``/servers/42/actions/poweroff``.
+            ignore: error codes which mean that the action has already been done.
+        """
+        try:
+            response = self.post(path, body or {})
+        except ProviderFailed as error:
+            if error.code not in ignore:
+                raise
+            return
+        self.wait_for_actions([response["action"]])
+
+    def delete(self, path: str) -> bool:
+        """Delete a resource, wait for the deletion, and return whether the resource existed."""
+        deadline = time.monotonic() + self.timeout
+        while True:
+            try:
+                response = self._request("DELETE", path)
+            except ProviderFailed as error:
+                if error.code == NOT_FOUND:
+                    return False
+                # Resources that use this one may still be in the process of deletion.
+                if error.code != IN_USE or time.monotonic() > deadline:
+                    raise
+                process.pause(self.pause)
+            else:
+                self.wait_for_actions([response["action"]] if response.get("action") else [])
+                return True
+
+    def wait_for_actions(self, actions: Iterable[RawResource]) -> None:
+        """Wait for actions to finish.
+
+        Raises:
+            ProviderFailed: an action timed out, or failed with the error's ``code``.
+        """
+        for action in actions:
+            self._wait_for_action(action)
+
+    def _wait_for_action(self, action: RawResource) -> None:
+        began = reported_at = time.monotonic()
+        while action["status"] == "running":
+            now = time.monotonic()
+            if now - began > self.timeout:
+                raise ProviderFailed(
+                    f"Hetzner: {action['command']} is still running after {self.timeout:.0f} s"
+                    f" ({action['progress']} %)",
+                    "see status.hetzner.com; continue with --resume",
+                )
+            if now - reported_at > _PROGRESS_INTERVAL_SECONDS:
+                self.reporter.note(f"Hetzner: {action['command']}: {action['progress']} %")
+                reported_at = now
+            process.pause(self.pause)
+            action = self._request("GET", f"{self._actions}/{action['id']}")["action"]
+        if action["status"] == "error":
+            error = action["error"]
+            raise ProviderFailed(
+                f"Hetzner: {action['command']} failed: {error['message']} ({error['code']})", code=str(error["code"])
+            )
+
+    def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
+        """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
+        deadline = time.monotonic() + self.timeout
+        while not condition():
+            if time.monotonic() > deadline:
+                raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
+            process.pause(self.pause)
+
+    def _request(self, method: str, path: str, **options: Any) -> RawResource:
+        """Send a request, retrying with backoff while the API is busy or unreachable."""
+        import requests  # noqa: PLC0415 - takes 0.3 s to import
+        from hcloud import APIException  # noqa: PLC0415 - see above
+
+        deadline = time.monotonic() + self.timeout
+        pause = self.pause
+        while True:
+            try:
+                response: RawResource = self._client().request(method, path, **options)
+            except APIException as error:
+                if not _is_transient(error.code) or time.monotonic() > deadline:
+                    raise convert_api_error(error, f"{method} {path}") from error
+                reason = f"{error.message} ({error.code})"
+            except (requests.RequestException, OSError) as error:
+                if time.monotonic() > deadline:
+                    raise ProviderFailed(
+                        f"Hetzner's API at {self._endpoint} does not answer: {error}",
+                        "check your network and status.hetzner.com, then continue with --resume",
+                    ) from error
+                reason = f"no answer: {type(error).__name__}"
+            else:
+                return response
+            self.reporter.note(f"Hetzner: {method} {path}: {reason}; retrying in {pause:.0f} s")
+            process.pause(pause)
+            pause = min(2 * pause, _MAX_BACKOFF_SECONDS)
+
+    def _client(self) -> hcloud.Client:
+        """Return this thread's client. HTTP sessions are not thread-safe."""
+        client: hcloud.Client | None = getattr(self._clients, "client", None)
+        if client is None:
+            import hcloud  # noqa: PLC0415 - see _request
+
+            client = hcloud.Client(
+                self._token,
+                self._endpoint,
+                application_name="drkit",
+                timeout=_REQUEST_SECONDS,
+                poll_interval=self.pause,
+            )
+            self._clients.client = client
+        return client
+
+
+def _is_transient(code: int | str) -> bool:
+    return code >= _SERVER_ERROR if isinstance(code, int) else code in _TRANSIENT_CODES
+
+
+def convert_api_error(error: hcloud.APIException, request: str) -> ProviderFailed:
+    """Convert an API error into a message for the user, including the limits and fields that it names."""
+    details = error.details if isinstance(error.details, dict) else {}
+    items = [*details.get("limits", ()), *details.get("fields", ())]
+    names = ", ".join(str(item.get("name")) for item in items if isinstance(item, dict))
+    suffix = f" [{names}]" if names else ""
+    code = str(error.code)
+    return ProviderFailed(
+        f"Hetzner's API refused {request}: {error.message} ({code}){suffix}", _HINTS.get(code, ""), code=code
+    )
+
+
+@contextmanager
+def parsing_responses() -> Iterator[None]:
+    """Convert errors caused by malformed API responses within the block into ``ProviderFailed``."""
+    try:
+        yield
+    except (KeyError, TypeError, AttributeError, IndexError) as error:
+        raise ProviderFailed(f"unexpected response from Hetzner's API: {error!r}", "check $HCLOUD_ENDPOINT") from error

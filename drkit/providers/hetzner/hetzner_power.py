@@ -1,0 +1,180 @@
+"""Control of server power and load balancer targets in a Hetzner Cloud project, for drills."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.errors import ProviderFailed
+from drkit.providers.hetzner import load_balancer, servers
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.project import resource_addresses
+from drkit.providers.power_control import (
+    POWER_TIMEOUT_SECONDS,
+    BalancerAttachment,
+    PowerControlSpec,
+    RemoteRevertScript,
+)
+from drkit.providers.provider import TargetHealth
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from drkit.common.progress import Reporter
+    from drkit.providers.hetzner.cloud_api import RawResource
+    from drkit.providers.power_control import ProviderRevert
+
+
+_TARGET_EXISTS, _TARGET_NOT_FOUND = "target_already_defined", "load_balancer_target_not_found"
+_DIRECT_TARGET_TYPES = frozenset({"server", "ip"})
+# The token is read from a file, so it never appears in the process list.
+_REQUEST_FUNCTION = """
+ask() {{
+    curl --silent --show-error --max-time 30 --header @header --header 'Content-Type: application/json' "$@" >answer
+}}
+"""
+# A pending action may be the power-off itself, so the status "running" counts only after all actions have finished.
+_POWER_ON_SCRIPT = """
+for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
+    ask {url}'/actions?status=running'
+    if grep -q '"actions"' answer && ! grep -Eq '"status": ?"running"' answer; then
+        ask {url}
+        if grep -Eq '"status": ?"running"' answer; then return 0; fi
+        ask --request POST {url}/actions/poweron
+    fi
+    sleep 5
+done
+return 1
+"""
+_ATTACH_SCRIPT = """
+ask --request POST --data {body} {url}/actions/add_target
+grep -q -e '"command": *"add_target"' -e {already} answer || return 1
+"""
+
+
+class HetznerPower:
+    """``PowerControl`` through the Hetzner Cloud API.
+
+    Args:
+        token: an API token with read and write permission.
+        timeout: seconds to wait for a busy API or an action.
+        pause: seconds between polls.
+    """
+
+    name = "Hetzner"
+
+    def __init__(
+        self,
+        token: str,
+        endpoint: str,
+        reporter: Reporter,
+        *,
+        timeout: float = POWER_TIMEOUT_SECONDS,
+        pause: float = 1.0,
+    ) -> None:
+        self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
+        self._token, self._endpoint = token, endpoint
+
+    def has_server(self, server: str) -> bool:
+        with parsing_responses():
+            return self._api.find_by_name(servers.SERVERS, server) is not None
+
+    def addresses(self, server: str) -> frozenset[str]:
+        with parsing_responses():
+            return frozenset(resource_addresses(self._server(server)))
+
+    def is_off(self, server: str) -> bool:
+        with parsing_responses():
+            return bool(self._server(server)["status"] == "off")
+
+    def power_off(self, server: str) -> None:
+        with parsing_responses():
+            servers.power_off(self._api, self._server(server))
+
+    def power_on(self, server: str) -> bool:
+        with parsing_responses():
+            path = f"/servers/{self._server(server)['id']}"
+            actions = f"{path}/actions"
+            self._api.wait_until(
+                f"an action on {server} is still running",
+                lambda: not self._api.list_all(actions, "actions", status="running"),
+            )
+            was_off = bool(self._server(server)["status"] != "running")
+            if was_off:
+                self._api.run_action(f"{actions}/poweron")
+            return was_off
+
+    def reset(self, server: str) -> None:
+        with parsing_responses():
+            self._api.run_action(f"/servers/{self._server(server)['id']}/actions/reset")
+
+    def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
+        with parsing_responses():
+            raw = self._server(server)
+            return tuple(
+                BalancerAttachment(lb["name"], load_balancer.target_body(target))
+                for lb in self._api.list_all(f"/{load_balancer.BALANCERS}", load_balancer.BALANCERS)
+                for target in load_balancer.parse_targets(lb)
+                if target[0] in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, raw)
+            )
+
+    def detach(self, attachment: BalancerAttachment) -> None:
+        with parsing_responses():
+            body = {key: value for key, value in attachment.target.items() if key != "use_private_ip"}
+            self._api.run_action(
+                f"{self._balancer_path(attachment)}/actions/remove_target", body, ignore=[_TARGET_NOT_FOUND]
+            )
+
+    def attach(self, attachment: BalancerAttachment) -> None:
+        with parsing_responses():
+            self._api.run_action(
+                f"{self._balancer_path(attachment)}/actions/add_target", attachment.target, ignore=[_TARGET_EXISTS]
+            )
+
+    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+        with parsing_responses():
+            existing = self._api.list_all(f"/{servers.SERVERS}", servers.SERVERS)
+            names = {server["id"]: server["name"] for server in existing if server["name"] in wanted}
+            load_balancers = self._api.list_all(f"/{load_balancer.BALANCERS}", load_balancer.BALANCERS)
+            return tuple(
+                TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
+                for lb in load_balancers
+                for target in load_balancer.server_targets(lb["targets"])
+                if target["server"]["id"] in names
+                for status in target.get("health_status") or ()
+            )
+
+    def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
+        with parsing_responses():
+            body = "".join(self._script_steps(revert))
+        return RemoteRevertScript(
+            _REQUEST_FUNCTION.format() + body, f"Authorization: Bearer {self._token}\n", self._endpoint
+        )
+
+    def spec(self) -> PowerControlSpec:
+        return PowerControlSpec("hetzner", {"token": self._token, "endpoint": self._endpoint})
+
+    def _script_steps(self, revert: ProviderRevert) -> Iterator[str]:
+        if not revert.leads:
+            yield _POWER_ON_SCRIPT.format(
+                url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server)['id']}")
+            )
+        for attachment in revert.leads:
+            url, body = f"{self._endpoint}{self._balancer_path(attachment)}", json.dumps(dict(attachment.target))
+            yield _ATTACH_SCRIPT.format(url=shlex.quote(url), body=shlex.quote(body), already=_TARGET_EXISTS)
+
+    def _server(self, name: str) -> RawResource:
+        return self._require(servers.SERVERS, name)
+
+    def _balancer_path(self, attachment: BalancerAttachment) -> str:
+        return f"/{load_balancer.BALANCERS}/{self._require(load_balancer.BALANCERS, attachment.balancer)['id']}"
+
+    def _require(self, collection: str, name: str) -> dict[str, Any]:
+        resource = self._api.find_by_name(collection, name)
+        if resource is None:
+            raise ProviderFailed(
+                f"Hetzner has no {collection.removesuffix('s').replace('_', ' ')} {name}",
+                "check the name, and that the token belongs to the right project",
+            )
+        return resource

@@ -1,0 +1,291 @@
+"""The ``hetzner`` provider, and the read-only preflight checks that ``drkit check`` also runs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import PreflightFailed
+from drkit.providers import naming
+from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.server_types import ServerChoice, server_choices
+from drkit.providers.hetzner.shared_resources import (
+    FIREWALLS,
+    GROUPS,
+    NETWORKS,
+    SINGULAR_NAMES,
+    current_network,
+    ensure_shared_resources,
+    group_name,
+)
+from drkit.providers.provider import SSH_PORT
+from drkit.providers.resource_planner import parse_firewall
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime
+
+    from drkit.common.progress import Reporter
+    from drkit.providers.desired_resources import DesiredResources, FirewallRule
+    from drkit.providers.hetzner.server_types import ServerCatalog
+    from drkit.providers.provider import (
+        DnsChange,
+        DnsRecordSet,
+        OldServerStatus,
+        ProvisionedLoadBalancer,
+        ProvisionedServer,
+        ResourceResult,
+        TargetHealth,
+    )
+
+
+class HetznerProvider:
+    """A ``Provider`` for a Hetzner Cloud project.
+
+    Args:
+        token: an API token with read and write permission.
+        timeout: seconds to wait for an action, a busy API or a sold-out server type.
+        pause: seconds between polls. The API allows one request per second on average.
+    """
+
+    name = "hetzner"
+
+    def __init__(
+        self, token: str, endpoint: str, reporter: Reporter, *, timeout: float = 900.0, pause: float = 1.0
+    ) -> None:
+        self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
+
+    def check(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Run the preflight checks. Project limits are not checked, because the API does not expose them."""
+        with parsing_responses():
+            problems = list(self._find_conflicts(desired))
+            if problems:
+                raise PreflightFailed(
+                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see clusters in drkit.yaml"
+                )
+            return (*self.warnings(desired), *self._notes(desired))
+
+    def warnings(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Return the part of ``check`` that does not depend on the old servers; see ``preflight_warnings``."""
+        with parsing_responses():
+            return preflight_warnings(self._api, desired)
+
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
+        with parsing_responses():
+            load_balancer.exclude_new_servers(self._api, desired)
+            load_balancer.release_addresses(self._api, desired)
+            servers.detach_old_volumes(self._api, desired)
+            return tuple(ensure_shared_resources(self._api, desired))
+
+    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+        with parsing_responses():
+            return servers.ensure_server(self._api, desired, name)
+
+    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+        with parsing_responses():
+            return servers.created_server_addresses(self._api, desired.restore_id)
+
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+        with parsing_responses():
+            return servers.find_running_servers(self._api, restore_id)
+
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+        with parsing_responses():
+            servers.store_host_keys(self._api, server.name, host_keys)
+        return replace(server, host_keys=host_keys, has_bootstrap_key=len(host_keys) > 1)
+
+    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with parsing_responses():
+            pairs = list(servers.find_old_servers(self._api, desired))
+            same_project = any(current for _, current in pairs) or servers.is_old_project(self._api, desired)
+            return tuple(servers.old_server_status(old, current, same_project=same_project) for old, current in pairs)
+
+    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with parsing_responses():
+            load_balancer.fence_old_servers(self._api, desired)
+            servers.detach_old_volumes(self._api, desired)
+        return self.old_server_statuses(desired)
+
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
+        with parsing_responses():
+            return load_balancer.ensure_load_balancer(self._api, desired)
+
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+        with parsing_responses():
+            return tuple(load_balancer.get_target_health(self._api, desired))
+
+    def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
+        with parsing_responses():
+            return dns_records.get_record(self._api, name, kind)
+
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
+        with parsing_responses():
+            return dns_records.set_record(self._api, restore_id, record)
+
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
+        with parsing_responses():
+            return tuple(destroy.destroy_restore(self._api, restore_id))
+
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
+        with parsing_responses():
+            return destroy.find_expired_rehearsals(self._api, now)
+
+    def _find_conflicts(self, desired: DesiredResources) -> Iterator[str]:
+        network, balancer_spec = desired.network, desired.balancer
+        if network is not None and not network.ip_range and self._api.find_by_name("networks", network.name) is None:
+            yield f"network {network.name}: not found, and the backup does not contain its settings"
+        if (
+            balancer_spec is not None
+            and not balancer_spec.kind
+            and self._api.find_by_name("load_balancers", balancer_spec.name) is None
+        ):
+            yield f"load balancer {balancer_spec.name}: not found, and the backup does not contain its settings"
+        by_name = {raw["name"]: raw for raw in self._api.list_all("/servers", "servers")}
+        for server in desired.servers:
+            existing = by_name.get(server.name)
+            if existing is not None and not servers.is_created_by(existing, desired.restore_id):
+                if not desired.replace:
+                    yield f"server {server.name}: already exists and was not created by this restore"
+                elif not servers.is_old_server(existing, desired):
+                    yield f"server {server.name}: already exists and is not part of the old cluster"
+
+    def _notes(self, desired: DesiredResources) -> Iterator[str]:
+        for group in desired.placement_groups:
+            if (other := group_name(self._api, desired, group)) != group:
+                yield f"placement group {group} has no room for the new servers; they go into {other}"
+        yield from self._other_restore_warnings(desired)
+        for collection, name in _adoptable_resources(self._api, desired):
+            if self._api.find_by_name(collection, name) is not None:
+                yield f"{SINGULAR_NAMES[collection].replace('_', ' ')} {name}: will be adopted"
+
+    def _other_restore_warnings(self, desired: DesiredResources) -> Iterator[str]:
+        """Warn about servers of other real restores, which may have been started on another machine."""
+        for raw in self._api.list_all("/servers", "servers", label_selector=naming.CREATED_BY):
+            creator = raw["labels"][naming.CREATED_BY]
+            if (
+                creator != desired.restore_id
+                and naming.EXPIRES not in raw["labels"]
+                and not servers.is_old_server(raw, desired)
+            ):
+                yield (
+                    f"server {raw['name']}: belongs to the restore {creator}; if that restored the same"
+                    " cluster, check which of the two is in use before you delete one with --destroy"
+                )
+
+
+def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[str, str]]:
+    if desired.network is not None:
+        yield NETWORKS, desired.network.name
+    for firewall in desired.firewalls:
+        yield FIREWALLS, firewall.name
+    for group in desired.placement_groups:
+        yield GROUPS, group_name(api, desired, group)
+    if desired.balancer is not None:
+        yield load_balancer.BALANCERS, desired.balancer.name
+
+
+def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
+    """Return what may stop a restore now or later.
+
+    Raises:
+        ConfigurationError: neither the server type nor an alternative can be ordered.
+        PreflightFailed: the image or the load balancer type cannot be ordered.
+    """
+    checks = (_check_servers, _check_balancer_type, _check_internet_access, _check_ssh_access, _check_vswitches)
+    return tuple(dict.fromkeys(warning for check in checks for warning in check(api, desired)))
+
+
+def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    catalog, zones = server_types.fetch_catalog(api), servers.network_zones(api, desired)
+    images = set()
+    for server in desired.servers:
+        candidates = server_choices(server, desired.alternatives, catalog, zones)
+        yield from _check_server_type(ServerChoice(server.server_type, server.location), candidates, catalog)
+        images.add((server.image, catalog.architectures[candidates[0].server_type]))
+    for name, architecture in sorted(images):
+        image = server_types.find_image(api, name, architecture)
+        if image is None:
+            raise PreflightFailed(
+                f"Hetzner offers no image {name} for {architecture}",
+                "set the target's image to one from: hcloud image list",
+            )
+        yield from _warn_of_removal(f"image {name}", server_types.removal_date(image))
+
+
+def _check_server_type(
+    requested: ServerChoice, candidates: tuple[ServerChoice, ...], catalog: ServerCatalog
+) -> Iterator[str]:
+    if candidates[0] != requested:
+        yield f"{requested} can no longer be ordered; a restore uses {candidates[0]}"
+    if not any(choice.server_type in catalog.available[choice.location] for choice in candidates):
+        yield f"sold out now: {', '.join(map(str, candidates))}"
+    for choice in candidates:
+        yield from _warn_of_removal(str(choice), catalog.removals.get((choice.server_type, choice.location)))
+
+
+def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
+    if removal is not None:
+        yield f"{subject} cannot be ordered after {removal:%Y-%m-%d}"
+
+
+def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    if desired.balancer is None or not desired.balancer.kind:
+        return
+    subject = f"load balancer type {desired.balancer.kind}"
+    offer = api.find_by_name("load_balancer_types", desired.balancer.kind)
+    if offer is not None and not server_types.is_retired(offer):
+        yield from _warn_of_removal(subject, server_types.removal_date(offer))
+    elif api.find_by_name(load_balancer.BALANCERS, desired.balancer.name) is not None:
+        yield f"{subject} can no longer be ordered: {desired.balancer.name} cannot be recreated if it is lost"
+    else:
+        raise PreflightFailed(
+            f"{subject} can no longer be ordered",
+            f"create the load balancer {desired.balancer.name} with its services in the Hetzner Console, then try again",
+        )
+
+
+def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    private = [server.node_name for server in desired.servers if not server.public_ipv4]
+    if not private:
+        return
+    network = current_network(api, desired)
+    running = api.list_all("/servers", "servers", status="running")
+    if network is None or not network.nat_gateway:
+        reason = "no route for 0.0.0.0/0 in a private network"
+    elif not any(network.nat_gateway in project.resource_addresses(server) for server in running):
+        reason = f"no server runs at its NAT gateway {network.nat_gateway}"
+    else:
+        return
+    for name in private:
+        yield f"{name} has no public IPv4 and {reason}: set up a NAT gateway, or it cannot download k3s from GitHub"
+
+
+def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    existing = map(parse_firewall, api.list_all("/firewalls", "firewalls"))
+    rules = {firewall.name: firewall.rules for firewall in (*desired.firewalls, *existing)}
+    for server in desired.servers:
+        port = server.ssh_port or SSH_PORT
+        if server.firewalls and not any(_allows_port(rule, port) for name in server.firewalls for rule in rules[name]):
+            yield (
+                f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new servers:"
+                " open it, or set the target's ssh.port to an open port"
+            )
+
+
+def _allows_port(rule: FirewallRule, port: int) -> bool:
+    if (rule.direction, rule.protocol) != ("in", "tcp"):
+        return False
+    first, _, last = (rule.port or "any").partition("-")
+    return first == "any" or int(first) <= port <= int(last or first)
+
+
+def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    network = desired.network
+    if network is None or not network.vswitches or api.find_by_name(NETWORKS, network.name) is not None:
+        return
+    for ip_range, vswitch in network.vswitches:
+        yield (
+            f"network {network.name} is recreated without the subnet {ip_range} of vSwitch {vswitch}:"
+            " add it afterwards with hcloud network add-subnet --type vswitch"
+        )

@@ -1,0 +1,145 @@
+"""The interface through which drills control server power and load balancer targets."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from drkit.providers.provider import TargetHealth
+
+
+POWER_TIMEOUT_SECONDS = 60.0
+"""How long a request is retried. A fault that arrives later than this is useless for a drill."""
+
+
+@dataclass(frozen=True)
+class BalancerAttachment:
+    """A server's entry as a target of a load balancer."""
+
+    balancer: str
+    target: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class ProviderRevert:
+    """A pending revert: reattach ``leads``, or power the server on if there are none. Holds no secret."""
+
+    server: str
+    leads: tuple[BalancerAttachment, ...] = ()
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def revert_from_json(data: Mapping[str, Any]) -> ProviderRevert:
+    """Parse the output of ``ProviderRevert.as_json``. Raises ``ValueError`` if it is malformed."""
+    try:
+        attachments = tuple(BalancerAttachment(str(item["balancer"]), dict(item["target"])) for item in data["leads"])
+        return ProviderRevert(str(data["server"]), attachments)
+    except (KeyError, TypeError) as error:
+        raise ValueError(f"invalid revert description: {error}") from error
+
+
+@dataclass(frozen=True)
+class RemoteRevertScript:
+    """A revert as a shell script that another machine can run.
+
+    Attributes:
+        script: the body of a shell function that fails if the revert fails. It reads the file ``header`` in its
+            directory and never prints it.
+        header: the secret content of that file.
+        address: the base URL that the machine must be able to reach.
+    """
+
+    script: str
+    header: str = field(repr=False)
+    address: str
+
+
+@dataclass(frozen=True)
+class PowerControlSpec:
+    """The provider name and arguments, including the token, from which a ``PowerControl`` is created."""
+
+    provider: str
+    arguments: Mapping[str, str] = field(repr=False)
+
+
+class PowerControl(Protocol):
+    """Control of server power and load balancer targets. All calls are idempotent.
+
+    Servers are identified by the provider's names, which equal the node names. Every call raises ``ProviderFailed`` if
+    the provider rejects it or times out.
+    """
+
+    @property
+    def name(self) -> str:
+        """The provider's name in messages."""
+        ...
+
+    def has_server(self, server: str) -> bool:
+        """Return whether the server exists."""
+        ...
+
+    def addresses(self, server: str) -> frozenset[str]:
+        """Return the server's addresses and ranges, which distinguish it from others with the same name."""
+        ...
+
+    def is_off(self, server: str) -> bool:
+        """Return whether the server is powered off."""
+        ...
+
+    def power_off(self, server: str) -> None:
+        """Cut the server's power without a shutdown."""
+        ...
+
+    def power_on(self, server: str) -> bool:
+        """Wait for pending power actions, power the server on, and return whether it was off."""
+        ...
+
+    def reset(self, server: str) -> None:
+        """Restart the server without a shutdown."""
+        ...
+
+    def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
+        """Return the load balancer targets that name the server directly, not by label selector."""
+        ...
+
+    def detach(self, attachment: BalancerAttachment) -> None:
+        """Remove a target from its load balancer."""
+        ...
+
+    def attach(self, attachment: BalancerAttachment) -> None:
+        """Add a target to its load balancer."""
+        ...
+
+    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+        """Return the health of the named servers. Servers that are not targets are omitted."""
+        ...
+
+    def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
+        """Return a script that performs the revert from another machine, or None if that is impossible."""
+        ...
+
+    def spec(self) -> PowerControlSpec:
+        """Return what another local process needs to create this control."""
+        ...
+
+
+def apply_revert(power: PowerControl, revert: ProviderRevert) -> str:
+    """Apply a revert and describe what changed. Return an empty string if nothing had to change.
+
+    Raises:
+        ProviderFailed: the revert failed.
+    """
+    if revert.leads:
+        current = power.attachments(revert.server)
+        missing = [attachment for attachment in revert.leads if attachment not in current]
+        for attachment in missing:
+            power.attach(attachment)
+        names = ", ".join(attachment.balancer for attachment in missing)
+        return f"{revert.server} is a target of {names} again" if missing else ""
+    # Do not check the status first: a pending power-off would then leave the server off.
+    return f"{revert.server} is powered on again" if power.power_on(revert.server) else ""

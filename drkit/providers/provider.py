@@ -1,0 +1,206 @@
+"""The interface through which a restore creates or adopts servers and related resources."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from drkit.providers.desired_resources import DesiredResources
+
+
+CREATED, ADOPTED, REMOVED, REVERTED, RETAINED = "made", "adopted", "removed", "put back", "left"
+HEALTHY, UNHEALTHY, UNKNOWN = "healthy", "unhealthy", "unknown"
+SSH_PORT = 22
+
+
+@dataclass(frozen=True)
+class ResourceResult:
+    """A provider resource and what was done with it.
+
+    ``outcome`` is ``CREATED``, ``ADOPTED``, ``REMOVED``, ``REVERTED``, or ``RETAINED`` if others use the resource.
+    """
+
+    kind: str
+    name: str
+    outcome: str
+
+
+@dataclass(frozen=True)
+class ProvisionedServer:
+    """A server that has been created or adopted.
+
+    Attributes:
+        name: the provider's name for the server.
+        node_name: the name of the node that it replaces.
+        address: the address for SSH.
+        host_keys: trusted keys as ``ssh-ed25519 AAAA…``. Empty if the user's known_hosts applies.
+        has_bootstrap_key: whether the last of ``host_keys`` is the key passed in at creation.
+        provider_id: the value for the node's ``spec.providerID``, if there is one.
+    """
+
+    name: str
+    node_name: str
+    address: str
+    public: tuple[str, ...] = ()
+    private: tuple[str, ...] = ()
+    host_keys: tuple[str, ...] = ()
+    server_type: str = ""
+    location: str = ""
+    has_bootstrap_key: bool = False
+    provider_id: str = ""
+
+    def known_hosts(self, port: int = SSH_PORT) -> str:
+        """Return the server's lines for a known_hosts file."""
+        host = self.address if port == SSH_PORT else f"[{self.address}]:{port}"
+        return "".join(f"{host} {key}\n" for key in self.host_keys)
+
+
+@dataclass(frozen=True)
+class ProvisionedLoadBalancer:
+    """A load balancer with its public addresses, or its private ones if it has no others."""
+
+    name: str
+    addresses: tuple[str, ...]
+    outcome: str
+    targets: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class TargetHealth:
+    """The health of one target port: ``healthy``, ``unhealthy`` or ``unknown`` (not checked yet)."""
+
+    target: str
+    port: int
+    status: str
+
+
+@dataclass(frozen=True)
+class OldServerStatus:
+    """The provider's view of a server of the old cluster.
+
+    Attributes:
+        off: whether the server is certainly powered off or deleted.
+        exists: whether the provider has it. An unknown server may still be running elsewhere.
+    """
+
+    name: str
+    off: bool
+    exists: bool = False
+    addresses: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class DnsRecordSet:
+    """The DNS records of one name and type. ``ttl`` is in seconds, or None for the zone's default."""
+
+    name: str
+    kind: str
+    values: tuple[str, ...]
+    ttl: int | None = None
+
+
+@dataclass(frozen=True)
+class DnsChange:
+    """A change of a record set. ``before`` is None if the set was created."""
+
+    before: DnsRecordSet | None
+    after: DnsRecordSet
+
+
+class Provider(Protocol):
+    """A source of servers and related resources for a restore.
+
+    Every call can be interrupted and repeated. Created resources carry the restore's id, so the next call adopts them.
+    Changed resources carry their original state, so ``destroy`` can revert them. Calls for different servers may run
+    concurrently.
+
+    All calls raise:
+        ProviderFailed: the provider rejects a request or times out.
+        ConfigurationError: the request is impossible, such as an alternative with another architecture.
+    """
+
+    @property
+    def name(self) -> str:
+        """The provider's name in the configuration."""
+        ...
+
+    def check(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Check that all resources can be provided, and return warnings. Changes nothing.
+
+        Raises:
+            PreflightFailed: some resources cannot be provided. The message lists them.
+        """
+        ...
+
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
+        """Create or adopt the network, firewalls, SSH keys and placement groups.
+
+        Like ``fence``, this also detaches the cluster's volumes from old servers that are off.
+        """
+        ...
+
+    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+        """Create or adopt a server and wait until it runs. Call ``ensure_shared_resources`` first."""
+        ...
+
+    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+        """Return the addresses of the restore's servers, including unfinished ones. Changes nothing."""
+        ...
+
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+        """Return the names and addresses of the restore's servers that are not powered off. Changes nothing."""
+        ...
+
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+        """Replace the recorded host keys of a server; see ``replace_bootstrap_key``."""
+        ...
+
+    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        """Return the status of each server of the old cluster. Changes nothing."""
+        ...
+
+    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        """Remove the old servers from the load balancer, power them off and return their status.
+
+        A provider that cannot do this reports them as not off.
+        """
+        ...
+
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
+        """Create or adopt the load balancer, and route it and the Floating IPs to the new servers."""
+        ...
+
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+        """Return the load balancer's health status of the new servers."""
+        ...
+
+    def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
+        """Return a record set, or None if it does not exist.
+
+        Args:
+            name: fully qualified, without a trailing dot.
+            kind: the record type, such as ``A``.
+
+        Raises:
+            PreflightFailed: the provider has no zone for the name.
+        """
+        ...
+
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
+        """Create or update a record set. Repeated calls return the state from before the first call.
+
+        Raises:
+            PreflightFailed: the provider has no zone for the name.
+        """
+        ...
+
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
+        """Delete exactly the resources that the restore created, and revert those that it changed."""
+        ...
+
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
+        """Return the ids of all expired rehearsals, regardless of which machine started them."""
+        ...

@@ -1,0 +1,391 @@
+"""Planning of a restore's resources from the backed-up topology and the target's settings. Pure.
+
+The topology contains unmodified documents of the Hetzner Cloud API (https://docs.hetzner.cloud/).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.nodes import host_facts
+from drkit.common.errors import ConfigurationError
+from drkit.providers import naming
+from drkit.providers.desired_resources import (
+    AGENT,
+    SERVER,
+    BalancerHealthCheck,
+    BalancerService,
+    DesiredFirewall,
+    DesiredFloatingIp,
+    DesiredLoadBalancer,
+    DesiredNetwork,
+    DesiredResources,
+    DesiredServer,
+    FirewallRule,
+    NetworkRoute,
+    OldServer,
+    ServerFallback,
+    SshKey,
+    Subnet,
+)
+from drkit.providers.hetzner import project
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.common.config.sections import Target
+
+
+_CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
+"""Hetzner's cloud controller puts this label on the load balancers that it manages."""
+
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+LAB_BALANCER = "balancer"
+"""The name of a lab's only load balancer."""
+_DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
+"""Server type, image and location for providers that offer no choice."""
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    Raw = Mapping[str, Any]
+
+
+def server_location(raw: Raw) -> Raw:
+    """Return a server's location. Older API documents have it only under ``datacenter``."""
+    return raw.get("location") or (raw.get("datacenter") or {}).get("location") or {}
+
+
+def parse_network(raw: Raw) -> DesiredNetwork:
+    """Convert an API document into a desired network."""
+    return DesiredNetwork(
+        raw["name"],
+        raw["ip_range"],
+        tuple(
+            Subnet(subnet["ip_range"], subnet["network_zone"])
+            for subnet in raw.get("subnets", ())
+            # A vSwitch connects dedicated servers and cannot be ordered through this API.
+            if subnet["type"] != "vswitch"
+        ),
+        tuple(NetworkRoute(route["destination"], route["gateway"]) for route in raw.get("routes", ())),
+        tuple(
+            (subnet["ip_range"], subnet.get("vswitch_id"))
+            for subnet in raw.get("subnets", ())
+            if subnet["type"] == "vswitch"
+        ),
+    )
+
+
+def parse_firewall(raw: Raw) -> DesiredFirewall:
+    """Convert an API document into a desired firewall."""
+    return DesiredFirewall(
+        raw["name"],
+        tuple(
+            FirewallRule(
+                rule["direction"],
+                rule["protocol"],
+                rule.get("port"),
+                tuple(rule.get("source_ips") or ()),
+                tuple(rule.get("destination_ips") or ()),
+                rule.get("description"),
+            )
+            for rule in raw.get("rules", ())
+        ),
+    )
+
+
+def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, ...]) -> DesiredLoadBalancer:
+    """Convert an API document into a desired load balancer with new targets and an optional new location."""
+    selectors = [
+        target["label_selector"]["selector"] for target in raw.get("targets", ()) if "label_selector" in target
+    ]
+    return DesiredLoadBalancer(
+        name=raw["name"],
+        kind=(raw.get("load_balancer_type") or {}).get("name", ""),
+        location=new_location or (raw.get("location") or {}).get("name", ""),
+        algorithm=(raw.get("algorithm") or {}).get("type", "round_robin"),
+        services=tuple(_parse_service(service) for service in raw.get("services", ())),
+        targets=targets,
+        selector=selectors[0] if selectors else "",
+        private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
+        public=bool((raw.get("public_net") or {}).get("enabled", True)),
+        managed_by_cluster=_CLOUD_CONTROLLER_LABEL in (raw.get("labels") or {}),
+        ipv6=any(target_ipv6(target) for target in raw.get("targets", ())),
+    )
+
+
+def target_ipv6(target: Raw) -> str:
+    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
+    address: str = (target.get("server") or {}).get("ip") or ""
+    return address if ":" in address else ""
+
+
+def _parse_service(raw: Raw) -> BalancerService:
+    check = raw["health_check"]
+    return BalancerService(
+        raw["protocol"],
+        raw["listen_port"],
+        raw["destination_port"],
+        BalancerHealthCheck(
+            check["protocol"], check["port"], check["interval"], check["timeout"], check["retries"], check.get("http")
+        ),
+        bool(raw.get("proxyprotocol")),
+        raw.get("http"),
+    )
+
+
+def plan_resources(
+    topology: Raw,
+    target: Target,
+    restore_id: str,
+    keys: Sequence[str],
+    *,
+    section: str,
+    replace: bool = False,
+    replaced_nodes: Raw | None = None,
+) -> DesiredResources:
+    """Return the resources that a restore needs. The target's settings override those in the backup.
+
+    Args:
+        topology: the document of the source ``topology``. Empty if the recovery point has none.
+        keys: the public keys that may log in. The project's other keys are not added, because access may have been
+            revoked on the servers since.
+        section: the target's configuration key for messages, such as ``clusters.new-cluster``.
+        replace: whether the new servers take over the old servers' names.
+        replaced_nodes: maps machines with new names to the old nodes that they replace.
+
+    Raises:
+        ConfigurationError: a required setting is ambiguous, or missing from both the target and the backup.
+    """
+    return _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace).plan(keys)
+
+
+def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
+    """Adapt the resources for a rehearsal, which must take no traffic from the live cluster.
+
+    The load balancer, Floating IPs and volumes are left alone. The old servers' labels are not copied, because a load
+    balancer's selector would match them. ``expires`` is in RFC 3339, UTC.
+    """
+    servers = tuple(replace(server, labels={naming.NODE_NAME: server.node_name}) for server in desired.servers)
+    return replace(desired, servers=servers, balancer=None, floating_ips=(), volumes=(), expires=expires)
+
+
+@dataclass(frozen=True)
+class _Node:
+    """A node to restore, with the API document of its old server if the backup has one."""
+
+    name: str
+    role: str
+    raw: Raw
+
+
+class _ResourcePlanner:
+    def __init__(
+        self, topology: Raw, target: Target, restore_id: str, section: str, replaced_nodes: Raw, *, replace: bool
+    ) -> None:
+        self._replaced_nodes = replaced_nodes
+        self._target, self._restore_id, self._section, self._replace = target, restore_id, section, replace
+        self._provider = target.provider or "hetzner"
+        # Hetzner's networks, server types and load balancers do not apply to other providers.
+        self._recorded: Mapping[str, Sequence[Raw]] = (
+            topology.get("hetzner") or {} if self._provider == "hetzner" else {}
+        )
+        self._kube_nodes: Sequence[Raw] = topology.get("nodes") or ()
+        self._hosts: Mapping[str, Raw] = topology.get("hosts") or {}
+        self._nodes = [
+            *self._configured_nodes(target.servers, SERVER),
+            *self._configured_nodes(target.agents, AGENT),
+        ] or self._recorded_nodes()
+        if not self._nodes:
+            raise self._config_error("servers", "the names of the nodes to restore: servers: [k3s-mgr]")
+        names = [node.name for node in self._nodes]
+        if duplicates := sorted({name for name in names if names.count(name) > 1}):
+            raise self._config_error("servers", f"each name once; {', '.join(duplicates)} is listed twice")
+        # Existing SSH hosts keep their names.
+        keep_names = replace or self._provider == "ssh"
+        self._names = naming.new_names(names, restore_id, replace=keep_names)
+
+    def plan(self, keys: Sequence[str]) -> DesiredResources:
+        return DesiredResources(
+            restore_id=self._restore_id,
+            servers=tuple(self._server(node) for node in self._nodes),
+            keys=tuple(self._key(number, key) for number, key in enumerate(keys)),
+            network=self._network(),
+            firewalls=tuple(parse_firewall(raw) for raw in self._recorded.get("firewalls", ())),
+            placement_groups=tuple(str(group["name"]) for group in self._recorded.get("placement_groups", ())),
+            balancer=self._balancer(),
+            floating_ips=tuple(self._floating_ips()),
+            alternatives=tuple(
+                ServerFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
+            ),
+            old_servers=self._old_servers(),
+            replace=self._replace,
+            volumes=tuple(volume["id"] for volume in self._recorded.get("volumes", ())),
+            old_resources=tuple(
+                (collection, resource["id"], str(resource["name"]))
+                for collection in ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
+                for resource in self._recorded.get(collection, ())
+                if "id" in resource
+            ),
+        )
+
+    def _old_servers(self) -> tuple[OldServer, ...]:
+        """Return an old server for each node, matched by name.
+
+        Nodes report their own addresses. Matching by address would let a compromised node have any server in the
+        project powered off.
+        """
+        ids = {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())}
+        if not self._kube_nodes:  # the backup selected the servers by their configured names
+            return tuple(OldServer(name, server_id) for name, server_id in ids.items())
+        node_addresses = ((str(node["name"]), frozenset(self._addresses_of(node))) for node in self._kube_nodes)
+        return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in node_addresses)
+
+    def _addresses_of(self, node: Raw) -> set[str]:
+        """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""
+        own = host_facts.host_addresses(self._hosts.get(str(node["name"])) or {})
+        return {str(address["address"]) for address in node["addresses"]} | own
+
+    def _config_error(self, key: str, expected: str) -> ConfigurationError:
+        return ConfigurationError(f"{self._section}.{key}: expected {expected}")
+
+    def _configured_nodes(self, entries: Iterable[Any], role: str) -> list[_Node]:
+        names = [entry if isinstance(entry, str) else str(entry.name) for entry in entries]
+        return [_Node(name, role, self._server_of(name)) for name in names]
+
+    def _recorded_nodes(self) -> list[_Node]:
+        recorded = [
+            _Node(
+                str(node["name"]), SERVER if CONTROL_PLANE in node["labels"] else AGENT, self._server_of(node["name"])
+            )
+            for node in self._kube_nodes
+        ]
+        return sorted(recorded, key=lambda node: node.role != SERVER)
+
+    def _server_of(self, name: str) -> Raw:
+        """Return the old server of a node, matched by address or else by name."""
+        name = self._replaced_nodes.get(name) or name
+        servers = self._recorded.get("servers", ())
+        node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
+        own = self._addresses_of(node)
+        by_address = (server for server in servers if own & project.resource_addresses(server))
+        by_name = (server for server in servers if server["name"] == name)
+        return next(by_address, None) or next(by_name, None) or {}
+
+    def _server(self, node: _Node) -> DesiredServer:
+        raw, target = node.raw, self._target
+        kind, image, location = _DEFAULTS.get(self._provider, (None, None, None))
+        public = raw.get("public_net") or {}
+        has_public = {family: not raw or bool(public.get(family)) for family in ("ipv4", "ipv6")}
+        return DesiredServer(
+            name=self._names[node.name],
+            node_name=node.name,
+            role=node.role,
+            server_type=self._resolve_setting(
+                "server_type", node, target.server_type, (raw.get("server_type") or {}), kind
+            ),
+            image=self._image(node) if image is None else image,
+            location=self._resolve_setting("location", node, target.location, server_location(raw), location),
+            labels={**naming.without_drkit_labels(raw.get("labels") or {}), naming.NODE_NAME: node.name},
+            firewalls=self._firewalls(node) if any(has_public.values()) else (),
+            placement_group=self._placement_group(raw),
+            public_ipv4=has_public["ipv4"],
+            public_ipv6=has_public["ipv6"],
+            primary_addresses=tuple(self._primary_ips(raw, "server")) if self._replace else (),
+            swap=self._hosts.get(self._replaced_nodes.get(node.name) or node.name, {}).get("swap", 0),
+            ssh_port=target.ssh.port,
+        )
+
+    def _resolve_setting(
+        self, key: str, node: _Node, configured: str | None, recorded: Raw, default: str | None
+    ) -> str:
+        value = configured or recorded.get("name") or default
+        if value is None:
+            raise self._config_error(key, f"a value: the backup has none for {node.name}")
+        return str(value)
+
+    def _image(self, node: _Node) -> str:
+        recorded = node.raw.get("image") or {}
+        # A snapshot has no name, only an id.
+        value = self._target.image or recorded.get("name") or recorded.get("id")
+        if value is None:
+            raise self._config_error("image", f"an image such as debian-13: the backup has none for {node.name}")
+        return str(value)
+
+    def _firewalls(self, node: _Node) -> tuple[str, ...]:
+        """Return the firewalls of the node's old server. An additional node gets a peer's, preferably of its role."""
+        if node.raw:
+            return tuple(self._applied_firewalls(node.raw))
+        peers = [peer.raw for peer in self._nodes if peer.role == node.role]
+        candidates = (tuple(self._applied_firewalls(raw)) for raw in (*peers, *self._recorded.get("servers", ())))
+        return next(filter(None, candidates), ())
+
+    def _applied_firewalls(self, raw: Raw) -> Iterable[str]:
+        for firewall in self._recorded.get("firewalls", ()) if raw else ():
+            if any(_matches_server(resource, raw) for resource in firewall.get("applied_to", ())):
+                yield str(firewall["name"])
+
+    def _placement_group(self, raw: Raw) -> str | None:
+        groups = self._recorded.get("placement_groups", ()) if raw else ()
+        return next((str(group["name"]) for group in groups if raw["id"] in group.get("servers", ())), None)
+
+    def _primary_ips(self, raw: Raw, kind: str) -> Iterable[str]:
+        for address in self._recorded.get("primary_ips", ()) if raw else ():
+            if project.assignee(address, kind) == raw["id"] and not address.get("auto_delete"):
+                yield str(address["name"])
+
+    def _key(self, number: int, key: str) -> SshKey:
+        suffix = f"-{number + 1}" if number else ""
+        return SshKey(f"drkit-{naming.short_id(self._restore_id)}{suffix}", " ".join(key.split()[:2]))
+
+    def _network(self) -> DesiredNetwork | None:
+        recorded = self._recorded.get("networks", ())
+        if self._provider != "hetzner":
+            return None
+        if (name := self._target.network) is not None:
+            recorded = [raw for raw in recorded if raw["name"] == name]
+            return parse_network(recorded[0]) if recorded else DesiredNetwork(name)
+        if len(recorded) > 1:
+            raise self._config_error("network", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
+        return parse_network(recorded[0]) if recorded else None
+
+    def _balancer(self) -> DesiredLoadBalancer | None:
+        recorded = self._recorded.get("load_balancers", ())
+        name = self._target.load_balancer or (LAB_BALANCER if self._provider == "lab" else None)
+        if name is not None:
+            recorded = [raw for raw in recorded if raw["name"] == name]
+        elif len(recorded) > 1:
+            raise self._config_error("load_balancer", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
+        if not recorded:
+            return None if name is None else DesiredLoadBalancer(name, targets=self._balancer_targets({}))
+        balancer = parse_load_balancer(recorded[0], self._target.location, self._balancer_targets(recorded[0]))
+        return replace(balancer, primary_addresses=tuple(self._primary_ips(recorded[0], "load_balancer")))
+
+    def _balancer_targets(self, raw: Raw) -> tuple[str, ...]:
+        """Return the replacements of the old targets. Fall back to all agents, then to all servers."""
+        targets = raw.get("targets", ())
+        matched = [
+            node for node in self._nodes if node.raw and any(_matches_server(target, node.raw) for target in targets)
+        ]
+        default = [node for node in self._nodes if node.role == AGENT] or self._nodes
+        return tuple(self._names[node.name] for node in matched or default)
+
+    def _floating_ips(self) -> Iterable[DesiredFloatingIp]:
+        by_id = {node.raw["id"]: node for node in self._nodes if node.raw}
+        for address in self._recorded.get("floating_ips", ()):
+            if address.get("server") in by_id:
+                yield DesiredFloatingIp(str(address["name"]), self._names[by_id[address["server"]].name])
+
+
+def _matches_server(resource: Raw, server: Raw) -> bool:
+    """Return whether a load balancer's or firewall's target matches the server."""
+    match resource.get("type"):
+        case "server":
+            return bool(resource["server"]["id"] == server["id"])
+        case "label_selector":
+            return project.selector_matches(resource["label_selector"]["selector"], server.get("labels") or {})
+        case "ip":
+            return resource["ip"]["ip"] in project.resource_addresses(server)
+        case _:
+            return False

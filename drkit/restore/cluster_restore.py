@@ -1,0 +1,189 @@
+"""Restoring a cluster: runs the preflight checks and maps each action of the plan to its implementation."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from drkit.backup.datastore.detect import DatastoreType
+from drkit.cluster.k3s import KUBECONFIG
+from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import Server
+from drkit.common.errors import PreflightFailed
+from drkit.providers.provider import SSH_PORT
+from drkit.restore import needed_images
+from drkit.restore.context import RestoreContext, parse_cluster_name, planned_databases
+from drkit.restore.databases import cnpg_spec
+from drkit.restore.databases.database_actions import DatabaseRestore, PodDatabaseSteps
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.nodes import install_k3s
+from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
+from drkit.restore.nodes.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
+from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import ETCD, PARTS
+from drkit.restore.servers.infrastructure import load_infrastructure
+from drkit.restore.servers.provision import ProvisionSteps
+from drkit.restore.servers.server_access import TargetMachines
+from drkit.restore.traffic_cutover import CutoverSteps
+from drkit.restore.volume_steps import VolumeSteps
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import SshConfig
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.servers.infrastructure import Infrastructure
+
+
+_OBJECT_ACTIONS = (cluster_plan.APPLY, cluster_plan.OBJECTS)
+
+
+class ClusterRestore:
+    """The ``RestoreWork`` that restores a cluster, or selected data into an existing one."""
+
+    def __init__(self, context: RestoreContext) -> None:
+        self._context = context
+
+    @contextmanager
+    def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
+        context = self._context
+        external = DatabaseRestore(context.config, context.vaults, context.plan, context.sources, context.dsns)
+        with (
+            external.prepare(restore_id, history) as database_actions,
+            TargetMachines(context.plan, context.config) as machines,
+        ):
+            provider_actions = (
+                _prepare_provider_actions(load_infrastructure(context, machines, restore_id), restore_id, history)
+                if machines.steps
+                else {}
+            )
+            with prepare_cluster_actions(context, machines, resumed=bool(history.records)) as cluster_actions:
+                yield {**database_actions, **provider_actions, **cluster_actions}
+
+
+def _prepare_provider_actions(
+    infra: Infrastructure, restore_id: str, history: RestoreHistory
+) -> Mapping[str, StepAction]:
+    """Run the provider's preflight checks and return the provisioning and cutover actions."""
+    infra = replace(infra, started_steps=frozenset(history.steps))
+    provisioning, cutover = ProvisionSteps(infra), CutoverSteps(infra)
+    infra.require_servers_exist(history.results)
+    provisioning.preflight(restore_id, confirmed_dead=infra.confirmed_dead, results=history.results)
+    return {**provisioning.actions(), **cutover.actions()}
+
+
+@contextmanager
+def prepare_cluster_actions(
+    context: RestoreContext, machines: TargetMachines, *, resumed: bool
+) -> Iterator[Mapping[str, StepAction]]:
+    """Run the preflight checks and yield the actions for nodes, objects, databases and volumes.
+
+    Args:
+        resumed: skip the image check, which an earlier attempt has done.
+
+    Raises:
+        WrongKey: the backed-up token does not decrypt the backed-up datastore.
+        VerificationFailed: an archive does not match its checksum.
+        PreflightFailed: the backup cannot be restored to this target.
+    """
+    objects_step = next((step for step in context.plan.steps if step.action in _OBJECT_ACTIONS), None)
+    with ExitStack() as stack:
+        setups = NodeSetups(context.plan, context.vaults, context.sources, machines)
+        backup = BackedUpObjects(context.vaults, context.sources, objects_step.details if objects_step else {}, stack)
+        admin_api = AdminApi(
+            _api_host_locator(context, machines, setups, stack), stack, needs_lease=context.plan.mode == PARTS
+        )
+        if context.plan.mode != PARTS:
+            _prefetch(context, setups, backup)
+            _preflight(context, setups, backup)
+            if not resumed and MANIFESTS_SOURCE in context.sources:
+                files = setups.old_nodes()[machines.first].files
+                accepted = context.accept_incomplete
+                needed_images.see(backup.load(), setups.topology, files, context.reporter, accepted=accepted)
+        yield {
+            cluster_plan.CHECK_API: StepAction(lambda call: _check_api(admin_api, call)),
+            **NodeSteps(context, machines, setups, admin_api).actions(),
+            **ObjectSteps(context, machines, backup, admin_api).actions(),
+            **PodDatabaseSteps(context, admin_api).actions(),
+            **VolumeSteps(context, machines, admin_api).actions(),
+        }
+
+
+def _check_api(admin_api: AdminApi, call: StepCall) -> None:
+    admin_api.api(call).discover()
+
+
+def _api_host_locator(
+    context: RestoreContext, machines: TargetMachines, setups: NodeSetups, stack: ExitStack
+) -> Callable[[StepCall], ApiHost]:
+    """Return a function that locates the first server: a new one, or an existing one for a partial restore."""
+    if context.plan.mode != PARTS:
+        first = machines.first if machines.steps else ""
+        # The SSH host key identifies the machine at an address only without jump host and port forwarding.
+        direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
+        return lambda call: ApiHost(
+            machines.node(first, call),
+            machines.server(first, call).address,
+            setups.for_node(first, call).kubeconfig,
+            direct=direct,
+        )
+
+    return lambda _: find_existing_api_host(context.config, context.plan.target, machines.ssh, stack)
+
+
+def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: ExitStack) -> ApiHost:
+    """Return the first server of an existing target that has a configured address.
+
+    Raises:
+        PreflightFailed: no server of the target has an address.
+    """
+    for server in config.clusters[target].servers:
+        if isinstance(server, Server) and server.address:
+            node = connect_node(server.name, server.address, ssh)
+            if isinstance(node, SshNode):
+                stack.callback(node.close)
+            return ApiHost(node, server.address, KUBECONFIG, direct=not ssh.jump)
+    raise PreflightFailed(
+        f"no server address configured for target {target}",
+        f"add it: clusters: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
+    )
+
+
+def _prefetch(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
+    """Read the manifests and the server files from the vaults concurrently."""
+    with ThreadPoolExecutor(1, "preflight") as pool:
+        objects = pool.submit(backup.load) if MANIFESTS_SOURCE in context.sources else None
+        setups.old_nodes()
+        if objects is not None:
+            objects.result()
+
+
+def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
+    install_k3s.require_install_files(context.plan.target, context.config.clusters[context.plan.target].k3s)
+    for warning in setups.missing_files():
+        if warning not in context.plan.warnings:
+            context.reporter.warn(warning)
+    if context.plan.mode == ETCD:
+        setups.token()
+        if context.sources[DATASTORE].details["datastore"] == DatastoreType.EXTERNAL_ETCD:
+            context.reporter.warn(
+                f"the restore will stop and ask you to run these commands:\n{external_etcd_hint(setups)}"
+            )
+    problems = []
+    for step in context.plan.steps if MANIFESTS_SOURCE in context.sources else ():
+        if step.action == cluster_plan.POSTGRES:
+            cluster = parse_cluster_name(step.details["cluster"])
+            conflicts = cnpg_spec.find_incompatibilities(
+                backup.find_cnpg_cluster(cluster), planned_databases(context, cluster)
+            )
+            problems += [f"{cluster}: {problem}" for problem in conflicts]
+    if problems:
+        raise PreflightFailed(
+            "\n".join(problems), "change the Cluster before the next backup, or exclude its databases with --only"
+        )

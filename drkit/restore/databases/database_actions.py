@@ -1,0 +1,212 @@
+"""The plan actions that restore databases, through a connection string or inside a CloudNativePG pod."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from tempfile import gettempdir
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.points.archive_reader import read_globals
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.restore.context import parse_cluster_name
+from drkit.restore.databases import load_and_verify, target_database
+from drkit.restore.databases.failover_retry import PrimaryDestination
+from drkit.restore.databases.load_and_verify import DumpOrigin
+from drkit.restore.databases.staging_database import application_name
+from drkit.restore.databases.target_database import TargetDatabase
+from drkit.restore.engine import journal
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.plan import database_plan
+from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from drkit.common.config.model import Config
+    from drkit.points.descriptor import SourceEntry
+    from drkit.postgres.connection import Dsn
+    from drkit.restore.context import RestoreContext
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.engine.step_graph import RestorePlan, Step
+    from drkit.restore.nodes.cluster_api import AdminApi
+    from drkit.vault.vault import Vault, VaultReader
+
+
+class DatabaseRestore:
+    """The ``RestoreWork`` that restores databases through connection strings.
+
+    Args:
+        restore_plan: the plan. Steps with other actions are ignored.
+        sources: the sources with full details, by name.
+        dsns: the connection strings of the target's databases, by name.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        vaults: Mapping[str, Vault],
+        restore_plan: RestorePlan,
+        sources: Mapping[str, SourceEntry],
+        dsns: Mapping[str, Dsn],
+    ) -> None:
+        self._config, self._vaults, self._plan = config, vaults, restore_plan
+        self._sources, self._dsns = sources, dsns
+        self._opened: dict[str, AbstractContextManager[VaultReader]] = {}
+
+    @contextmanager
+    def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
+        missing = sorted({step.details["database"] for step in self._steps(database_plan.LOAD)} - self._dsns.keys())
+        if missing:
+            raise PreflightFailed(
+                f"target {self._plan.target} no longer has database {', '.join(missing)}, which the plan restores",
+                f"add it to clusters.{self._plan.target}.databases again, or start over without --resume",
+            )
+        session_name = application_name(restore_id)
+        self._dsns = {name: replace(dsn, application=session_name) for name, dsn in self._dsns.items()}
+        with ExitStack() as stack:
+            self._prefetch(stack, history)
+            self._preflight(history)
+            yield {
+                database_plan.ROLES: StepAction(self._create_roles),
+                database_plan.CREATE: StepAction(self._create, CONCURRENCY_GROUPS[database_plan.CREATE]),
+                database_plan.LOAD: StepAction(self._load, CONCURRENCY_GROUPS[database_plan.LOAD]),
+                **post_load_actions(lambda call: self._target_database(call.step)),
+            }
+
+    def _prefetch(self, stack: ExitStack, history: RestoreHistory) -> None:
+        """Open the first archives, so that Borg connects while the preflight checks run."""
+        for step in self._steps(database_plan.LOAD)[:PARALLEL_LOADS]:
+            source = self._source(step)
+            if history.steps.get(step.id) != journal.DONE:
+                reader = stack.enter_context(self._vaults[source.vault].open(source.archive))
+                self._opened[source.name] = nullcontext(reader)
+
+    def _preflight(self, history: RestoreHistory) -> None:
+        """Check all databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
+        problems: list[DrkitError] = []
+        for step in self._steps(database_plan.LOAD):
+            try:
+                target_database.check_database(self._target_database(step), must_be_empty=step.id not in history.steps)
+            except (TargetNotEmpty, PreflightFailed) as error:
+                problems.append(error)
+        if problems:
+            not_empty = [error for error in problems if isinstance(error, TargetNotEmpty)]
+            first = (not_empty or problems)[0]
+            raise type(first)("\n".join(error.message for error in problems), first.hint)
+
+    def _create_roles(self, call: StepCall) -> dict[str, Any]:
+        needed = {role for load in self._steps(database_plan.LOAD) for role in self._source(load).details["roles"]}
+        all_roles = bool(call.step.details["all"])
+        servers = {
+            tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service")): self._destination(dsn)
+            for dsn in self._dsns.values()
+        }
+        if not all_roles and not any(load_and_verify.missing_roles(server, needed) for server in servers.values()):
+            return {}
+        source = self._source(call.step)
+        text = read_globals(self._vaults[source.vault], source)
+        created = [
+            load_and_verify.create_roles(server, text, None if all_roles else needed) for server in servers.values()
+        ]
+        return {"roles_made": [role for names in created for role in names]}
+
+    def _create(self, call: StepCall) -> None:
+        for difference in load_and_verify.create_database(self._target_database(call.step)):
+            call.warn(difference)
+
+    def _load(self, call: StepCall) -> None:
+        database = self._target_database(call.step)
+        # A prefetched archive can be read only once, so a retry reopens it.
+        opened = self._opened.pop(database.source.name, None)
+        staging = self._config.staging or Path(gettempdir())
+        origin = DumpOrigin(self._vaults[database.source.vault], opened, staging, call.task)
+        # Two databases with one session each use as much CPU as one database with two sessions.
+        sessions = max(1, PARALLEL_LOADS // len(self._steps(database_plan.LOAD)))
+        load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry)
+
+    def _steps(self, action: str) -> Sequence[Step]:
+        return [step for step in self._plan.steps if step.action == action]
+
+    def _source(self, step: Step) -> SourceEntry:
+        return self._sources[step.details["source"]]
+
+    def _target_database(self, step: Step) -> TargetDatabase:
+        return TargetDatabase(self._destination(self._dsns[step.details["database"]]), self._source(step))
+
+    def _destination(self, dsn: Dsn) -> NetworkDatabase:
+        return NetworkDatabase(dsn, None, tuple(self._config.postgresql.bin_dirs))
+
+
+def post_load_actions(get_database: Callable[[StepCall], TargetDatabase]) -> dict[str, StepAction]:
+    """Return the actions that follow the load step, which are the same for every kind of server."""
+
+    def apply_settings(call: StepCall) -> None:
+        for difference in load_and_verify.restore_properties(get_database(call), resumed=call.is_retry):
+            call.warn(difference)
+
+    return {
+        database_plan.ANALYZE: StepAction(
+            lambda call: load_and_verify.analyze_database(get_database(call)), CONCURRENCY_GROUPS[database_plan.ANALYZE]
+        ),
+        database_plan.VERIFY: StepAction(
+            lambda call: load_and_verify.verify_database(get_database(call)), CONCURRENCY_GROUPS[database_plan.VERIFY]
+        ),
+        database_plan.RENAME_DATABASE: StepAction(
+            lambda call: load_and_verify.rename_database(get_database(call)),
+            CONCURRENCY_GROUPS[database_plan.RENAME_DATABASE],
+        ),
+        database_plan.SETTINGS: StepAction(apply_settings, CONCURRENCY_GROUPS[database_plan.SETTINGS]),
+    }
+
+
+class PodDatabaseSteps:
+    """The actions that restore databases inside the primary pod of a CloudNativePG cluster."""
+
+    def __init__(self, context: RestoreContext, admin_api: AdminApi) -> None:
+        self._context, self._admin_api = context, admin_api
+        loads = sum(
+            step.action in {database_plan.LOAD, f"{POD_PREFIX}{database_plan.LOAD}"} for step in context.plan.steps
+        )
+        # Two databases with one session each use as much CPU as one database with two sessions.
+        self._sessions = max(1, PARALLEL_LOADS // max(1, loads))
+
+    def actions(self) -> dict[str, StepAction]:
+        """Return the actions by name."""
+        by_name = {
+            database_plan.ROLES: StepAction(self._create_roles),
+            database_plan.CREATE: StepAction(self._create, CONCURRENCY_GROUPS[database_plan.CREATE]),
+            database_plan.LOAD: StepAction(self._load, CONCURRENCY_GROUPS[database_plan.LOAD]),
+            **post_load_actions(self._target_database),
+        }
+        return {f"{POD_PREFIX}{name}": action for name, action in by_name.items()}
+
+    def _create_roles(self, call: StepCall) -> dict[str, Any]:
+        source = self._context.sources[call.step.details["source"]]
+        text = read_globals(self._context.vaults[source.vault], source)
+        return {"roles_made": load_and_verify.create_roles(self._destination(call, "postgres"), text, None)}
+
+    def _create(self, call: StepCall) -> None:
+        database = self._target_database(call)
+        # This also holds on a retry: the restore puts nothing under the final name before the load step.
+        target_database.check_database(database, must_be_empty=True)
+        for difference in load_and_verify.create_database(database):
+            call.warn(difference)
+
+    def _load(self, call: StepCall) -> None:
+        database = self._target_database(call)
+        staging = self._context.config.staging or Path(gettempdir())
+        origin = DumpOrigin(self._context.vaults[database.source.vault], None, staging, call.task)
+        load_and_verify.load_dump(database, origin, sessions=self._sessions, resumed=call.is_retry)
+
+    def _target_database(self, call: StepCall) -> TargetDatabase:
+        details = call.step.details
+        return TargetDatabase(self._destination(call, details["database"]), self._context.sources[details["source"]])
+
+    def _destination(self, call: StepCall, database: str) -> PrimaryDestination:
+        cluster = parse_cluster_name(call.step.details["cluster"])
+        return PrimaryDestination(self._admin_api.api(call), cluster, database, application_name(call.restore))

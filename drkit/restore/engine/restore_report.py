@@ -1,0 +1,337 @@
+"""Timings derived from journals: the report of a restore with its RTO, and estimates for the next one."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.errors import PreflightFailed
+from drkit.restore.engine import executor, journal, step_graph
+from drkit.restore.engine.executor import simulate_duration
+from drkit.restore.engine.step_graph import sort_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.restore.engine.executor import ConcurrencyGroup
+    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.engine.step_graph import RestorePlan, Step
+
+
+KILLED = "killed"
+"""The status of an attempt or step that ended without recording one."""
+
+_NEAREST_SAMPLES = 5
+"""An estimate is the median of this many earlier runs: the closest in size, then the newest."""
+_MIN_EFFECTIVE_BYTES = 16_000_000
+"""Below this size, fixed costs dominate the duration of a step."""
+_SAMPLED_JOURNALS = 20
+
+
+@dataclass(frozen=True)
+class StepReport:
+    """One run of a step. ``began`` is in seconds since the start of the first attempt."""
+
+    id: str
+    action: str
+    title: str
+    status: str
+    began: float
+    seconds: float
+    attempt: int
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class AttemptReport:
+    """One attempt. ``started`` is RFC 3339 in UTC; ``began`` is in seconds since the first attempt."""
+
+    number: int
+    started: str
+    began: float
+    seconds: float
+    status: str
+
+
+@dataclass(frozen=True)
+class OldDnsRecord:
+    """A DNS record as it was before the restore changed it."""
+
+    name: str
+    type: str
+    values: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return " ".join((self.name, self.type, *(self.values or ("(did not exist)",))))
+
+
+@dataclass(frozen=True)
+class CriticalPath:
+    """The ids of the slowest chain of dependent steps, and its duration."""
+
+    steps: tuple[str, ...] = ()
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class RestoreReport:
+    """The outcome of a restore across all its attempts."""
+
+    plan: RestorePlan
+    restore: str
+    attempts: tuple[AttemptReport, ...]
+    steps: tuple[StepReport, ...]
+    """The successful runs, in start order."""
+    aborted: tuple[StepReport, ...]
+    """The runs that failed, were interrupted or were killed."""
+    critical: CriticalPath
+    seconds: float
+    """The measured RTO: from the start to the last verification, including gaps between attempts."""
+    roles_created: tuple[str, ...]
+    warnings: tuple[str, ...]
+    """The plan's warnings, followed by those of the steps."""
+    notes: tuple[str, ...]
+    reissue: tuple[str, ...]
+    """External credentials and settings that the user has to reissue or update."""
+    old_records: tuple[OldDnsRecord, ...]
+    finished: bool
+    """Whether all steps, including every verification, succeeded."""
+
+    @property
+    def started(self) -> str:
+        """When the first attempt began, RFC 3339 in UTC with whole seconds."""
+        return f"{self.attempts[0].started[:19]}Z"
+
+    @property
+    def point(self) -> str:
+        """The newest recovery point that the restore read."""
+        return max((source.point for source in self.plan.draws_on), default="")
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "target": self.plan.target,
+            "restore": self.restore,
+            "mode": self.plan.mode,
+            "started": self.started,
+            "point": self.point,
+            "draws_on": [asdict(source) for source in self.plan.draws_on],
+            "proofs_equal": self.finished,
+            "rto_seconds": self.seconds,
+            "roles_made": list(self.roles_created),
+            "warnings": list(self.warnings),
+            "notes": list(self.notes),
+            "reissue": list(self.reissue),
+            "old_records": [{**asdict(record), "values": list(record.values)} for record in self.old_records],
+            "steps": [{**asdict(step), "critical": step.id in self.critical.steps} for step in self.steps],
+            "cut_short": [asdict(step) for step in self.aborted],
+            "critical_path": {"steps": list(self.critical.steps), "seconds": self.critical.seconds},
+            "attempts": [asdict(attempt) for attempt in self.attempts],
+        }
+
+
+def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) -> RestoreReport:
+    """Build the report of a finished or unfinished restore. The history must contain an attempt."""
+    by_attempt = _split_by_attempt(history)
+    first = _parse_time(by_attempt[0][0]["at"])
+    attempts: list[AttemptReport] = []
+    runs: list[StepReport] = []
+    steps_by_id = {step.id: step for step in plan.steps}
+    for records in by_attempt:
+        number, began = len(attempts) + 1, round((_parse_time(records[0]["at"]) - first).total_seconds(), 3)
+        attempt_runs = _collect_runs(records, steps_by_id, number, began)
+        runs += attempt_runs
+        seconds = max((record.get("since", 0.0) for record in records), default=0.0)
+        attempts.append(AttemptReport(number, records[0]["at"], began, seconds, _attempt_status(records, attempt_runs)))
+    done = sorted((run for run in runs if run.status == journal.DONE), key=lambda run: run.began)
+    messages = _StepMessages(history.records)
+    roles = [role for result in history.results.values() for role in result.get("roles_made", ())]
+    return RestoreReport(
+        plan=plan,
+        restore=restore_id,
+        attempts=tuple(attempts),
+        steps=tuple(done),
+        aborted=tuple(run for run in runs if run.status != journal.DONE),
+        critical=find_critical_path(plan.steps, {run.id: run.seconds for run in done}),
+        seconds=round(attempts[-1].began + attempts[-1].seconds, 3),
+        roles_created=tuple(dict.fromkeys(roles)),
+        warnings=tuple(dict.fromkeys((*plan.warnings, *messages.texts(executor.WARNING)))),
+        notes=tuple(messages.texts(executor.NOTE)),
+        reissue=tuple(messages.texts(executor.REISSUE)),
+        old_records=messages.old_records(),
+        finished=any(attempt.status == journal.FINISHED for attempt in attempts),
+    )
+
+
+def _split_by_attempt(history: RestoreHistory) -> list[list[dict[str, Any]]]:
+    attempts: list[list[dict[str, Any]]] = []
+    for record in history.records:
+        if "attempt" in record:
+            attempts.append([record])
+        elif attempts:
+            attempts[-1].append(record)
+    return attempts
+
+
+def _parse_time(text: str) -> datetime:
+    return datetime.fromisoformat(text)
+
+
+def _collect_runs(
+    records: Sequence[dict[str, Any]], steps: dict[str, Step], attempt: int, offset: float
+) -> list[StepReport]:
+    """Return the step runs of one attempt. A run without an end lasts until the attempt's last record."""
+    last = max((record.get("since", 0.0) for record in records), default=0.0)
+    started: dict[str, float] = {}
+    runs = []
+
+    def finish_run(step: str, status: str, end: float, error: str = "") -> StepReport:
+        planned = steps[step]
+        start = started.pop(step)
+        return StepReport(
+            step, planned.action, planned.title, status, round(offset + start, 3), round(end - start, 3), attempt, error
+        )
+
+    for record in records:
+        step, status = record.get("step"), record.get("status")
+        if step not in steps or status is None:
+            continue
+        if status == journal.STARTED:
+            started[step] = record["since"]
+        elif step in started:
+            runs.append(finish_run(step, status, record["since"], record.get("error", "")))
+    return runs + [finish_run(step, KILLED, last) for step in list(started)]
+
+
+def _attempt_status(records: Sequence[dict[str, Any]], runs: Iterable[StepReport]) -> str:
+    if any(record.get("status") == journal.FINISHED for record in records):
+        return journal.FINISHED
+    statuses = {run.status for run in runs}
+    return next((status for status in (journal.FAILED, journal.INTERRUPTED) if status in statuses), KILLED)
+
+
+class _StepMessages:
+    """The messages that steps wrote to the journal, without duplicates."""
+
+    def __init__(self, records: Iterable[dict[str, Any]]) -> None:
+        self._messages = [(record["told"], record["value"]) for record in records if "told" in record]
+
+    def texts(self, kind: str) -> list[str]:
+        return list(dict.fromkeys(value for message_kind, value in self._messages if message_kind == kind))
+
+    def old_records(self) -> tuple[OldDnsRecord, ...]:
+        """Return the first record per name and type, because a retried step sees its own change."""
+        records: dict[tuple[str, str], OldDnsRecord] = {}
+        for message_kind, value in self._messages:
+            if message_kind == executor.OLD_RECORD:
+                key = (value["name"], value["type"])
+                records.setdefault(key, OldDnsRecord(*key, tuple(value["values"])))
+        return tuple(records.values())
+
+
+def find_critical_path(steps: Sequence[Step], seconds: Mapping[str, float]) -> CriticalPath:
+    """Return the critical path, which bounds the duration of a restore however many steps run in parallel.
+
+    Steps that are missing from ``seconds`` take no time.
+    """
+    ends: dict[str, float] = {}
+    predecessors: dict[str, str] = {}
+    for step in sort_steps(steps):
+        last = max(step.needs, key=lambda need: ends[need], default="")
+        predecessors[step.id] = last
+        ends[step.id] = ends.get(last, 0.0) + seconds.get(step.id, 0.0)
+    if not ends:
+        return CriticalPath()
+    current = max(ends, key=lambda step: ends[step])
+    total = ends[current]
+    chain = []
+    while current:
+        chain.append(current)
+        current = predecessors[current]
+    return CriticalPath(tuple(reversed(chain)), round(total, 3))
+
+
+@dataclass(frozen=True)
+class DurationSample:
+    """The duration of an earlier run of a step, and its size in bytes (0 if it has none)."""
+
+    action: str
+    size: int
+    seconds: float
+
+
+@dataclass(frozen=True)
+class RestoreEstimate:
+    """The expected seconds for each step and for the plan. Steps without samples count as zero."""
+
+    steps: Mapping[str, float]
+    seconds: float
+    path: CriticalPath
+    unknown: tuple[str, ...]
+    """Actions that were never run on this machine."""
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "seconds": self.seconds,
+            "critical_path": list(self.path.steps),
+            "steps": dict(self.steps),
+            "never_run": list(self.unknown),
+        }
+
+
+def estimate_plan(
+    steps: Sequence[Step], samples: Sequence[DurationSample], groups: Mapping[str, ConcurrencyGroup]
+) -> RestoreEstimate:
+    """Estimate the duration of a plan.
+
+    Args:
+        samples: durations from earlier restores, newest first.
+        groups: the concurrency limits, by action.
+    """
+    durations = {step.id: seconds for step in steps if (seconds := _estimate_step(step, samples)) is not None}
+    unknown = dict.fromkeys(step.action for step in steps if step.id not in durations)
+    return RestoreEstimate(
+        durations, simulate_duration(steps, durations, groups), find_critical_path(steps, durations), tuple(unknown)
+    )
+
+
+def _estimate_step(step: Step, samples: Iterable[DurationSample]) -> float | None:
+    size = _effective_size(step.details.get("size", 0))
+    nearest = sorted(
+        (sample for sample in samples if sample.action == step.action),
+        key=lambda sample: abs(math.log(_effective_size(sample.size) / size)),
+    )[:_NEAREST_SAMPLES]
+    if not nearest:
+        return None
+    return round(median(sample.seconds * size / _effective_size(sample.size) for sample in nearest), 3)
+
+
+def _effective_size(size: int) -> int:
+    return max(size, _MIN_EFFECTIVE_BYTES)
+
+
+def collect_samples(histories: Iterable[RestoreHistory]) -> list[DurationSample]:
+    """Return the step durations of earlier restores, except steps that needed more than one attempt."""
+    collected = []
+    for history in histories:
+        try:
+            restore_plan = step_graph.parse_plan(history.plan)
+        except PreflightFailed:
+            continue
+        if not history.attempts:
+            continue
+        result = build_report(restore_plan, history, "")
+        retried = {run.id for run in result.aborted}
+        sizes = {step.id: int(step.details.get("size", 0)) for step in restore_plan.steps}
+        collected += [
+            DurationSample(run.action, sizes[run.id], run.seconds) for run in result.steps if run.id not in retried
+        ]
+    return collected
+
+
+def load_recent_samples() -> list[DurationSample]:
+    """Return samples from the latest restores on this machine, across all targets."""
+    histories = (journal.read_journal(entry) for entry in journal.recent_journals(_SAMPLED_JOURNALS))
+    return collect_samples(history for history in histories if history is not None)

@@ -1,0 +1,255 @@
+"""Admin access to the restored cluster's API, and the requests that bring its nodes and workloads up.
+
+The admin credentials are read over SSH and kept in memory only.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from drkit.cluster import lease
+from drkit.cluster.k3s import api_port
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.operations import patch_if_exists, perform_operation
+from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
+from drkit.cluster.nodes.connect import is_port_open
+from drkit.common import process
+from drkit.common.errors import ClusterBusy, KubeUnreachable, RestoreFailed
+from drkit.restore.nodes import install_k3s, stale_objects
+from drkit.restore.objects.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from contextlib import ExitStack
+
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.cluster.kube.client import HttpApi
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.cluster.nodes.node import Node
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.nodes.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
+
+
+_CLEANUP_ROUNDS: Final = 5
+_NO_NETWORK: Final = "container runtime network not ready"
+_POLL_SECONDS: Final = 1.0
+_KUBE_SYSTEM: Final = "/api/v1/namespaces/kube-system"
+
+
+class ApiHost(NamedTuple):
+    """A k3s server, its address as seen from this machine, and the path of its kubeconfig."""
+
+    node: Node
+    address: str
+    kubeconfig: str
+    direct: bool = False
+    """Whether ``address`` is known to lead to this server from here. Otherwise only SSH is used: the live cluster may
+    have the same address, and after an etcd restore it also has the same CA, so TLS cannot tell the two apart."""
+
+
+class AdminApi:
+    """A lazily opened admin connection to the target cluster. Thread-safe.
+
+    The API is reached directly if that is safe (``ApiHost.direct``) and its port is open, otherwise through SSH.
+
+    Args:
+        locate: returns the first server. It is called only once k3s is running there.
+        stack: closes the SSH tunnels.
+        needs_lease: the cluster is live, so acquire its lease on first use.
+    """
+
+    def __init__(self, locate: Callable[[StepCall], ApiHost], stack: ExitStack, *, needs_lease: bool) -> None:
+        self._locate, self._stack, self._needs_lease = locate, stack, needs_lease
+        self._lock = threading.Lock()
+        self._api: HttpApi | None = None
+        self._tunnel: tuple[str, int] | None = None
+        self._lease: lease.HeldLease | None = None
+
+    def api(self, call: StepCall) -> HttpApi:
+        """Return the API client, reconnecting if the SSH tunnel has dropped.
+
+        Raises:
+            RestoreFailed: the server has no kubeconfig.
+            NodeUnreachable: the server does not respond.
+            ClusterBusy: a drill or another restore holds the lease, or has taken it over.
+        """
+        with self._lock:
+            tunnel_is_down = self._tunnel is not None and not is_port_open(*self._tunnel)
+            if self._api is None or tunnel_is_down:
+                access, self._tunnel = open_api_access(self._locate(call), self._stack)
+                if self._lease is not None:
+                    self._lease.reconnect(connect(access, FAIL_FAST_LIMITS))
+                elif self._needs_lease:
+                    acquisition = lease.acquire_lease(
+                        connect(access, FAIL_FAST_LIMITS), f"restore {call.restore}", on_wait=call.note
+                    )
+                    self._lease = self._stack.enter_context(acquisition)
+                self._api = connect(access, BULK_LIMITS)
+            if self._lease is not None and self._lease.lost:
+                raise ClusterBusy(
+                    "the restore stopped because the cluster's lease was lost: " + self._lease.lost,
+                    "wait until no other drill or restore is using the cluster",
+                )
+            return self._api
+
+
+def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple[str, int] | None]:
+    """Return the admin credentials and, if an SSH tunnel had to be opened, its local host and port.
+
+    Raises:
+        RestoreFailed: the server has no kubeconfig.
+        NodeUnreachable: the server does not respond.
+    """
+    host, port, tunnel = server.address, api_port(server.node.read(server.kubeconfig) or b""), None
+    if not (server.direct and is_port_open(host, port)):
+        host, port = tunnel = stack.enter_context(server.node.forward("127.0.0.1", port))
+    url_host = f"[{host}]" if ":" in host else host
+    return install_k3s.read_admin_access(server.node, server.kubeconfig, f"https://{url_host}:{port}"), tunnel
+
+
+def read_restore_id(api: KubeApi) -> str:
+    """Return the id of the restore that created the cluster, or an empty string."""
+    record = get_if_exists(api, stale_objects.RESTORE_RECORD_PATH)
+    return "" if record is None else str((record.get("data") or {}).get("restore", ""))
+
+
+def require_restored_datastore(api: KubeApi, backup_time: datetime) -> None:
+    """Check that the cluster predates the backup: k3s starts a new cluster if it finds no datastore.
+
+    Raises:
+        RestoreFailed: the cluster is a new one.
+    """
+    namespace = get_if_exists(api, _KUBE_SYSTEM)
+    if namespace is None or datetime.fromisoformat(namespace["metadata"]["creationTimestamp"]) > backup_time:
+        raise RestoreFailed(
+            "k3s started a new cluster instead of using the restored datastore",
+            "check journalctl -u k3s, then remove the cluster (--destroy, or on the server: k3s-uninstall.sh;"
+            " rm /etc/rancher/node/password /etc/drkit/restore*) and restore again",
+        )
+
+
+def remove_stale_objects(api: KubeApi, request: CleanupRequest) -> CleanupPlan:
+    """Delete the old nodes' objects and suspend the workloads that must wait for their data. Idempotent.
+
+    Returns:
+        The cleanup plan of the first round, including the lost volumes.
+
+    Raises:
+        RestoreFailed: stale objects keep reappearing.
+        KubeRefused: the API server rejects a request.
+    """
+    first = cleanup = stale_objects.plan_cleanup(_list_for_cleanup(api), request)
+    for _ in range(_CLEANUP_ROUNDS):
+        if not cleanup.operations:
+            return first
+        for operation in cleanup.operations:
+            perform_operation(api, operation)
+        cleanup = stale_objects.plan_cleanup(_list_for_cleanup(api), request)
+    if not cleanup.operations:
+        return first
+    raise RestoreFailed(
+        f"{cleanup.operations[0].description} keeps reappearing ({len(cleanup.operations)} changes pending)",
+        "find out what recreates these objects: k3s must run without controllers during this step",
+    )
+
+
+def _list_for_cleanup(api: KubeApi) -> ObjectsByKind:
+    return {kind: _list_objects(api, kind) for kind in stale_objects.CLEANUP_KINDS}
+
+
+def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
+    # List responses omit apiVersion and kind from their items.
+    return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
+
+
+def resume_workloads(api: KubeApi) -> list[str]:
+    """Resume all suspended workloads, Jobs and CronJobs last, and return their names. Idempotent."""
+    order = sorted(stale_objects.SUSPENDABLE_KINDS, key=lambda kind: kind.kind in {"CronJob", "Job"})
+    resumed = []
+    for kind in order:
+        for workload in _list_objects(api, kind):
+            change = unannotate_patch(workload) if is_deployment_replica_set(workload) else resume_patch(workload)
+            namespace, name = workload["metadata"]["namespace"], workload["metadata"]["name"]
+            if (
+                change is not None
+                and patch_if_exists(api, kind.object_path(namespace, name), change)
+                and not is_deployment_replica_set(workload)
+            ):
+                resumed.append(f"{kind.kind} {namespace}/{name}")
+    return resumed
+
+
+def set_labels(api: KubeApi, node: str, labels: Mapping[str, str]) -> None:
+    """Set labels that a kubelet may not set on its own node.
+
+    Raises:
+        RestoreFailed: the node does not exist.
+    """
+    path = stale_objects.NODES.object_path("", node)
+    if labels and not patch_if_exists(api, path, {"metadata": {"labels": dict(labels)}}):
+        raise RestoreFailed(f"node {node} not found", "check that k3s is running on it: journalctl -u k3s-agent")
+
+
+def wait_for_nodes(
+    api: KubeApi,
+    names: Iterable[str],
+    seconds: float,
+    *,
+    network: bool = True,
+    pause: Callable[[float], None] = process.pause,
+) -> None:
+    """Wait up to ``seconds`` until the named nodes exist and are ready.
+
+    Old nodes with the same names must already be deleted; see ``remove_stale_objects``.
+
+    Args:
+        network: if false, also accept a node that is only waiting for the pod network.
+
+    Raises:
+        RestoreFailed: the wait timed out.
+    """
+    expected = list(names)
+    deadline = time.monotonic() + seconds
+    while True:
+        unready = _unready_nodes(api, expected, network=network)
+        if not unready:
+            return
+        if time.monotonic() > deadline:
+            raise RestoreFailed(
+                f"after {seconds:.0f} s these nodes are not ready: {', '.join(unready)}",
+                "check the logs on these nodes: journalctl -u k3s, or -u k3s-agent",
+            )
+        pause(_POLL_SECONDS)
+
+
+def _unready_nodes(api: KubeApi, names: Iterable[str], *, network: bool) -> list[str]:
+    try:
+        nodes = {node["metadata"]["name"]: node for node in _list_objects(api, stale_objects.NODES)}
+    except KubeUnreachable as error:
+        return [error.message]
+    return [name for name in names if not is_node_ready(nodes.get(name), network=network)]
+
+
+def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
+    """Return whether a Node exists and is ready.
+
+    Args:
+        network: if false, also accept a node that is only waiting for the pod network. The kubelet reports that in the
+            condition's message (k8s.io/kubernetes, pkg/kubelet/kubelet.go).
+    """
+    conditions = ((node or {}).get("status") or {}).get("conditions") or []
+    ready = [condition for condition in conditions if condition.get("type") == "Ready"]
+    return any(
+        condition.get("status") == "True" or (not network and str(condition.get("message", "")).startswith(_NO_NETWORK))
+        for condition in ready
+    )
+
+
+def list_items(api: KubeApi, path: str) -> Sequence[dict[str, Any]]:
+    """Return the items of all pages of a list request."""
+    pages: Iterable[dict[str, Any]] = api.pages(path)
+    return [item for page in pages for item in page["items"]]

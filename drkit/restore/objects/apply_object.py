@@ -1,0 +1,206 @@
+"""Compare one object with the live cluster, then skip, apply or recreate it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import time
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Final
+
+from drkit.cluster.kube import api_errors
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.manifests.restorable import strip_generated_fields
+from drkit.common import process
+from drkit.common.errors import KubeRefused
+from drkit.restore.objects import cluster_managed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.restore.objects.cluster_managed import K3sComponents
+    from drkit.restore.objects.object_selection import ObjectEntry
+
+
+_DELETE_SECONDS: Final = 30.0
+_POLL_SECONDS: Final = 0.2
+
+_MAX_SINGLE_GETS: Final = 8
+"""Up to this many objects of a kind are fetched individually instead of listed."""
+
+Digest = bytes
+
+
+class ApplyAction(Enum):
+    """The action taken for an object."""
+
+    UNCHANGED = "equal"
+    APPLIED = "applied"
+    SKIPPED = "left alone"
+    REPLACED = "replaced"
+
+
+@dataclass(frozen=True)
+class ApplyResult:
+    """The result for one object. ``reason`` explains a skip, or lists the fields that forced a replacement."""
+
+    action: ApplyAction
+    reason: str = ""
+    taken_over: str = ""
+    """The fields that drkit took from other field managers."""
+
+
+class ApplyRejected(Exception):
+    """An object could not be applied."""
+
+    def __init__(self, reason: str, *, transient: bool) -> None:
+        super().__init__(reason)
+        self.reason, self.transient = reason, transient
+
+
+class LiveObjectIndex:
+    """Digests of one phase's live objects, to skip unchanged ones cheaply. Thread-safe after ``refresh``."""
+
+    def __init__(self, api: KubeApi) -> None:
+        self._api = api
+        self._digests: dict[Resource, dict[tuple[str, str], Digest]] = {}
+        self._unlisted: set[Resource] = set()
+
+    def refresh(self, entries: Iterable[ObjectEntry]) -> None:
+        """Replace the index with the live state of these entries."""
+        names_by_kind: dict[Resource, set[tuple[str, str]]] = {}
+        for entry in entries:
+            names_by_kind.setdefault(entry.kind, set()).add((entry.namespace, entry.name))
+        self._digests, self._unlisted = {}, set()
+        for kind, names in names_by_kind.items():
+            try:
+                self._digests[kind] = self._read_digests(kind, names)
+            except KubeRefused:
+                # A conversion webhook may have no backend yet. These objects are fetched when they are applied.
+                self._unlisted.add(kind)
+
+    def matches(self, entry: ObjectEntry, desired: Digest) -> bool:
+        return self._digests.get(entry.kind, {}).get((entry.namespace, entry.name)) == desired
+
+    def may_exist(self, entry: ObjectEntry) -> bool:
+        """Return whether the object exists or its kind could not be listed."""
+        return entry.kind in self._unlisted or (entry.namespace, entry.name) in self._digests.get(entry.kind, {})
+
+    def _read_digests(self, kind: Resource, names: set[tuple[str, str]]) -> dict[tuple[str, str], Digest]:
+        digests: dict[tuple[str, str], Digest] = {}
+        for obj in (
+            self._get_individually(kind, names)
+            if len(names) <= _MAX_SINGLE_GETS
+            else list_if_served(self._api, kind.path)
+        ):
+            metadata = obj["metadata"]
+            key = str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
+            if key in names:
+                digests[key] = object_digest(strip_generated_fields(with_type_meta(obj, kind)))
+        return digests
+
+    def _get_individually(self, kind: Resource, names: set[tuple[str, str]]) -> Iterable[Object]:
+        for namespace, name in sorted(names):
+            try:
+                obj = get_if_exists(self._api, kind.object_path(namespace, name))
+            except ValueError:
+                continue  # the invalid name is reported when the object is applied
+            if obj is not None:
+                yield obj
+
+
+@dataclass(frozen=True)
+class ObjectApplier:
+    """Applies objects to one cluster. Thread-safe."""
+
+    api: KubeApi
+    live_index: LiveObjectIndex
+    k3s_components: K3sComponents
+
+    def reconcile(self, entry: ObjectEntry, desired: Object) -> ApplyResult:
+        """Bring an object to the desired state, unless the cluster manages it.
+
+        Raises:
+            ApplyRejected: the object was rejected.
+            KubeUnreachable: the API server is unreachable.
+        """
+        if self.live_index.matches(entry, object_digest(desired)):
+            return ApplyResult(ApplyAction.UNCHANGED)
+        try:
+            path = entry.path
+            live = get_if_exists(self.api, path) if self.live_index.may_exist(entry) else None
+            return self._apply_or_replace(entry, path, desired, live)
+        except KubeRefused as error:
+            raise ApplyRejected(api_errors.describe_error(error), transient=api_errors.is_transient(error)) from None
+        except ValueError:
+            raise ApplyRejected("invalid object name", transient=False) from None
+        except RecursionError:
+            raise ApplyRejected("nested too deeply", transient=False) from None
+
+    def _apply_or_replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
+        reason = cluster_managed.managed_reason(entry.kind, desired, live, self.k3s_components)
+        if reason:
+            return ApplyResult(ApplyAction.SKIPPED, reason)
+        if live is not None and live["metadata"].get("deletionTimestamp"):
+            raise ApplyRejected("the existing object is being deleted", transient=True)
+        try:
+            return self._apply(entry, path, desired, live)
+        except KubeRefused as error:
+            live = get_if_exists(self.api, path) if api_errors.is_immutable_error(error) else None
+            if live is None:
+                raise
+            return self._replace(entry, path, desired, live, error)
+
+    def _apply(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
+        try:
+            applied = self.api.apply(path, desired, dry_run=False, take_over=False)
+        except KubeRefused as error:
+            if not api_errors.is_conflict(error):
+                raise
+            # The cluster may have created the object since the last check, and then manages it.
+            reason = cluster_managed.managed_reason(
+                entry.kind, desired, get_if_exists(self.api, path), self.k3s_components
+            )
+            if reason:
+                return ApplyResult(ApplyAction.SKIPPED, reason)
+            self.api.apply(path, desired, dry_run=False)
+            return ApplyResult(ApplyAction.APPLIED, taken_over=api_errors.describe_conflicts(error))
+        # A no-op apply keeps the resource version, for example if only server defaults differ.
+        unchanged = live is not None and _resource_version(live) == _resource_version(applied)
+        return ApplyResult(ApplyAction.UNCHANGED if unchanged else ApplyAction.APPLIED)
+
+    def _replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object, error: KubeRefused) -> ApplyResult:
+        fields = ", ".join(
+            api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
+        )
+        if not api_errors.may_replace(entry.kind):
+            raise ApplyRejected(
+                f"the existing object differs in immutable fields: {fields}; delete it if it is not needed",
+                transient=False,
+            )
+        uid = str(live["metadata"].get("uid") or "")
+        self.api.delete(path, uid=uid)
+        deadline = time.monotonic() + _DELETE_SECONDS
+        while (current := get_if_exists(self.api, path)) is not None and current["metadata"].get("uid") == uid:
+            if time.monotonic() > deadline:
+                raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
+            process.pause(_POLL_SECONDS)
+        self.api.apply(path, desired, dry_run=False)
+        return ApplyResult(ApplyAction.REPLACED, fields)
+
+
+def _resource_version(obj: Object) -> str:
+    return str(obj["metadata"].get("resourceVersion"))
+
+
+def object_digest(obj: Object) -> Digest:
+    """Return a digest that is independent of key order."""
+    text = json.dumps(obj, sort_keys=True, separators=(",", ":"))
+    return hashlib.sha256(text.encode()).digest()
+
+
+def with_type_meta(obj: Object, kind: Resource) -> Object:
+    """Add ``apiVersion`` and ``kind``, which list items of built-in kinds omit."""
+    return {**obj, "apiVersion": kind.api_version, "kind": kind.kind}

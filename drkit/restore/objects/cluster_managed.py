@@ -1,0 +1,130 @@
+"""Identify the objects that the target cluster manages itself, which a restore must not overwrite.
+
+Unlike the rules in ``drkit.cluster.manifests.restorable``, these depend on the target: k3s deploys ``server/manifests`` and its
+packaged charts, and the API server creates the default RBAC objects. The backup may have another version of them.
+
+k3s marks its objects with wrangler annotations (github.com/rancher/wrangler, pkg/apply), and its field managers are
+named ``CONTROLLER@NODE`` (k3s, pkg/util/client.go: GetUserAgent). Helm marks the objects of a release with
+``meta.helm.sh`` annotations.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.manifests.restorable import is_packaged_chart
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from drkit.cluster.kube.api import Object, Resource
+
+
+ADDONS: Final = ("k3s.cattle.io", "addons")
+CHARTS: Final = ("helm.cattle.io", "helmcharts")
+_K3S_GROUPS: Final = frozenset({"k3s.cattle.io", "helm.cattle.io"})
+_DEFINITIONS: Final = ("apiextensions.k8s.io", "customresourcedefinitions")
+_RBAC_GROUP: Final = "rbac.authorization.k8s.io"
+_K3S_MANAGERS: Final = frozenset({"k3s", "k3s-supervisor", "k3s-cloud-controller-manager", "deploy", "helm-controller"})
+_BOOKKEEPING_MANAGERS: Final = frozenset({"kube-controller-manager", "kube-scheduler", "kubelet"})
+"""Field managers that also update objects they did not create."""
+_HELM_RELEASE_TYPE: Final = "helm.sh/release.v1"
+
+NamespacedName = tuple[str, str]
+
+
+@dataclass(frozen=True)
+class K3sComponents:
+    """The components that k3s has deployed in the target cluster."""
+
+    addons: frozenset[NamespacedName] = field(default_factory=frozenset)
+    """One Addon for each file in ``server/manifests``."""
+    releases: frozenset[NamespacedName] = field(default_factory=frozenset)
+    """Releases of packaged charts."""
+
+
+def parse_k3s_components(addons: Iterable[Object], charts: Iterable[Object]) -> K3sComponents:
+    """Collect the components from Addon and HelmChart objects."""
+    names = (_namespaced_name(obj) for obj in addons)
+    return K3sComponents(frozenset(names), frozenset(_release_name(obj) for obj in charts if is_packaged_chart(obj)))
+
+
+def managed_reason(kind: Resource, desired: Object, live: Object | None, components: K3sComponents) -> str:
+    """Return why an object counts as cluster-managed, or an empty string if it should be restored."""
+    annotations = _mapping(desired, "metadata", "annotations")
+    if _wrangler_owner(annotations, "Addon") in components.addons:
+        return "deployed by k3s from server/manifests"
+    if _wrangler_owner(annotations, "HelmChart") in components.releases or _belongs_to_release(
+        desired, annotations, components
+    ):
+        return "installed by k3s with a packaged chart"
+    if live is None:
+        return ""
+    if _is_managed_by_k3s(kind, live):
+        return "managed by k3s"
+    if kind.group == _RBAC_GROUP and _is_default_rbac(live) and _is_auto_updated(annotations):
+        return "managed by the API server"
+    return ""
+
+
+def _is_managed_by_k3s(kind: Resource, live: Object) -> bool:
+    group = _mapping(live, "spec").get("group")
+    if (kind.group, kind.plural) == _DEFINITIONS and isinstance(group, str) and group in _K3S_GROUPS:
+        return True
+    managers = {
+        str(entry.get("manager")).partition("@")[0]
+        for entry in _list(_mapping(live, "metadata").get("managedFields"))
+        if isinstance(entry, dict) and not entry.get("subresource")
+    }
+    creators = managers - _BOOKKEEPING_MANAGERS
+    return bool(creators) and creators <= _K3S_MANAGERS
+
+
+def _is_default_rbac(live: Object) -> bool:
+    return _mapping(live, "metadata", "labels").get("kubernetes.io/bootstrapping") == "rbac-defaults"
+
+
+def _is_auto_updated(annotations: Mapping[str, Any]) -> bool:
+    return annotations.get("rbac.authorization.kubernetes.io/autoupdate") != "false"
+
+
+def _wrangler_owner(annotations: Mapping[str, Any], kind: str) -> NamespacedName | None:
+    gvk = annotations.get("objectset.rio.cattle.io/owner-gvk")
+    if not isinstance(gvk, str) or not gvk.endswith(f"Kind={kind}"):
+        return None
+    values = (annotations.get(f"objectset.rio.cattle.io/owner-{part}") for part in ("namespace", "name"))
+    namespace, name = (str(value or "") for value in values)
+    return namespace, name
+
+
+def _belongs_to_release(desired: Object, annotations: Mapping[str, Any], components: K3sComponents) -> bool:
+    annotated = tuple(str(annotations.get(f"meta.helm.sh/release-{part}") or "") for part in ("namespace", "name"))
+    if annotated in components.releases:
+        return True
+    # The Secret that stores the release.
+    metadata = _mapping(desired, "metadata")
+    release = str(metadata.get("namespace")), str(_mapping(metadata, "labels").get("name"))
+    return desired.get("type") == _HELM_RELEASE_TYPE and release in components.releases
+
+
+def _release_name(chart: Object) -> NamespacedName:
+    namespace, name = _namespaced_name(chart)
+    target = _mapping(chart, "spec").get("targetNamespace")
+    return (target if isinstance(target, str) and target else namespace), name
+
+
+def _namespaced_name(obj: Object) -> NamespacedName:
+    metadata = _mapping(obj, "metadata")
+    return str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
+
+
+def _mapping(obj: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
+    value: Any = obj
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, dict) else {}
+
+
+def _list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else []

@@ -1,0 +1,431 @@
+"""The plan actions for Kubernetes objects: apply, recreate CloudNativePG clusters, patch and verify."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.manifests import read_export, restorable
+from drkit.cluster.manifests.apply_order import ApplyPhase
+from drkit.cluster.patches import apply as patches_apply
+from drkit.cluster.patches.apply import select_drifted
+from drkit.common import process
+from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.text_format import join_truncated
+from drkit.points.archive_reader import ChecksumReader, open_checked
+from drkit.providers import naming
+from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases, volume_claims
+from drkit.restore.databases import cnpg_recreate
+from drkit.restore.databases.cnpg_spec import build_replacement
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.nodes import cluster_api, stale_objects
+from drkit.restore.nodes.cluster_api import list_items
+from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
+from drkit.restore.objects import owners, readiness
+from drkit.restore.objects.apply import apply
+from drkit.restore.objects.object_selection import SOURCE, gather, parse_selector, select_objects
+from drkit.restore.objects.object_verification import verify_objects
+from drkit.restore.objects.owners import Dependent
+from drkit.restore.objects.rehearsal_isolation import (
+    RehearsalFilter,
+    create_namespaces,
+    find_backup_secrets,
+    namespace_labels,
+    rehearsal_expiry,
+)
+from drkit.restore.objects.rename_namespace import find_mentions, rename_in_objects
+from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity, select_workloads, suspend
+from drkit.restore.objects.workload_dependencies import (
+    find_database_clients,
+    find_database_references,
+    find_volume_users,
+)
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from contextlib import ExitStack
+
+    from drkit.cluster.cnpg import PostgresCluster
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.cluster.manifests.apply_order import TypedObject
+    from drkit.cluster.volume_claims import Claim
+    from drkit.common.config.patch_section import ChartPatch, ObjectPatch
+    from drkit.points.descriptor import SourceEntry
+    from drkit.restore.context import RestoreContext
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.nodes.cluster_api import AdminApi
+    from drkit.restore.objects.apply import Transform
+    from drkit.restore.objects.object_selection import SpooledObjects
+    from drkit.restore.objects.object_verification import ObjectVerification
+    from drkit.restore.servers.server_access import TargetMachines
+    from drkit.vault.vault import Vault
+
+
+_COMPLETE_SECONDS = 60.0
+"""How long operators and k3s may take to recreate the objects that they manage."""
+_OPERATORS_SECONDS = 120.0
+"""How long operators may take to become ready after the databases are restored."""
+_OWNERS_SECONDS = 20.0
+"""How long a running operator may take to generate an object that owns a restored one."""
+_POLL_SECONDS = 2.0
+_MAX_LISTED = 20
+
+MANIFESTS_SOURCE = "manifests"
+_CNPG_GROUP = "postgresql.cnpg.io"
+_BLOCK_BYTES = 256 * 1024
+
+
+class BackedUpObjects:
+    """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe.
+
+    Args:
+        details: the ``parts`` and ``namespaces`` of the step that applies or verifies the objects.
+        stack: releases the objects' temporary storage.
+    """
+
+    def __init__(
+        self,
+        vaults: Mapping[str, Vault],
+        sources: Mapping[str, SourceEntry],
+        details: Mapping[str, Any],
+        stack: ExitStack,
+    ) -> None:
+        self._vaults, self._sources, self._stack = vaults, sources, stack
+        self._selectors = tuple(parse_selector(f"{SOURCE}/{selector}") for selector in details.get("parts", ()))
+        self.namespaces: Mapping[str, str] = details.get("namespaces", {})
+        """A map from old to new namespace names."""
+        self._lock = threading.Lock()
+        self._loaded: SpooledObjects | None = None
+        self._rehearsal_filter: RehearsalFilter | None = None
+        self._dependents: dict[tuple[Resource, str, str], Dependent] = {}
+
+    @property
+    def source(self) -> SourceEntry:
+        return self._sources[MANIFESTS_SOURCE]
+
+    def load(self) -> SpooledObjects:
+        """Return the selected objects, with namespaces renamed.
+
+        Raises:
+            VerificationFailed: the archive does not match its checksum.
+            NoSuchPoint: a requested object is not in the backup.
+            RestoreFailed: there is not enough temporary space.
+        """
+        with self._lock:
+            if self._loaded is None:
+                source = self.source
+                with open_checked(self._vaults[source.vault], source) as reader:
+                    loaded = self._stack.enter_context(gather(self._read_selected(reader)))
+                    while reader.read(_BLOCK_BYTES):
+                        pass
+                self._loaded = loaded
+            return self._loaded
+
+    def _read_selected(self, reader: ChecksumReader) -> Iterator[TypedObject]:
+        objects = read_export.restorable_objects(
+            self._record_owners(read_export.read_raw_objects(reader.read, self.source.details))
+        )
+        selected = select_objects(objects, self._selectors) if self._selectors else objects
+        return rename_in_objects(selected, self.namespaces) if self.namespaces else selected
+
+    def _record_owners(self, objects: Iterable[TypedObject]) -> Iterator[TypedObject]:
+        for kind, obj in objects:
+            references = fields.items(obj, "metadata", "ownerReferences")
+            old, name = fields.namespace(obj), fields.name(obj)
+            namespace = self.namespaces.get(old, old)
+            replaced = old == namespace and old in self.namespaces.values()
+            if references and not replaced and not restorable.skip_reason(obj, kind):
+                self._dependents[kind, namespace, name] = Dependent(
+                    kind=kind, namespace=namespace, name=name, references=references, renamed=namespace != old
+                )
+            yield kind, obj
+
+    def dependents(self) -> list[Dependent]:
+        """Return the selected objects that had owner references."""
+        keys = [(entry.kind, entry.namespace, entry.name) for entry in self.load().entries]
+        return [self._dependents[key] for key in keys if key in self._dependents]
+
+    def of_kinds(self, *kinds: Resource) -> list[Object]:
+        loaded, resources = self.load(), {(kind.group, kind.plural) for kind in kinds}
+        return [loaded.load(entry) for entry in loaded.entries if (entry.kind.group, entry.kind.plural) in resources]
+
+    def find_cnpg_cluster(self, cluster: PostgresCluster) -> Object:
+        """Return a backed-up CloudNativePG Cluster, or raise ``PreflightFailed``."""
+        for obj in self.of_kinds(stale_objects.CLUSTERS):
+            if (obj["metadata"].get("namespace"), obj["metadata"]["name"]) == (cluster.namespace, cluster.name):
+                return obj
+        raise PreflightFailed(
+            f"the manifests have no Cluster {cluster}, so it cannot be recreated",
+            "choose a recovery point whose manifests include it, or exclude its databases",
+        )
+
+    def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Claim]) -> frozenset[ObjectIdentity]:
+        """Return the workloads that must not start before the data is restored.
+
+        Args:
+            hosts: the host names of external databases.
+            claims: the claims whose files will be restored.
+        """
+        clusters, poolers, secrets = (
+            self.of_kinds(stale_objects.CLUSTERS),
+            self.of_kinds(stale_objects.POOLERS),
+            self.of_kinds(stale_objects.SECRETS),
+        )
+        workloads = self.of_kinds(*stale_objects.WORKLOADS)
+        references = find_database_references(clusters, poolers, secrets, hosts)
+        dependents = find_database_clients(workloads, references, self.of_kinds(stale_objects.CONFIG_MAPS), secrets)
+        selected = select_workloads(workloads, dependents | find_volume_users(workloads, claims))
+        return frozenset(object_identity(workload) for workload in (*selected.workloads, *selected.replica_sets))
+
+    def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
+        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call.
+
+        The entire archive is scanned, because the selection may include drkit's Secrets without the jobs that use them.
+        """
+        with self._lock:
+            if self._rehearsal_filter is None:
+                source = self.source
+                with open_checked(self._vaults[source.vault], source) as reader:
+                    objects = read_export.restorable_objects(read_export.read_raw_objects(reader.read, source.details))
+                    jobs = (item for item in objects if item[1].get("kind") in {"CronJob", "Job"})
+                    renamed = rename_in_objects(jobs, self.namespaces) if self.namespaces else jobs
+                    object_filter = RehearsalFilter(
+                        find_backup_secrets(obj for _, obj in renamed),
+                        bool(self.namespaces),
+                        tuple(provider_labels.items()),
+                    )
+                    while reader.read(_BLOCK_BYTES):
+                        pass
+                self._rehearsal_filter = object_filter
+            return self._rehearsal_filter
+
+    def old_namespace_warnings(self) -> list[str]:
+        """Return a warning for each object whose text appears to refer to a renamed namespace."""
+        loaded = self.load()
+        warnings = []
+        for entry in loaded.entries if self.namespaces else ():
+            paths = find_mentions(loaded.load(entry), self.namespaces)
+            warnings += [f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"] if paths else []
+        return warnings
+
+
+class ObjectSteps:
+    """The actions that apply and verify the backed-up objects."""
+
+    def __init__(
+        self, context: RestoreContext, machines: TargetMachines, backup: BackedUpObjects, admin_api: AdminApi
+    ) -> None:
+        self._context, self._machines, self._backup, self._admin_api = context, machines, backup, admin_api
+        self._fresh = context.plan.mode == MANIFESTS
+
+    def actions(self) -> dict[str, StepAction]:
+        """Return the actions by name."""
+        return {
+            cluster_plan.APPLY: StepAction(self._apply),
+            cluster_plan.POSTGRES: StepAction(self._create_postgres),
+            cluster_plan.OWNERS: StepAction(self._attach_owners),
+            cluster_plan.PATCHES: StepAction(self._patch),
+            cluster_plan.OBJECTS: StepAction(self._verify),
+        }
+
+    def _apply(self, call: StepCall) -> dict[str, Any]:
+        api, details = self._admin_api.api(call), call.step.details
+        expires = rehearsal_expiry(details)
+        admit = self._admission_filter(call)
+        transform: Transform = admit
+        if self._fresh:
+            _claim_cluster(api, call.restore)
+            suspended = self._backup.workloads_to_suspend(database_hosts(self._context), volume_claims(details))
+            transform = SuspendTransform(suspended, admit)
+        elif expires is not None:
+            labels = namespace_labels(call.restore, expires)
+            create_namespaces(api, self._backup.namespaces.values(), labels)
+            transform = NamespaceLabelTransform(labels, admit)
+        for message in self._backup.old_namespace_warnings()[:_MAX_LISTED]:
+            call.warn(message)
+        result = apply(api, self._backup.load(), transform)
+        # Early, before operators find their Secrets unowned. Later steps report the owners that are still missing.
+        owners.restore_owner_references(api, self._dependents(cnpg_owned=False), seconds=0)
+        for note in result.taken_over:
+            call.note(f"{note.name}: took over field ownership: {note.why}")
+        for note in result.replaced:
+            call.note(f"{note.name}: recreated: {note.why}")
+        return {"applied": result.applied, "equal": result.equal, "left_out": result.left_out, "left": len(result.left)}
+
+    def _admission_filter(self, call: StepCall) -> Transform:
+        """Return the rehearsal filter, or the identity function for a real restore."""
+        expires = call.step.details.get("expires")
+        return (
+            self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
+            if expires
+            else lambda obj: obj
+        )
+
+    def _create_postgres(self, call: StepCall) -> dict[str, Any]:
+        api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details["cluster"])
+        if not self._fresh:
+            return {"primary": cnpg_recreate.create_cluster(api, postgres, call.restore).pod}
+        secrets = [
+            secret
+            for secret in self._backup.of_kinds(stale_objects.SECRETS)
+            if secret["metadata"]["namespace"] == postgres.namespace
+        ]
+        original = self._admission_filter(call)(self._backup.find_cnpg_cluster(postgres)) or {}
+        replacement = build_replacement(original, secrets, planned_databases(self._context, postgres), call.restore)
+        for warning in replacement.warnings:
+            call.warn(f"{postgres}: {warning}")
+        primary = cnpg_recreate.create_cluster(api, postgres, call.restore, replacement)
+        for pooler in self._backup.of_kinds(stale_objects.POOLERS):
+            spec, metadata = pooler.get("spec") or {}, pooler["metadata"]
+            if ((spec.get("cluster") or {}).get("name"), metadata["namespace"]) == (postgres.name, postgres.namespace):
+                path = stale_objects.POOLERS.object_path(metadata["namespace"], metadata["name"])
+                api.apply(path, suspend(pooler), dry_run=False)
+        return {"primary": primary.pod}
+
+    def _dependents(self, *, cnpg_owned: bool) -> list[owners.Dependent]:
+        return [
+            dependent
+            for dependent in self._backup.dependents()
+            if dependent.has_owner(stale_objects.CLUSTERS) == cnpg_owned
+        ]
+
+    def _attach_owners(self, call: StepCall) -> None:
+        """Give CloudNativePG's Clusters their Secrets back, now that the databases are loaded.
+
+        As soon as it owns the pooler's Secret, an operator before 1.28 creates ``public.user_search`` in every
+        database. Any earlier, that would collide with the same function in the dumps.
+        """
+        api = self._admin_api.api(call)
+        if self._context.plan.mode == ETCD:
+            dependents = owners.find_annotated(stale_objects.SECRETS, list_items(api, stale_objects.SECRETS.path))
+        elif self._fresh:
+            dependents = self._dependents(cnpg_owned=True)
+        else:
+            dependents = self._backup.dependents()  # a partial restore has no later step
+        _restore_owners(api, dependents, call)
+
+    def _patch(self, call: StepCall) -> dict[str, Any]:
+        return {"patched": reapply_patches(self._admin_api.api(call), self._context.config.patches)}
+
+    def _verify(self, call: StepCall) -> dict[str, Any]:
+        """Check that all nodes are ready and no object is missing, and warn about differences.
+
+        An operator that is not ready only causes a warning: the data is restored, and health URLs are checked later.
+
+        Raises:
+            VerificationFailed: an object is missing.
+        """
+        api = self._admin_api.api(call)
+        names = [self._machines.machine(name, call).name for name in self._machines.steps]
+        cluster_api.wait_for_nodes(api, names, NODE_READY_SECONDS)
+        comparison = self._compare_until_complete(api, call)
+        missing = [f"{result.kind} {name}" for result in comparison.kinds for name in result.missing]
+        if missing:
+            raise VerificationFailed(
+                f"backed-up objects are missing: {join_truncated(missing, _MAX_LISTED)}",
+                "apply them manually (drkit restore --only manifests --into DIR), then continue with --resume",
+            )
+        different = [
+            f"{result.kind} {change.namespace}/{change.name}"
+            for result in comparison.kinds
+            for change in result.different
+        ]
+        if different:
+            call.warn(f"objects differ from the backup: {join_truncated(different, _MAX_LISTED)}")
+        counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
+        operators = self._wait_for_operators(api, call)
+        if self._fresh:
+            _restore_owners(api, self._dependents(cnpg_owned=False), call)
+        return {"equal": comparison.equal, "nodes": names, "objects": counts, "operators": operators}
+
+    def _wait_for_operators(self, api: KubeApi, call: StepCall) -> list[str]:
+        """Wait for the backed-up operators and return the names of those that are ready."""
+        entries = [entry for entry in self._backup.load().entries if entry.phase is ApplyPhase.OPERATORS]
+        unready = readiness.wait_for_operators(api, entries, _OPERATORS_SECONDS)
+        for entry, reason in unready.items():
+            call.warn(f"{entry}: {reason}, after {_OPERATORS_SECONDS:.0f} s of waiting")
+        return sorted(str(entry) for entry in entries if entry not in unready)
+
+    def _compare_until_complete(self, api: KubeApi, call: StepCall) -> ObjectVerification:
+        objects, started = self._backup.load(), time.monotonic()
+        unmodified = not self._backup.namespaces and rehearsal_expiry(call.step.details) is None
+        details, admit = self._backup.source.details if unmodified else None, self._admission_filter(call)
+        while True:
+            comparison = verify_objects(api, objects, details, lambda obj: self._comparable(obj, admit))
+            if comparison.complete or time.monotonic() - started > _COMPLETE_SECONDS:
+                return comparison
+            process.pause(_POLL_SECONDS)
+
+    def _comparable(self, obj: Object, admit: Transform) -> Object | None:
+        """Skip CloudNativePG Clusters, which differ by design, and bare pods that were lost with their node."""
+        if obj.get("kind") == stale_objects.CLUSTERS.kind and is_cnpg_cluster_or_pooler(obj):
+            return None
+        return None if obj.get("kind") == "Pod" and not self._fresh else admit(obj)
+
+
+class SuspendTransform:
+    """A transform that suspends the given workloads and defers CloudNativePG's Clusters and Poolers."""
+
+    def __init__(self, suspended: frozenset[ObjectIdentity], admit: Transform) -> None:
+        self._suspended, self._admit = suspended, admit
+
+    def __call__(self, obj: Object) -> Object | None:
+        admitted = None if is_cnpg_cluster_or_pooler(obj) else self._admit(obj)
+        if admitted is None:
+            return None
+        return suspend(admitted) if object_identity(obj) in self._suspended else admitted
+
+
+class NamespaceLabelTransform:
+    """A transform that adds a rehearsal's labels to Namespace objects."""
+
+    def __init__(self, labels: Mapping[str, str], admit: Transform) -> None:
+        self._labels, self._admit = labels, admit
+
+    def __call__(self, obj: Object) -> Object | None:
+        admitted = self._admit(obj)
+        if admitted is None or admitted.get("kind") != "Namespace":
+            return admitted
+        metadata = admitted["metadata"]
+        return {**admitted, "metadata": {**metadata, "labels": {**(metadata.get("labels") or {}), **self._labels}}}
+
+
+def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: StepCall) -> None:
+    if unresolved := owners.restore_owner_references(api, dependents, seconds=_OWNERS_SECONDS):
+        call.warn(
+            f"owner references not restored: {join_truncated(unresolved, _MAX_LISTED)}; operators may ignore these objects"
+            " until you add the owner to their metadata.ownerReferences"
+        )
+
+
+def _claim_cluster(api: KubeApi, restore_id: str) -> None:
+    """Record the restore id in the cluster, or raise ``TargetNotEmpty`` if another restore owns it."""
+    owner = cluster_api.read_restore_id(api)
+    if owner not in {"", restore_id}:
+        raise TargetNotEmpty(f"the cluster belongs to restore {owner}, not to {restore_id}", "use clean machines")
+    api.apply(stale_objects.RESTORE_RECORD_PATH, stale_objects.build_restore_record(restore_id), dry_run=False)
+
+
+def is_cnpg_cluster_or_pooler(obj: Object) -> bool:
+    """Return whether the object is a CloudNativePG Cluster or Pooler, which a later step creates."""
+    group = str(obj.get("apiVersion", "")).partition("/")[0]
+    return group == _CNPG_GROUP and obj.get("kind") in {stale_objects.CLUSTERS.kind, stale_objects.POOLERS.kind}
+
+
+def reapply_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> list[str]:
+    """Apply the declared patches to a restored cluster and return the patched objects. Idempotent.
+
+    Field ownership is forced, because only drkit and k3s have set fields in a new cluster.
+
+    Raises:
+        ConfigurationError: the cluster does not serve the kind of a patch.
+        RestoreFailed: the API server rejects a patch, or the object does not exist.
+    """
+    results = patches_apply.apply_declared_patches(api, patches, take_over=True)
+    for result in select_drifted(results):
+        raise RestoreFailed(f"patches[{result.number}]: {result.subject}: {result.reason}")
+    return [result.subject for result in results]

@@ -1,0 +1,177 @@
+"""Wait for the prerequisites of each restore phase: served CRDs, namespaces and ready operators."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.common import process
+from drkit.restore.objects import cluster_managed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.cluster.kube.api import Discovery, KubeApi, Object
+    from drkit.restore.objects.cluster_managed import K3sComponents
+    from drkit.restore.objects.object_selection import ObjectEntry
+
+
+_DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+_NAMESPACES: Final = "/api/v1/namespaces"
+_FIRST_PAUSE: Final = 0.1
+_MAX_PAUSE: Final = 5.0
+
+
+def read_k3s_components(api: KubeApi) -> K3sComponents:
+    """Return the addons and packaged charts that k3s has deployed."""
+    paths = (f"/apis/{group}/v1/{plural}" for group, plural in (cluster_managed.ADDONS, cluster_managed.CHARTS))
+    addons, charts = (list(list_if_served(api, path)) for path in paths)
+    return cluster_managed.parse_k3s_components(addons, charts)
+
+
+def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_seconds: float) -> dict[ObjectEntry, str]:
+    """Wait until the CRDs are established and discoverable. Return the reason for each one that is not."""
+    backoff = PollBackoff(stall_seconds)
+    previous_count = -1
+    while True:
+        live = {obj["metadata"]["name"]: obj for obj in list_if_served(api, _DEFINITIONS)} if entries else {}
+        pending = {entry: reason for entry in entries if (reason := _not_established(live.get(entry.name)))}
+        if not pending:
+            kinds = {entry: kind for entry in entries if (kind := served_resource(live[entry.name]))}
+            served = _served_resources(api.discover()) if kinds else set()
+            pending = {entry: "not served yet" for entry, kind in kinds.items() if kind not in served}
+        if not pending:
+            return {}
+        if len(pending) != previous_count:
+            backoff.reset()
+        elif backoff.has_expired():
+            return pending
+        previous_count = len(pending)
+        backoff.wait()
+
+
+def _not_established(obj: Object | None) -> str:
+    return "it no longer exists" if obj is None else unestablished_reason(obj)
+
+
+def find_unserved(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
+    """Return a failure reason for each object whose kind the cluster does not serve."""
+    discovery = api.discover()
+    served = _served_resources(discovery)
+    failures: dict[ObjectEntry, str] = {}
+    for entry in entries:
+        if (entry.kind.group, entry.kind.plural) not in served:
+            reason = discovery.failed.get(entry.kind.api_version)
+            failures[entry] = (
+                f"the new cluster cannot serve {entry.kind.api_version} now: {reason}"
+                if reason
+                else f"the new cluster does not know {entry.kind.plural} of {entry.kind.api_version}"
+            )
+    return failures
+
+
+def _served_resources(discovery: Discovery) -> set[tuple[str, str]]:
+    return {(resource.group, resource.plural) for resource in discovery.resources}
+
+
+def find_without_namespace(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
+    """Return a failure reason for each object whose namespace is missing."""
+    namespaces = {obj["metadata"]["name"] for obj in list_if_served(api, _NAMESPACES)}
+    return {
+        entry: f"namespace {entry.namespace} not found"
+        for entry in entries
+        if entry.namespace and entry.namespace not in namespaces
+    }
+
+
+def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: float) -> dict[ObjectEntry, str]:
+    """Wait until the workloads are ready. Return the reason for each one that timed out."""
+    backoff = PollBackoff(seconds)
+    unready: dict[ObjectEntry, str] = {}
+    waiting = list(entries)
+    while waiting:
+        unready = {entry: reason for entry in waiting if (reason := _not_ready(get_if_exists(api, entry.path)))}
+        if not unready or backoff.has_expired():
+            return unready
+        waiting = list(unready)
+        backoff.wait()
+    return {}
+
+
+def _not_ready(obj: Object | None) -> str:
+    reason = "it no longer exists" if obj is None else unready_reason(obj)
+    return f"operator is not ready: {reason}" if reason else ""
+
+
+def unestablished_reason(obj: Object) -> str:
+    """Return why a CRD is not established, or an empty string if it is."""
+    for kind in ("NamesAccepted", "Established"):
+        condition = _condition(obj, kind)
+        if condition.get("status") != "True":
+            return f"not {kind}: {condition.get('message') or 'the API server has not processed it yet'}"
+    return ""
+
+
+def served_resource(obj: Object) -> tuple[str, str] | None:
+    """Return a CRD's group and plural, or ``None`` if it has no served version."""
+    spec = _mapping(obj, "spec")
+    versions = spec.get("versions")
+    if not any(isinstance(version, dict) and version.get("served") for version in versions or []):
+        return None
+    return str(spec.get("group")), str(_mapping(spec, "names").get("plural"))
+
+
+def unready_reason(obj: Object) -> str:
+    """Return why a workload is not ready, or an empty string if it is ready or scaled to zero."""
+    status = _mapping(obj, "status")
+    if _number(status, "observedGeneration") < _number(_mapping(obj, "metadata"), "generation"):
+        return "its controller has not processed it yet"
+    if obj.get("kind") == "DaemonSet":
+        desired, updated = _number(status, "desiredNumberScheduled"), _number(status, "updatedNumberScheduled")
+        ready = _number(status, "numberAvailable")
+    else:
+        desired = _number(_mapping(obj, "spec"), "replicas", 1)
+        updated = _number(status, "updatedReplicas")
+        ready = _number(status, "availableReplicas")
+    if min(updated, ready) >= desired:
+        return ""
+    message = _condition(obj, "Available").get("message")
+    return f"{ready} of {desired} pods are ready" + (f": {message}" if message else "")
+
+
+def _condition(obj: Object, kind: str) -> Mapping[str, Any]:
+    conditions = _mapping(obj, "status").get("conditions")
+    for condition in conditions if isinstance(conditions, list) else []:
+        if isinstance(condition, dict) and condition.get("type") == kind:
+            return condition
+    return {}
+
+
+def _mapping(value: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    item = value.get(key)
+    return item if isinstance(item, dict) else {}
+
+
+def _number(value: Mapping[str, Any], key: str, default: int = 0) -> int:
+    item = value.get(key, default)
+    return item if isinstance(item, int) else default
+
+
+class PollBackoff:
+    """An exponential backoff that expires ``timeout`` seconds after the last ``reset``."""
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self.reset()
+
+    def reset(self) -> None:
+        self._deadline = time.monotonic() + self._timeout
+        self._pause = _FIRST_PAUSE
+
+    def has_expired(self) -> bool:
+        return time.monotonic() >= self._deadline
+
+    def wait(self) -> None:
+        process.pause(min(self._pause, max(self._deadline - time.monotonic(), _FIRST_PAUSE)))
+        self._pause = min(2 * self._pause, _MAX_PAUSE)

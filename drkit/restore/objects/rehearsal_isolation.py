@@ -1,0 +1,298 @@
+"""Isolating a rehearsal from the live cluster, and managing the rehearsal's namespaces.
+
+A rehearsal must not run scheduled jobs, request certificates, write to backups or take traffic. Therefore:
+
+- CronJobs stay suspended.
+- ACME issuers and certificate resolvers are dropped, because ACME rate limits apply per domain.
+- The Secrets of drkit's own jobs, which unlock the vault, and CloudNativePG's backup settings are dropped.
+- Controllers that change DNS or servers, and GitOps controllers, are dropped.
+- Hetzner's cloud controller runs with load balancers and routes disabled.
+- Static volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
+- Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
+- Inside the live cluster, ingresses and routes are dropped, and LoadBalancer Services become ClusterIP.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import APPLICATION, get_if_exists
+from drkit.common import safe_yaml
+from drkit.common.clock import parse_timestamp
+from drkit.common.errors import TargetNotEmpty
+from drkit.providers.provider import REMOVED, ResourceResult
+from drkit.restore.objects.suspend_workloads import (
+    DEFERRED_CONTROLLERS,
+    is_deferred_controller,
+    list_containers,
+    matches_name,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+    from datetime import datetime
+
+    from drkit.cluster.kube.api import KubeApi, Object
+
+
+REHEARSAL_LABEL: Final = "drkit.dev/rehearsal"
+"""Holds the restore id. A namespace with this label is deleted when it expires."""
+EXPIRES_LABEL: Final = "drkit.dev/expires"
+"""Holds the expiry as Unix time, because label values cannot contain colons."""
+
+_ISSUERS: Final = frozenset({"Issuer", "ClusterIssuer"})
+_ACME_GROUP: Final = "acme.cert-manager.io"
+_CNPG: Final = "postgresql.cnpg.io"
+_HELM: Final = "helm.cattle.io"
+_RESOLVER_FLAG: Final = re.compile(r"--certificatesresolvers\.", re.IGNORECASE)
+"""See Traefik, "Certificate Resolvers"."""
+_RESOLVER_KEYS: Final = frozenset({"certificatesresolvers", "certresolvers"})
+"""The equivalent keys in the values of Traefik's chart, in lower case."""
+_INGRESS_KINDS: Final = frozenset(
+    {"Ingress", "IngressRoute", "IngressRouteTCP", "IngressRouteUDP"}
+    | {f"{protocol}Route" for protocol in ("HTTP", "GRPC", "TLS", "TCP", "UDP")}
+)
+"""The kinds that route host names in Kubernetes, Traefik and the Gateway API."""
+_EXTERNAL_SERVICE_FIELDS: Final = frozenset(
+    {"allocateLoadBalancerNodePorts", "loadBalancerClass", "loadBalancerIP", "loadBalancerSourceRanges", "externalIPs"}
+    | {"externalTrafficPolicy", "healthCheckNodePort"}
+)
+_POD_KINDS: Final = frozenset({"Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod", "Job"})
+_CLOUD_CONTROLLER: Final = ("hcloud-cloud-controller-manager", "hetzner-cloud-controller-manager")
+"""Image and chart names. The controller has to run, because nodes stay tainted until it initializes them."""
+_CLOUD_CONTROLLER_ENV: Final = {"HCLOUD_LOAD_BALANCERS_ENABLED": "false", "HCLOUD_NETWORK_ROUTES_ENABLED": "false"}
+"""Keeps the controller from retargeting the live load balancer and deleting the live cluster's routes.
+
+Source: github.com/hetznercloud/hcloud-cloud-controller-manager, internal/config and hcloud/load_balancers.go.
+"""
+_CSI_DRIVER: Final = ("hcloud-csi",)
+_VOLUME_LABELS_ENV: Final = "HCLOUD_VOLUME_EXTRA_LABELS"
+"""Labels that the CSI driver (2.14 or later) adds to new volumes, as ``key=value,…``.
+
+Source: github.com/hetznercloud/csi-driver, docs/kubernetes/explanation/volume-labels.md.
+"""
+_LOCAL_VOLUME_SOURCES: Final = frozenset({"local", "hostPath"})
+_CNPG_BACKUP_FIELDS: Final = ("backup", "plugins")
+
+NamespacedName = tuple[str, str]
+
+_NAMESPACES = "/api/v1/namespaces"
+
+
+@dataclass(frozen=True)
+class RehearsalFilter:
+    """A transform that drops or modifies objects so that a rehearsal cannot affect the live cluster.
+
+    Attributes:
+        secrets: the Secrets to drop.
+        in_live_cluster: whether the rehearsal runs in namespaces of the live cluster.
+        provider_labels: the labels for the provider resources that the rehearsal creates.
+    """
+
+    secrets: frozenset[NamespacedName] = frozenset()
+    in_live_cluster: bool = False
+    provider_labels: tuple[tuple[str, str], ...] = ()
+
+    def __call__(self, obj: Object) -> Object | None:
+        """Return the object to apply, or None to skip it. The argument is not modified."""
+        group, kind = str(obj.get("apiVersion", "")).rpartition("/")[0], obj.get("kind")
+        if self._is_excluded(group, kind, obj):
+            return None
+        if group == "batch" and kind == "CronJob":
+            return _with_spec(obj, {**_spec(obj), "suspend": True})
+        if group == _CNPG and kind == "Cluster":
+            return _with_spec(obj, {key: value for key, value in _spec(obj).items() if key not in _CNPG_BACKUP_FIELDS})
+        if group == _HELM:
+            return _without_resolvers(obj)
+        if self.in_live_cluster and kind == "Service" and _spec(obj).get("type") == "LoadBalancer":
+            return _with_spec(obj, _as_cluster_ip(_spec(obj)))
+        return self._restrict_containers(obj) if kind in _POD_KINDS else obj
+
+    def _restrict_containers(self, obj: Object) -> Object:
+        """Remove certificate resolver flags and restrict Hetzner's controllers."""
+        changed = copy.deepcopy(obj)
+        for container in list_containers(changed):
+            if settings := self._env_overrides(container.get("image")):
+                others = [variable for variable in container.get("env") or () if variable.get("name") not in settings]
+                container["env"] = [*others, *({"name": name, "value": value} for name, value in settings.items())]
+            for key in ("args", "command"):
+                if isinstance(container.get(key), list):
+                    container[key] = [
+                        argument for argument in container[key] if not _RESOLVER_FLAG.match(str(argument))
+                    ]
+        return changed
+
+    def _env_overrides(self, image: Any) -> Mapping[str, str]:
+        if matches_name(image, _CSI_DRIVER) and self.provider_labels:
+            return {_VOLUME_LABELS_ENV: ",".join(f"{key}={value}" for key, value in self.provider_labels)}
+        return _CLOUD_CONTROLLER_ENV if matches_name(image, _CLOUD_CONTROLLER) else {}
+
+    def _is_excluded(self, group: str, kind: Any, obj: Object) -> bool:
+        if (kind in _POD_KINDS and is_deferred_controller(obj)) or (self.in_live_cluster and kind in _INGRESS_KINDS):
+            return True
+        match group:
+            case "":
+                return (kind == "Secret" and _name(obj) in self.secrets) or (
+                    kind == "PersistentVolume"
+                    and (self.in_live_cluster or not _LOCAL_VOLUME_SOURCES & _spec(obj).keys())
+                )
+            case "cert-manager.io":
+                return kind in _ISSUERS and "acme" in _spec(obj)
+            case "postgresql.cnpg.io":
+                return kind in {"ScheduledBackup", "Backup"}
+            case "helm.cattle.io":
+                # The objects that the chart installed are in the backup too, and are filtered individually.
+                return matches_name(_spec(obj).get("chart"), DEFERRED_CONTROLLERS + _CLOUD_CONTROLLER + _CSI_DRIVER)
+            case _:
+                return group == _ACME_GROUP
+
+
+def find_backup_secrets(objects: Iterable[Object]) -> frozenset[NamespacedName]:
+    """Return the Secrets that drkit's own jobs mount or read."""
+    secrets = set()
+    for obj in objects:
+        labels = (obj.get("metadata") or {}).get("labels") or {}
+        if obj.get("kind") in {"CronJob", "Job"} and APPLICATION.items() <= labels.items():
+            secrets |= {(_name(obj)[0], name) for name in _secrets_in(_spec(obj))}
+    return frozenset(secrets)
+
+
+def _secrets_in(value: Any) -> Iterator[str]:
+    """Yield the Secret names in a pod spec: volumes, projected volumes, ``env`` and ``envFrom``."""
+    if isinstance(value, dict):
+        if isinstance(value.get("secretName"), str):
+            yield value["secretName"]
+        for key in ("secret", "secretRef", "secretKeyRef"):
+            child = value.get(key)
+            if isinstance(child, dict) and isinstance(child.get("name"), str):
+                yield child["name"]
+        for child in value.values():
+            yield from _secrets_in(child)
+    elif isinstance(value, list):
+        for child in value:
+            yield from _secrets_in(child)
+
+
+def namespace_labels(restore_id: str, expires: datetime) -> dict[str, str]:
+    """Return the labels of a rehearsal's namespaces."""
+    return {REHEARSAL_LABEL: restore_id, EXPIRES_LABEL: f"{expires.timestamp():.0f}"}
+
+
+def expired_namespaces(namespaces: Iterable[Object], now: datetime) -> tuple[Object, ...]:
+    """Return the expired rehearsal namespaces that are not already terminating."""
+    return tuple(namespace for namespace in namespaces if _is_expired(namespace, now))
+
+
+def _is_expired(namespace: Object, now: datetime) -> bool:
+    metadata = namespace["metadata"]
+    values = metadata.get("labels") or {}
+    expires = values.get(EXPIRES_LABEL, "")
+    is_rehearsal = bool(values.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
+    return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
+
+
+def rehearsal_expiry(details: Mapping[str, Any]) -> datetime | None:
+    """Return the expiry time in a step's details, or None if the restore is not a rehearsal."""
+    text = details.get("expires")
+    return parse_timestamp(text) if text else None
+
+
+def _name(obj: Object) -> NamespacedName:
+    metadata = obj.get("metadata") or {}
+    return metadata.get("namespace", ""), metadata.get("name", "")
+
+
+def _spec(obj: Object) -> Object:
+    spec = obj.get("spec")
+    return spec if isinstance(spec, dict) else {}
+
+
+def _with_spec(obj: Object, spec: Object) -> Object:
+    return {**obj, "spec": spec}
+
+
+def _as_cluster_ip(spec: Object) -> Object:
+    """Make a Service internal, because its annotations could select the live cluster's load balancer."""
+    internal = {key: value for key, value in spec.items() if key not in _EXTERNAL_SERVICE_FIELDS}
+    ports = [{key: value for key, value in port.items() if key != "nodePort"} for port in spec.get("ports") or ()]
+    return {**internal, "type": "ClusterIP", "ports": ports}
+
+
+def _without_resolvers(obj: Object) -> Object | None:
+    """Remove certificate resolvers from a chart's values, or return None if the values cannot be parsed."""
+    spec = dict(_spec(obj))
+    text = spec.get("valuesContent")
+    if isinstance(text, str):
+        loader = YAML(typ="rt", pure=True)
+        try:
+            values = safe_yaml.load(text, loader)
+        except YAMLError:
+            return None
+        if _remove_resolvers(values):
+            out = io.StringIO()
+            loader.dump(values, out)
+            spec["valuesContent"] = out.getvalue()
+    overrides = spec.get("set")
+    if isinstance(overrides, dict):
+        spec["set"] = {key: value for key, value in overrides.items() if not _is_resolver_setting(key, value)}
+    return _with_spec(obj, spec)
+
+
+def _is_resolver_setting(key: Any, value: Any) -> bool:
+    head = re.split(r"[.\[]", str(key), maxsplit=1)[0].lower()
+    return head in _RESOLVER_KEYS or _RESOLVER_FLAG.match(str(value)) is not None
+
+
+def _remove_resolvers(values: Any) -> bool:
+    """Remove certificate resolvers in place and return whether there were any."""
+    if not isinstance(values, dict):
+        return False
+    changed = [key for key in values if str(key).lower() in _RESOLVER_KEYS]
+    for key in changed:
+        del values[key]
+    for key in ("additionalArguments", "globalArguments"):
+        arguments = values.get(key)
+        if isinstance(arguments, list):
+            remaining = [argument for argument in arguments if not _RESOLVER_FLAG.match(str(argument))]
+            changed += [key] if len(remaining) < len(arguments) else []
+            values[key] = remaining
+    return bool(changed)
+
+
+def create_namespaces(api: KubeApi, names: Iterable[str], labels: Mapping[str, str]) -> None:
+    """Create a rehearsal's namespaces, reusing those of an earlier attempt.
+
+    Raises:
+        TargetNotEmpty: a namespace exists and was not created by this rehearsal.
+    """
+    for name in names:
+        path = f"{_NAMESPACES}/{name}"
+        existing = get_if_exists(api, path)
+        if (
+            existing is not None
+            and fields.text(existing, "metadata", "labels", REHEARSAL_LABEL) != labels[REHEARSAL_LABEL]
+        ):
+            raise TargetNotEmpty(
+                f"namespace {name} exists and was not created by this rehearsal",
+                "choose another name: --namespace OLD=NEW",
+            )
+        obj = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": dict(labels)}}
+        api.apply(path, obj, dry_run=False)
+
+
+def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
+    """Delete the expired rehearsal namespaces with all their contents."""
+    namespaces = [namespace for page in api.pages(_NAMESPACES, selector=REHEARSAL_LABEL) for namespace in page["items"]]
+    for namespace in expired_namespaces(namespaces, now):
+        name = namespace["metadata"]["name"]
+        # The uid protects a newer namespace with the same name.
+        if api.delete(f"{_NAMESPACES}/{name}", uid=namespace["metadata"]["uid"]):
+            yield ResourceResult("namespace", name, REMOVED)

@@ -1,0 +1,195 @@
+"""Finding the workloads that depend on a database or volume that is being restored.
+
+A workload uses a database if it reads one of the database's Secrets or mentions its host name in an environment
+variable, an argument, or a referenced ConfigMap or Secret. A bare Service name counts only within the same namespace
+(Kubernetes, "DNS for Services and Pods").
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.volume_claims import Claim
+
+
+NamespacedName = tuple[str, str]
+_SERVICE_SUFFIXES = ("-rw", "-ro", "-r")
+_SECRET_SUFFIXES = ("-app", "-superuser", "-replication", "-ca", "-server")
+
+
+@dataclass(frozen=True)
+class DatabaseReferences:
+    """The Services, Secrets and external host names through which workloads reach databases."""
+
+    services: frozenset[NamespacedName]
+    secrets: frozenset[NamespacedName]
+    hosts: frozenset[str] = frozenset()
+
+
+def find_database_references(
+    clusters: Iterable[Object], poolers: Iterable[Object], secrets: Iterable[Object], hosts: Iterable[str] = ()
+) -> DatabaseReferences:
+    """Collect the Services and Secrets of CloudNativePG Clusters and Poolers.
+
+    Args:
+        secrets: all Secrets. Those that a Cluster owns count regardless of their names.
+        hosts: the names and addresses of external databases.
+    """
+    services, credentials = set[NamespacedName](), set[NamespacedName]()
+    owners = set[NamespacedName]()
+    for cluster in clusters:
+        namespace, name = _name(cluster)
+        owners.add((namespace, name))
+        services |= {(namespace, name + suffix) for suffix in _SERVICE_SUFFIXES}
+        services |= {(namespace, service) for service in _managed_services(cluster)}
+        credentials |= {(namespace, name + suffix) for suffix in _SECRET_SUFFIXES}
+        credentials |= {(namespace, secret_name) for secret_name in _login_secrets(cluster.get("spec") or {})}
+    for secret in secrets:
+        namespace, name = _name(secret)
+        references = secret["metadata"].get("ownerReferences") or []
+        if any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in owners for owner in references):
+            credentials.add((namespace, name))
+    services |= {_name(pooler) for pooler in poolers}
+    return DatabaseReferences(frozenset(services), frozenset(credentials), frozenset(hosts))
+
+
+def _name(obj: Object) -> NamespacedName:
+    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
+
+
+def _managed_services(cluster: Object) -> Iterator[str]:
+    services = ((cluster.get("spec") or {}).get("managed") or {}).get("services") or {}
+    for service in services.get("additional") or []:
+        name = ((service.get("serviceTemplate") or {}).get("metadata") or {}).get("name")
+        if name:
+            yield name
+
+
+def _login_secrets(spec: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the names of the login Secrets in a Cluster's spec."""
+    bootstrap = spec.get("bootstrap") or {}
+    references = [spec.get("superuserSecret"), *((bootstrap.get(method) or {}).get("secret") for method in bootstrap)]
+    references += [role.get("passwordSecret") for role in (spec.get("managed") or {}).get("roles") or []]
+    for reference in references:
+        if isinstance(reference, dict) and reference.get("name"):
+            yield reference["name"]
+
+
+def find_database_clients(
+    workloads: Iterable[Object],
+    references: DatabaseReferences,
+    config_maps: Iterable[Object],
+    secrets: Iterable[Object],
+) -> set[ObjectIdentity]:
+    """Return the workloads that use one of the databases."""
+    texts = {("configMap", *_name(config_map)): "\n".join(_config_map_texts(config_map)) for config_map in config_maps}
+    texts |= {("secret", *_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
+    return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
+
+
+def _config_map_texts(config_map: Object) -> Iterator[str]:
+    yield from (str(value) for value in (config_map.get("data") or {}).values())
+
+
+def _secret_texts(secret: Object) -> Iterator[str]:
+    yield from (str(value) for value in (secret.get("stringData") or {}).values())
+    for value in (secret.get("data") or {}).values():
+        try:
+            yield base64.b64decode(value, validate=True).decode(errors="replace")
+        except (binascii.Error, TypeError, ValueError):
+            continue
+
+
+def _uses_database(workload: Object, references: DatabaseReferences, texts: Mapping[tuple[str, str, str], str]) -> bool:
+    namespace = workload["metadata"].get("namespace", "")
+    pod = pod_spec(workload)
+    inputs = set(_config_sources(pod))
+    if any(kind == "secret" and (namespace, name) in references.secrets for kind, name in inputs):
+        return True
+    pattern = _host_pattern(references, namespace)
+    candidates = [*_inline_values(pod), *(texts.get((kind, namespace, name), "") for kind, name in inputs)]
+    return pattern is not None and any(pattern.search(text) for text in candidates)
+
+
+def pod_spec(workload: Object) -> Mapping[str, Any]:
+    """Return the spec of a workload's pod template, or an empty mapping."""
+    spec = workload.get("spec") or {}
+    if workload.get("kind") == "CronJob":
+        spec = (spec.get("jobTemplate") or {}).get("spec") or {}
+    pod: Mapping[str, Any] = (spec.get("template") or {}).get("spec") or {}
+    return pod
+
+
+def _containers(pod: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    for kind in ("initContainers", "containers"):
+        yield from pod.get(kind) or []
+
+
+def _inline_values(pod: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the commands, arguments and literal environment values of a pod's containers."""
+    for container in _containers(pod):
+        yield from map(str, (*(container.get("command") or []), *(container.get("args") or [])))
+        yield from (str(variable["value"]) for variable in container.get("env") or [] if variable.get("value"))
+
+
+def _config_sources(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the kind and name of each ConfigMap and Secret that a pod reads."""
+    for container in _containers(pod):
+        sources = [variable.get("valueFrom") or {} for variable in container.get("env") or []]
+        for source in (*sources, *(container.get("envFrom") or [])):
+            for kind in ("configMap", "secret"):
+                reference = source.get(f"{kind}KeyRef") or source.get(f"{kind}Ref") or {}
+                if reference.get("name"):
+                    yield kind, reference["name"]
+    for volume in pod.get("volumes") or []:
+        for source in (volume, *((volume.get("projected") or {}).get("sources") or [])):
+            config_map, secret = source.get("configMap") or {}, source.get("secret") or {}
+            if config_map.get("name"):
+                yield "configMap", config_map["name"]
+            if secret.get("secretName") or secret.get("name"):
+                yield "secret", secret.get("secretName") or secret["name"]
+
+
+def _host_pattern(references: DatabaseReferences, namespace: str) -> re.Pattern[str] | None:
+    """Return a pattern for the complete host names that resolve to a database from the namespace."""
+    names = [
+        rf"{re.escape(name)}\.{re.escape(service_namespace)}"
+        if service_namespace != namespace
+        else rf"{re.escape(name)}(?:\.{re.escape(service_namespace)})?"
+        for service_namespace, name in sorted(references.services)
+    ]
+    names += [re.escape(host) for host in sorted(references.hosts)]
+    if not names:
+        return None
+    return re.compile(rf"(?<![A-Za-z0-9_.-])(?:{'|'.join(names)})(?![A-Za-z0-9_-])(?!\.(?!svc\b)[A-Za-z0-9])")
+
+
+def find_volume_users(workloads: Iterable[Object], claims: Collection[Claim]) -> set[ObjectIdentity]:
+    """Return the workloads that mount one of the claims."""
+    return {object_identity(workload) for workload in workloads if _mounts_claim(workload, claims)}
+
+
+def _mounts_claim(workload: Object, claims: Collection[Claim]) -> bool:
+    namespace = workload["metadata"].get("namespace", "")
+    names = {name for claim_namespace, name in claims if claim_namespace == namespace}
+    volumes = pod_spec(workload).get("volumes") or []
+    if any((volume.get("persistentVolumeClaim") or {}).get("claimName") in names for volume in volumes):
+        return True
+    return workload.get("kind") == "StatefulSet" and any(_is_generated_claim(workload, name) for name in names)
+
+
+def _is_generated_claim(stateful_set: Object, claim: str) -> bool:
+    """Return whether the claim's name has the StatefulSet's form ``TEMPLATE-NAME-ORDINAL``."""
+    templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
+    prefixes = [f"{template['metadata']['name']}-{stateful_set['metadata']['name']}-" for template in templates]
+    return any(claim.startswith(prefix) and claim.removeprefix(prefix).isdecimal() for prefix in prefixes)

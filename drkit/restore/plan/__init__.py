@@ -1,0 +1,1 @@
+"""Planning a restore: from the user's request and the backup to a list of steps."""

@@ -1,0 +1,357 @@
+"""The actions of a cluster restore, and the pure function that arranges them into steps.
+
+Only a step's ``needs`` determine when it runs. The order of the list is for display.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.backup.datastore.detect import DatastoreType
+from drkit.restore.engine.executor import ConcurrencyGroup
+from drkit.restore.engine.step_graph import Step
+from drkit.restore.plan import database_plan
+from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, PARTS, SERVER, SSH
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from drkit.restore.plan.rebuild_spec import CnpgClusterSpec, MachineSpec, RebuildSpec
+
+
+NETWORK = "network"
+PROVISION = "server"
+MARK = "mark"
+K3S = "k3s"
+FILES = "files"
+DATASTORE = "datastore"
+FIRST_START = "first-start"
+REMOVE_STALE_OBJECTS = "remove-stale-objects"
+START = "start"
+JOIN = "join"
+LABELS = "labels"
+CHECK_API = "check-api"
+APPLY = "apply"
+POSTGRES = "postgres"
+LOAD_VOLUME = "load-volume"
+VERIFY_VOLUME = "verify-volume"
+OWNERS = "owners"
+FENCE = "fence"
+RESUME_WORKLOADS = "resume-workloads"
+PATCHES = "patches"
+OBJECTS = "objects"
+BALANCER = "balancer"
+HEALTH = "health"
+DNS = "dns"
+POD_PREFIX = "pod-"
+"""The prefix of database actions that run inside a CloudNativePG pod."""
+
+
+_DATASTORE_TITLES = {
+    DatastoreType.EMBEDDED_ETCD: "upload and verify the snapshot, then reset etcd to it",
+    DatastoreType.SQLITE: "upload and verify the SQLite database",
+    DatastoreType.POSTGRESQL: "load the dump into the external PostgreSQL",
+    DatastoreType.EXTERNAL_ETCD: "stop and show how to restore the external etcd manually",
+}
+
+PARALLEL_LOADS = 2
+"""Each load needs one core on this machine and one on the server."""
+_DATABASE_GROUP = ConcurrencyGroup("databases", PARALLEL_LOADS)
+_STATISTICS_GROUP = ConcurrencyGroup("statistics", PARALLEL_LOADS)
+"""A separate group, so that ANALYZE can run while rows are counted."""
+_DATABASE_ACTION_GROUPS = {
+    database_plan.CREATE: _DATABASE_GROUP,
+    database_plan.LOAD: _DATABASE_GROUP,
+    database_plan.ANALYZE: _STATISTICS_GROUP,
+    database_plan.VERIFY: _DATABASE_GROUP,
+    database_plan.RENAME_DATABASE: _DATABASE_GROUP,
+    database_plan.SETTINGS: _DATABASE_GROUP,
+}
+_VOLUME_GROUP = ConcurrencyGroup("volumes", PARALLEL_LOADS)
+CONCURRENCY_GROUPS: Mapping[str, ConcurrencyGroup] = {
+    LOAD_VOLUME: _VOLUME_GROUP,
+    VERIFY_VOLUME: _VOLUME_GROUP,
+    **_DATABASE_ACTION_GROUPS,
+    **{f"{POD_PREFIX}{name}": group for name, group in _DATABASE_ACTION_GROUPS.items()},
+}
+"""The concurrency limit of each action that has one."""
+
+_MACHINES, _CLUSTER, _DATA, _VERIFICATION, _OBJECTS, _TRAFFIC = (
+    "machines",
+    "cluster",
+    "data",
+    "verification",
+    "objects",
+    "traffic",
+)
+
+_DATABASE_CATEGORIES = {
+    database_plan.ROLES: _DATA,
+    database_plan.CREATE: _DATA,
+    database_plan.LOAD: _DATA,
+    database_plan.ANALYZE: _DATA,
+    database_plan.VERIFY: _VERIFICATION,
+    database_plan.RENAME_DATABASE: _DATA,
+    database_plan.SETTINGS: _DATA,
+}
+
+ACTION_CATEGORIES: Final = {
+    **_DATABASE_CATEGORIES,
+    **{f"{POD_PREFIX}{action}": kind for action, kind in _DATABASE_CATEGORIES.items()},
+    NETWORK: _MACHINES,
+    PROVISION: _MACHINES,
+    MARK: _MACHINES,
+    K3S: _CLUSTER,
+    FILES: _CLUSTER,
+    DATASTORE: _CLUSTER,
+    FIRST_START: _CLUSTER,
+    REMOVE_STALE_OBJECTS: _CLUSTER,
+    START: _CLUSTER,
+    JOIN: _CLUSTER,
+    LABELS: _CLUSTER,
+    CHECK_API: _CLUSTER,
+    APPLY: _OBJECTS,
+    POSTGRES: _DATA,
+    LOAD_VOLUME: _DATA,
+    VERIFY_VOLUME: _VERIFICATION,
+    FENCE: _TRAFFIC,
+    OWNERS: _OBJECTS,
+    RESUME_WORKLOADS: _OBJECTS,
+    PATCHES: _OBJECTS,
+    OBJECTS: _VERIFICATION,
+    BALANCER: _TRAFFIC,
+    HEALTH: _VERIFICATION,
+    DNS: _TRAFFIC,
+}
+"""The category that determines each action's color in the report."""
+
+
+def build_cluster_steps(spec: RebuildSpec) -> tuple[Step, ...]:
+    """Return the steps of a cluster restore."""
+    return _StepBuilder(spec).build()
+
+
+class _StepBuilder:
+    """Adds steps in display order. Each method returns the ids that later steps depend on."""
+
+    def __init__(self, spec: RebuildSpec) -> None:
+        self._spec = spec
+        self._steps: list[Step] = []
+
+    def build(self) -> tuple[Step, ...]:
+        spec = self._spec
+        # The old servers' names can be reused only once those servers are off.
+        fenced = self._add_fence(()) if spec.replace else ()
+        ready: tuple[str, ...] = ()
+        if spec.mode != PARTS:
+            ready = self._add_nodes(fenced)
+        elif spec.manifests is not None or spec.clusters or spec.volumes:
+            ready = (self._add(CHECK_API, "check that the API server responds"),)
+        applies = spec.mode != ETCD and spec.manifests is not None
+        if applies:
+            ready = (self._add_apply(ready),)
+        verified = (*self._add_databases(ready), *self._add_volumes(ready))
+        if applies or (spec.mode == ETCD and spec.clusters):
+            title = "restore owner references, so that operators recognize their objects"
+            verified = (self._add(OWNERS, title, (*ready, *verified)),)
+        if spec.mode != PARTS:
+            self._add_cutover(ready, verified, fenced)
+        return tuple(self._steps)
+
+    def _add(
+        self,
+        action: str,
+        title: str,
+        needs: Iterable[str] = (),
+        name: str = "",
+        details: Mapping[str, Any] | None = None,
+    ) -> str:
+        step = Step(f"{action} {name}".strip(), action, title, tuple(dict.fromkeys(needs)), details or {})
+        self._steps.append(step)
+        return step.id
+
+    def _add_nodes(self, fenced: tuple[str, ...]) -> tuple[str, ...]:
+        spec = self._spec
+        prepared = self._add_machines(fenced)
+        first = self._add_first_server(spec.servers[0].name, prepared)
+        last = self._add_joins(spec.servers[1:], SERVER, (first,), prepared)
+        joined = self._add_joins(spec.agents, AGENT, last, prepared)
+        title = "restore labels and taints that only the API can set"
+        return (self._add(LABELS, title, joined),)
+
+    def _add_machines(self, fenced: tuple[str, ...]) -> Mapping[str, tuple[str, ...]]:
+        """Return, for each machine, the steps that must finish before k3s starts on it."""
+        spec, before = self._spec, fenced
+        title = "wait for SSH and pin the host key"
+        if spec.provider != SSH:
+            network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
+            before = (self._add(NETWORK, network_title, fenced, details={"provider": spec.provider}),)
+            title = f"create or adopt the server; {title}"
+        details_by_name = {
+            machine.name: {"name": machine.name, "role": role, "node": machine.node} for role, machine in spec.machines
+        }
+        for name, details in details_by_name.items():
+            self._add(PROVISION, title, before, name, {**details, "replace": spec.replace, **spec.rehearsal})
+        for name, details in details_by_name.items():
+            title = "claim the machine for this restore; fails if k3s has run on it"
+            self._add(MARK, title, (f"{PROVISION} {name}",), name, details)
+        for name, details in details_by_name.items():
+            title = f"install k3s {spec.version or 'of the same version'} without starting it"
+            self._add(K3S, title, (f"{MARK} {name}",), name, {**details, "version": spec.version})
+        for _, machine in spec.machines:
+            self._add_files(machine, details_by_name[machine.name])
+        return {name: (f"{FILES} {name}",) for name in details_by_name}
+
+    def _add_files(self, machine: MachineSpec, details: Mapping[str, Any]) -> None:
+        fresh = self._spec.mode == MANIFESTS
+        token = "rewritten" if fresh else "token, rewritten"
+        title = f"copy {token} configuration, registries, environment files and custom manifests"
+        # Every node's configuration may refer to the new address of any other node.
+        marked = (f"{MARK} {other.name}" for _, other in self._spec.machines)
+        # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
+        needs = (*marked, f"{K3S} {machine.name}")
+        archive = machine.files.details if machine.files else {}
+        self._add(FILES, title, needs, machine.name, {**details, **archive, "fresh_identity": fresh})
+
+    def _add_first_server(self, name: str, prepared: Mapping[str, tuple[str, ...]]) -> str:
+        spec, common = self._spec, {"name": name}
+        if spec.mode == MANIFESTS:
+            return self._add(START, "start k3s with a fresh identity", prepared[name], name, common)
+        datastore = spec.datastore
+        if datastore is None:
+            raise ValueError("mode etcd without a datastore")
+        details = {**common, **datastore.archive.details, "datastore": datastore.kind.value}
+        restored = self._add(DATASTORE, _DATASTORE_TITLES[datastore.kind], prepared[name], name, details)
+        title = "start only the API server, without scheduler, controller manager and kubelet"
+        api_started = self._add(FIRST_START, title, (restored,), name, common)
+        title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
+        cleanup = {
+            "clusters": [cluster.name for cluster in spec.clusters],
+            "volumes": [volume.claim for volume in spec.volumes],
+        }
+        cleaned = self._add(REMOVE_STALE_OBJECTS, title, (api_started,), details=cleanup)
+        return self._add(START, "restart k3s with all components", (cleaned,), name, common)
+
+    def _add_joins(
+        self,
+        machines: Iterable[MachineSpec],
+        role: str,
+        after: tuple[str, ...],
+        prepared: Mapping[str, tuple[str, ...]],
+    ) -> tuple[str, ...]:
+        """Add the join steps. Servers with embedded etcd join one at a time, all other nodes in parallel."""
+        spec = self._spec
+        sequential = role == SERVER and (spec.datastore is None or spec.datastore.kind is DatastoreType.EMBEDDED_ETCD)
+        joined: tuple[str, ...] = ()
+        for machine in machines:
+            needs = (*(joined[-1:] if sequential and joined else after), *prepared[machine.name])
+            title = "join the cluster with the node's labels and taints; wait until Ready"
+            joined += (self._add(JOIN, title, needs, machine.name, {"name": machine.name, "role": role}),)
+        return joined or after
+
+    def _add_apply(self, ready: tuple[str, ...]) -> str:
+        spec = self._spec
+        assert spec.manifests is not None  # noqa: S101 - checked by the caller
+        details = {
+            "parts": list(spec.parts),
+            "namespaces": dict(spec.namespaces),
+            "volumes": [volume.claim for volume in spec.volumes],
+            **spec.rehearsal,
+        }
+        title = (
+            "apply the manifests, workloads suspended" if spec.mode == MANIFESTS else f"apply {', '.join(spec.parts)}"
+        )
+        # The id "objects" is taken by the final verification.
+        self._steps.append(Step("objects apply", APPLY, title, ready, {**spec.manifests.details, **details}))
+        return "objects apply"
+
+    def _add_databases(self, ready: tuple[str, ...]) -> tuple[str, ...]:
+        spec = self._spec
+        last_ids: list[str] = []
+        for cluster in spec.clusters:
+            before = ready
+            if spec.mode != PARTS:
+                title = "recreate the CloudNativePG cluster and wait for its primary"
+                details = {"cluster": cluster.name, **spec.rehearsal}
+                before = (self._add(POSTGRES, title, ready, cluster.name, details),)
+            last_ids += self._add_pod_databases(cluster, before) or before
+        roles = [database_plan.roles_step(source, all_roles=spec.all_roles) for source in spec.dsn_roles]
+        self._steps += roles
+        after = tuple(step.id for step in roles)
+        for database in spec.databases:
+            added = database_plan.build_database_steps(
+                database.archive.source, database.name, database.archive.size, after
+            )
+            self._steps += added
+            last_ids.append(added[-1].id)
+        return tuple(last_ids)
+
+    def _add_volumes(self, ready: tuple[str, ...]) -> tuple[str, ...]:
+        last_ids = []
+        for volume in self._spec.volumes:
+            details = {"claim": volume.claim, "node": volume.node, **volume.archive.details}
+            title = "provision the volume on the replacement node and unpack its files"
+            loaded = self._add(LOAD_VOLUME, title, ready, volume.claim, details)
+            title = "read the files back; compare names, contents, owners, modes, times and attributes"
+            last_ids.append(self._add(VERIFY_VOLUME, title, (loaded,), volume.claim, details))
+        return tuple(last_ids)
+
+    def _add_pod_databases(self, cluster: CnpgClusterSpec, before: tuple[str, ...]) -> tuple[str, ...]:
+        common = {"cluster": cluster.name}
+        if cluster.roles is not None:
+            details = {**common, **cluster.roles.details, "all": True}
+            roles = Step(
+                f"{database_plan.ROLES} {cluster.name}",
+                f"{POD_PREFIX}{database_plan.ROLES}",
+                "create missing roles",
+                before,
+                details,
+            )
+            self._steps.append(roles)
+            before = (roles.id,)
+        last_ids = []
+        for database in cluster.databases:
+            archive = database.archive
+            for step in database_plan.build_database_steps(
+                archive.source, f"{cluster.name}/{database.name}", archive.size, before
+            ):
+                details = {**step.details, **common, "database": database.name}
+                self._steps.append(Step(step.id, f"{POD_PREFIX}{step.action}", step.title, step.needs, details))
+            last_ids.append(self._steps[-1].id)
+        return tuple(last_ids)
+
+    def _add_fence(self, needs: tuple[str, ...]) -> tuple[str, ...]:
+        confirmed = self._spec.old_is_dead
+        check_title, skip_title = "check that the old cluster is dead, or power it off", "skip fencing (--old-is-dead)"
+        details = {"vouched": confirmed, "switch_off": self._spec.switch_off}
+        return (self._add(FENCE, skip_title if confirmed else check_title, needs, details=details),)
+
+    def _add_cutover(self, ready: tuple[str, ...], verified: tuple[str, ...], fenced: tuple[str, ...]) -> None:
+        """Add the steps that resume workloads and admit traffic: after all verification, and DNS last."""
+        spec = self._spec
+        before = (*ready, *verified)
+        if not spec.expires:
+            # A rehearsal runs next to the live cluster and must not fence it.
+            before = (*before, *fenced) if fenced else self._add_fence(before)
+        title = "resume suspended applications, poolers and CronJobs"
+        if spec.expires:
+            title = f"resume applications and poolers, but not CronJobs; the rehearsal expires at {spec.expires}"
+        volumes = {"empty_volumes": list(spec.empty_volumes), **spec.rehearsal}
+        resumed = self._add(RESUME_WORKLOADS, title, before, details=volumes)
+        if spec.patches:
+            self._add(PATCHES, "apply the declared patches again", (resumed,))
+        if spec.manifests is not None:
+            title = "compare object counts with the backup; check that nodes and operators are ready"
+            details = {**spec.manifests.details, "namespaces": dict(spec.namespaces), **spec.rehearsal}
+            self._add(OBJECTS, title, (resumed,), details=details)
+        serving, via = (resumed,), ""
+        if spec.balancer:
+            serving = (self._add(BALANCER, "move floating IPs; wait for healthy load balancer targets", serving),)
+            via = " through the new load balancer"
+        if spec.health:
+            self._add(HEALTH, f"check every health endpoint{via}", serving)
+        if spec.dns:
+            needed = {need for step in self._steps for need in step.needs}
+            last = [step.id for step in self._steps if step.id not in needed]
+            title = "update DNS records; the report keeps the old values"
+            self._add(DNS, title, last, details={"names": list(spec.dns)})

@@ -1,0 +1,321 @@
+"""Turning a restore request into a plan: select sources, read their descriptors, and build the steps."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import DATABASES
+from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.points import removed_sources
+from drkit.points.archive_reader import TOPOLOGY, read_topology
+from drkit.points.catalog import open_descriptor
+from drkit.points.missing_archives import missing_point_warnings
+from drkit.points.point import SourceCopies
+from drkit.points.removed_sources import expected_sources_if_any
+from drkit.points.selection import (
+    RecoverySet,
+    SelectedSource,
+    align_with_source,
+    backup_group,
+    require_configured_vaults,
+    select_newest,
+    select_point,
+)
+from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.plan import cluster_plan, database_plan, resolve_spec
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, RebuildOptions, choose_mode
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+    from datetime import datetime
+
+    from drkit.common.config.model import Config
+    from drkit.points.catalog import Catalog
+    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.points.removed_sources import ExpectedSources
+    from drkit.points.signing import Verifier
+    from drkit.vault.vault import Vault
+
+
+LATEST = "latest"
+_OBJECT_PREFIX = "manifests/"
+_ANCHOR_SOURCES = {ETCD: "datastore", MANIFESTS: "manifests"}
+"""The source from which each mode rebuilds the cluster."""
+_FAILED_VOLUME = {"size": "", "storage_class": "", "used_by": ("a workload whose volume backup never succeeded",)}
+"""Placeholder details for a claim that is configured as a source but has no complete backup."""
+_ALIGNED_KINDS = frozenset({"manifests", "server-files", "topology"})
+"""Source kinds that are taken from the anchor's recovery point if it has them."""
+
+
+@dataclass(frozen=True)
+class RestoreRequest:
+    """The command-line options of a restore.
+
+    Attributes:
+        point: a recovery point id, or ``latest``.
+        at: use the newest backup of each source at or before this time.
+        only: source kinds and names. Entries that start with ``manifests/`` select individual objects.
+        accept_incomplete: accept an incomplete recovery point and unavailable images.
+        mode: ``etcd``, ``manifests``, or empty to choose automatically.
+        namespaces: pairs of old and new namespace names.
+        switch_off: the remaining servers of the old cluster may be powered off.
+        lifetime: the lifetime of a rehearsal in seconds; 0 for a real restore.
+        from_vault: the only vault to read from, for the sources that are backed up to it.
+        expect_points: recovery points that the vaults must list.
+    """
+
+    point: str = LATEST
+    at: datetime | None = None
+    only: tuple[str, ...] = ()
+    accept_incomplete: bool = False
+    mode: str = ""
+    namespaces: tuple[tuple[str, str], ...] = ()
+    replace: bool = False
+    old_is_dead: bool = False
+    switch_off: bool = False
+    lifetime: float = 0.0
+    from_vault: str = field(default="", kw_only=True)
+    expect_points: tuple[str, ...] = field(default=(), kw_only=True)
+
+    @property
+    def has_cluster_options(self) -> bool:
+        """Whether an option is given that applies only to the restore of a cluster."""
+        return any((self.replace, self.old_is_dead, self.switch_off, self.mode, self.namespaces, self.lifetime))
+
+    @property
+    def parts(self) -> tuple[str, ...]:
+        """The selectors of individually requested objects."""
+        return tuple(
+            selector.removeprefix(_OBJECT_PREFIX) for selector in self.only if selector.startswith(_OBJECT_PREFIX)
+        )
+
+    @property
+    def sources(self) -> tuple[str, ...]:
+        """The requested source kinds and names, with object selectors reduced to ``manifests``."""
+        names = ("manifests" if selector.startswith(_OBJECT_PREFIX) else selector for selector in self.only)
+        return tuple(dict.fromkeys(names))
+
+    def select_sources(
+        self, catalog: Catalog, only: tuple[str, ...], configured: ExpectedSources | None = None
+    ) -> RecoverySet:
+        """Select the sources to restore, with a warning for each catalog problem that may hide newer backups.
+
+        If ``configured`` is given, sources that were removed from the cluster or the configuration are skipped.
+
+        Raises:
+            NoSuchPoint: no source matches.
+            PreflightFailed: the recovery point is incomplete and ``accept_incomplete`` is not set.
+        """
+        if self.point == LATEST:
+            if not catalog.points:
+                catalog.find(LATEST)  # raises the error that explains the empty catalog
+            selection = select_newest(catalog.points, at=self.at, only=only, expected=configured)
+            problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
+            warnings = (f"there may be newer backups: {problem}" for problem in problems)
+            missing = missing_point_warnings(catalog.missing, selection.chosen, self.at, only)
+            return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
+        return select_point(catalog.find(self.point), only=only, accept_incomplete=self.accept_incomplete)
+
+    def available_sources(self, catalog: Catalog) -> RecoverySet:
+        """Return all usable sources, including supporting ones such as roles that were not requested.
+
+        Raises:
+            NoSuchPoint: there are no sources.
+            PreflightFailed: a required source is incomplete and ``accept_incomplete`` is not set.
+        """
+        if self.point == LATEST or self.accept_incomplete or not self.only:
+            return self.select_sources(catalog, ())
+        point = catalog.find(self.point)
+        complete = {source.name for source in point.complete_sources}
+        requested = self.select_sources(catalog, self.sources).chosen
+        roles = tuple(source.name for source in point.sources if source.kind == "globals")
+        if roles and any(item.source.kind == "database" for item in requested):
+            # A dump needs its owners, and only the full descriptor shows which roles belong to it, so require all.
+            select_point(point, only=roles, accept_incomplete=False)
+        selection = select_point(point, accept_incomplete=True)
+        return RecoverySet(tuple(item for item in selection.chosen if item.source.name in complete), ())
+
+
+@dataclass
+class RestorePlanner:
+    """Builds restore plans from the contents of the vaults, caching descriptors and topologies."""
+
+    config: Config
+    vaults: Mapping[str, Vault]
+    verifier: Verifier
+    catalog: Catalog
+    now: datetime
+    fallbacks: list[str] = field(default_factory=list)
+    """A warning for each descriptor or topology that had to be read from another vault."""
+    _descriptors: dict[str, Descriptor] = field(default_factory=dict)
+    _topologies: dict[str, dict[str, Any]] = field(default_factory=dict)
+
+    def load_details(self, chosen: Iterable[SelectedSource]) -> SourceCopies:
+        """Return the sources with the details that only the full descriptors have, by name."""
+        return SourceCopies(self.usable_copies(chosen))
+
+    def usable_copies(self, chosen: Iterable[SelectedSource]) -> list[SourceEntry]:
+        """Return the copies of these sources that a restore may read, in the order in which they are tried."""
+        return [entry for choice in chosen for entry in choice.point.usable(self.all_copies([choice]))]
+
+    def all_copies(self, chosen: Iterable[SelectedSource]) -> list[SourceEntry]:
+        """Return all copies of these sources, available or not."""
+        return [
+            entry for choice in chosen for entry in self._descriptor(choice).sources if entry.name == choice.source.name
+        ]
+
+    def load_topology(self, detailed: SourceCopies) -> dict[str, Any]:
+        """Return the backed-up topology, or an empty document if there is none.
+
+        Raises:
+            VerificationFailed: the archive does not match its checksum.
+        """
+        source = detailed.get(TOPOLOGY)
+        archive = source.archive if source else ""
+        if archive not in self._topologies:
+            self._topologies[archive] = detailed.with_fallback(
+                lambda: read_topology(self.vaults, detailed.get(TOPOLOGY)), self.fallbacks.append
+            )
+        return self._topologies[archive]
+
+    def _descriptor(self, item: SelectedSource) -> Descriptor:
+        point = item.point
+        if point.id not in self._descriptors:
+            self._descriptors[point.id] = open_descriptor(point, self.vaults, self.verifier, self.fallbacks.append)
+        return self._descriptors[point.id]
+
+    def needs_cluster(self, request: RestoreRequest, name: str) -> bool:
+        """Return whether a restore to the target involves a cluster, or only its databases' connection strings."""
+        target, source = self.config.clusters[name], self.config.cluster
+        if target.databases_only:
+            return False
+        if target.servers or target.agents or not target.databases or request.has_cluster_options:
+            return True
+        if not request.only and (source.servers or source.kubeconfig):
+            # If the cluster's backup is missing, fail rather than report success for its databases alone.
+            return True
+        selected = request.select_sources(self.catalog, request.sources, expected_sources_if_any(self.config)).chosen
+        return any(chosen.source.kind not in {"database", "globals"} for chosen in selected)
+
+    def plan_databases(self, request: RestoreRequest, target: str) -> tuple[RestorePlan, list[SelectedSource]]:
+        """Return the plan for a databases-only restore and the sources that it reads, including roles.
+
+        Raises:
+            NoSuchPoint: no source matches the request.
+            PreflightFailed: there is no database to restore, or no matching database in the target.
+        """
+        selection = request.select_sources(self.catalog, request.only, expected_sources_if_any(self.config))
+        kinds = {item.source.kind for item in selection.chosen}
+        if "database" not in kinds and not (request.only and "globals" in kinds):
+            raise PreflightFailed(
+                f"the selection has no complete database backup, and target {target} accepts only databases",
+                "list the sources with drkit points show, and select databases with --only",
+            )
+        points, names = {item.point.id for item in selection.chosen}, {item.source.name for item in selection.chosen}
+        servers = [
+            item
+            for item in request.available_sources(self.catalog).chosen
+            if item.source.kind == "globals" and item.point.id in points
+        ]
+        # With a single roles source there is no need to read descriptors to find the right one.
+        detailed = self.load_details(servers if len(servers) > 1 else ())
+        roles = [
+            item
+            for item in servers
+            if not detailed or item.source.name in names or _is_server_of(detailed[item.source.name], names)
+        ]
+        needed = [*selection.chosen, *roles]
+        require_configured_vaults(
+            [item for item in needed if backup_group(item.source.kind) == DATABASES], self.config.vaults
+        )
+        database_names = [database.name for database in self.config.clusters[target].databases]
+        return database_plan.build_database_plan(target, database_names, selection, roles, self.now), needed
+
+    def plan_cluster(self, request: RestoreRequest, target: str) -> tuple[RestorePlan, list[SelectedSource]]:
+        """Return the plan for a cluster restore and the sources that it reads.
+
+        Raises:
+            DrkitError: see ``resolve_rebuild`` and ``RestoreRequest.select_sources``.
+            VerificationFailed: the topology does not match its checksum.
+        """
+        selection = request.select_sources(self.catalog, request.sources, expected_sources_if_any(self.config))
+        options = RebuildOptions(
+            request.mode,
+            frozenset(item.source.name for item in selection.chosen),
+            only=bool(request.only),
+            parts=request.parts,
+            namespaces=request.namespaces,
+            replace=request.replace,
+            old_is_dead=request.old_is_dead,
+            switch_off=request.switch_off,
+            expires=format_timestamp(self.now + timedelta(seconds=request.lifetime)) if request.lifetime else "",
+        )
+        mode = choose_mode({item.source.kind for item in selection.chosen}, options)
+        available = align_with_source(
+            request.available_sources(self.catalog), _ANCHOR_SOURCES.get(mode, ""), _ALIGNED_KINDS
+        )
+        by_name = {item.source.name: item for item in available.chosen}
+        detailed = self.load_details(available.chosen)
+        backup = BackupContents(
+            detailed,
+            {name: item.point.id for name, item in by_name.items()},
+            self.load_topology(detailed),
+            self._uncovered_volumes(by_name),
+        )
+        resolved = resolve_spec.resolve_rebuild(target, self.config, backup, options)
+        needed = [by_name[name] for name in resolved.sources]
+        require_configured_vaults(needed, self.config.vaults)
+        warnings = (*selection.warnings, *resolved.warnings)
+        try:
+            restore_plan = RestorePlan(
+                target,
+                cluster_plan.build_cluster_steps(resolved.spec),
+                database_plan.planned_sources(needed, self.now),
+                warnings,
+                resolved.spec.mode,
+            )
+        except ValueError as error:
+            # An external database of the target may have the same name as a CloudNativePG database.
+            raise PreflightFailed(
+                f"clusters.{target}: name conflict: {error}", "rename the target's database"
+            ) from error
+        return restore_plan, needed
+
+    def _uncovered_volumes(self, by_name: Mapping[str, SelectedSource]) -> tuple[dict[str, Any], ...]:
+        """Return the volumes without a backup, according to the recovery point that provides the objects."""
+        objects = by_name.get("datastore") or by_name.get("manifests")
+        if objects is None:
+            return ()
+        failed = (
+            source.name.split("/", 2)[1:]
+            for source in objects.point.sources
+            if source.kind == "volumes" and source.name not in by_name
+        )
+        unread = ({**_FAILED_VOLUME, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
+        return (*self._descriptor(objects).volumes, *unread)
+
+    def resolve_sources(self, restore_plan: RestorePlan) -> list[SelectedSource]:
+        """Return the sources of an existing plan, or raise ``NoSuchPoint`` if one is no longer available."""
+        sources = []
+        for planned in restore_plan.draws_on:
+            point = self.catalog.find(planned.point)
+            source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
+            if source is None:
+                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume")
+            sources.append(SelectedSource(source, point))
+        require_configured_vaults(sources, self.config.vaults)
+        return sources
+
+
+def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
+    """Return whether one of the named databases was on the server that these roles come from.
+
+    If the descriptor lists no databases, a CloudNativePG cluster is matched by name and any other server matches.
+    """
+    if hosted := roles.details.get("databases"):
+        return any(name in hosted for name in names)
+    is_cluster = roles.name.count("/") > 1
+    return not is_cluster or any(removed_sources.belongs_to(name, roles.name) for name in names)

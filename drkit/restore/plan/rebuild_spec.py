@@ -1,0 +1,266 @@
+"""The specification of a cluster restore, its inputs, and the choice of the restore mode."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.errors import NoSuchPoint, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from drkit.backup.datastore.detect import DatastoreType
+    from drkit.points.descriptor import SourceEntry
+
+
+ETCD, MANIFESTS, PARTS = "etcd", "manifests", "parts"
+"""Restore modes: from the datastore, from manifests with a fresh identity, or into an existing cluster."""
+SSH, HETZNER, LAB = "ssh", "hetzner", "lab"
+"""The providers."""
+SERVER, AGENT = "server", "agent"
+
+_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+_PARTIAL_RESTORE_KINDS = frozenset({"database", "globals", "manifests"})
+
+
+@dataclass(frozen=True)
+class ArchiveSpec:
+    """A source that a step reads, and its size in bytes."""
+
+    source: str
+    size: int = 0
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """The entries for a step's details."""
+        return {"source": self.source, "size": self.size}
+
+
+@dataclass(frozen=True)
+class MachineSpec:
+    """A machine of the new cluster.
+
+    Attributes:
+        name: the name in the configuration and the plan. The provider may use another name if this one is still taken.
+        node: the old node that the machine replaces; empty for an additional machine.
+        files: that node's files or, as a template, those of another server.
+    """
+
+    name: str
+    node: str = ""
+    files: ArchiveSpec | None = None
+
+
+@dataclass(frozen=True)
+class DatastoreRestoreSpec:
+    """The type and archive of the datastore to restore."""
+
+    kind: DatastoreType
+    archive: ArchiveSpec
+
+
+@dataclass(frozen=True)
+class DatabaseSpec:
+    """A database's name in the target, and the archive to load into it."""
+
+    name: str
+    archive: ArchiveSpec
+
+
+@dataclass(frozen=True)
+class VolumeSpec:
+    """A claim (``NAMESPACE/NAME`` in the new cluster), its archive, and the node that it was on."""
+
+    claim: str
+    archive: ArchiveSpec
+    node: str = ""
+
+
+@dataclass(frozen=True)
+class CnpgClusterSpec:
+    """A CloudNativePG cluster (``NAMESPACE/NAME`` in the new cluster) with its databases and roles."""
+
+    name: str
+    databases: tuple[DatabaseSpec, ...]
+    roles: ArchiveSpec | None = None
+
+
+@dataclass(frozen=True)
+class RebuildSpec:
+    """Everything that determines the steps of a cluster restore.
+
+    Attributes:
+        mode: ``etcd``, ``manifests`` or ``parts``.
+        provider: ``hetzner``, ``lab``, or ``ssh`` for existing servers.
+        servers: the k3s servers. All other nodes join the first one.
+        version: the k3s version; empty if unknown.
+        manifests: the objects to apply or, in etcd mode, to verify against.
+        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``; empty for all.
+        namespaces: pairs of old and new namespace names.
+        databases: the external databases, which are reached through connection strings.
+        dsn_roles: the sources with the roles of the external databases.
+        all_roles: create all of those roles, not only the needed ones.
+        replace: the new servers take over the old servers' names.
+        old_is_dead: skip checking and fencing the old cluster.
+        switch_off: the remaining servers of the old cluster may be powered off.
+        empty_volumes: the volumes (``NAMESPACE/CLAIM``) and PostgreSQL clusters that have no backup.
+        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
+        balancer: whether to plan this step; likewise ``health`` and ``patches``.
+        dns: the DNS names to update.
+    """
+
+    target: str
+    mode: str
+    provider: str = SSH
+    servers: tuple[MachineSpec, ...] = ()
+    agents: tuple[MachineSpec, ...] = ()
+    version: str = ""
+    datastore: DatastoreRestoreSpec | None = None
+    manifests: ArchiveSpec | None = None
+    parts: tuple[str, ...] = ()
+    namespaces: tuple[tuple[str, str], ...] = ()
+    clusters: tuple[CnpgClusterSpec, ...] = ()
+    databases: tuple[DatabaseSpec, ...] = ()
+    dsn_roles: tuple[str, ...] = ()
+    all_roles: bool = False
+    replace: bool = False
+    old_is_dead: bool = False
+    switch_off: bool = False
+    empty_volumes: tuple[str, ...] = ()
+    volumes: tuple[VolumeSpec, ...] = ()
+    expires: str = ""
+    balancer: bool = False
+    dns: tuple[str, ...] = ()
+    health: bool = False
+    patches: bool = False
+
+    @property
+    def rehearsal(self) -> dict[str, str]:
+        """Additional details for the steps that behave differently in a rehearsal."""
+        return {"expires": self.expires} if self.expires else {}
+
+    @property
+    def machines(self) -> tuple[tuple[str, MachineSpec], ...]:
+        """The role and specification of each machine."""
+        return (*((SERVER, machine) for machine in self.servers), *((AGENT, machine) for machine in self.agents))
+
+
+@dataclass(frozen=True)
+class RebuildOptions:
+    """The user's options for a cluster restore, with source names resolved.
+
+    Attributes:
+        mode: ``etcd``, ``manifests``, or empty for the first of these that the backup supports.
+        selected: the names of the sources that ``--only`` matches; all sources without it.
+        only: whether ``--only`` was given.
+        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``.
+        namespaces: pairs of old and new namespace names.
+        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
+    """
+
+    mode: str
+    selected: frozenset[str]
+    only: bool = False
+    parts: tuple[str, ...] = ()
+    namespaces: tuple[tuple[str, str], ...] = ()
+    replace: bool = False
+    old_is_dead: bool = False
+    switch_off: bool = False
+    expires: str = ""
+
+
+@dataclass(frozen=True)
+class BackupContents:
+    """The backed-up data that is available to a restore.
+
+    Attributes:
+        sources: the sources with full details, by name.
+        points: the recovery point id of each source.
+        topology: the backed-up topology; empty if there is none.
+        volumes: the volumes that no source covers.
+    """
+
+    sources: Mapping[str, SourceEntry]
+    points: Mapping[str, str]
+    topology: Mapping[str, Any]
+    volumes: Sequence[Mapping[str, Any]] = ()
+
+    def of_kind(self, kind: str) -> list[SourceEntry]:
+        """Return the sources of one kind, sorted by name."""
+        return sorted(
+            (source for source in self.sources.values() if source.kind == kind), key=lambda source: source.name
+        )
+
+
+def choose_mode(kinds: set[str], options: RebuildOptions) -> str:
+    """Return the restore mode for the selected source kinds and the user's options.
+
+    Raises:
+        UsageError: the options contradict each other.
+        NoSuchPoint: the source that the mode needs was not backed up.
+    """
+    possible = [mode for mode, kind in ((ETCD, "datastore"), (MANIFESTS, "manifests")) if kind in kinds]
+    if options.parts and MANIFESTS in possible:
+        possible.remove(MANIFESTS)
+    if options.expires and ETCD in possible:
+        _reject_etcd_rehearsal(options)
+        possible.remove(ETCD)
+    if options.only and not possible:
+        _check_partial_restore(kinds, options)
+        return PARTS
+    mode = options.mode or next(iter(possible), "")
+    if mode not in possible:
+        required = {ETCD: "a datastore", MANIFESTS: "manifests"}.get(mode, "a datastore or manifests")
+        if options.only:
+            raise UsageError(f"--mode {mode} needs {required}, which --only excludes")
+        hint = f"restore with --mode {possible[0]}" if possible else "list the sources: drkit points show"
+        raise NoSuchPoint(f"{f'mode {mode}' if mode else 'a cluster'} needs {required}, and none was backed up", hint)
+    if options.parts:
+        raise UsageError("--only: individual objects cannot be combined with a full cluster restore")
+    if options.namespaces and mode == ETCD:
+        raise UsageError("--namespace: in mode etcd every object keeps its name; use --mode manifests")
+    return mode
+
+
+def _reject_etcd_rehearsal(options: RebuildOptions) -> None:
+    if options.mode == ETCD:
+        raise UsageError(
+            "--rehearsal: mode etcd would duplicate the live cluster's identity, tokens and Secrets;"
+            " use --mode manifests, or rehearse in a lab: drkit lab rehearse --mode etcd"
+        )
+
+
+def _check_partial_restore(kinds: set[str], options: RebuildOptions) -> None:
+    if options.mode:
+        raise UsageError(f"--mode {options.mode} restores a full cluster, but --only selects a subset")
+    unsupported = sorted(kinds - _PARTIAL_RESTORE_KINDS)
+    if unsupported:
+        raise UsageError(f"--only {unsupported[0]}: on its own, this source can only be extracted with --into DIR")
+
+
+def cnpg_cluster_name(source: SourceEntry) -> str | None:
+    """Return the ``NAMESPACE/NAME`` of a database's CloudNativePG cluster, or None for an external database."""
+    # Only CloudNativePG sources record which instance was dumped.
+    return "/".join(source.name.split("/")[1:3]) if "instance" in source.details else None
+
+
+def old_node_names(backup: BackupContents) -> tuple[list[str], list[str]]:
+    """Return the names of the old servers and the old agents.
+
+    Without a topology, the nodes are those with backed-up files, and only the datastore's node counts as a server.
+    """
+    nodes = backup.topology.get("nodes") or ()
+    if nodes:
+        servers = sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE in node["labels"])
+        return servers, sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE not in node["labels"])
+    names = [source.name.partition("/")[2] for source in backup.of_kind("server-files")]
+    datastore = backup.sources.get("datastore")
+    server = str(datastore.details["server"]) if datastore is not None else ""
+    return [server] if server in names else [], [name for name in names if name != server]
+
+
+def assign_old_nodes(names: Sequence[str], old: Sequence[str]) -> list[tuple[str, str]]:
+    """Assign each new machine the old node with the same name, else the next unassigned one, else none."""
+    unassigned = iter(node for node in old if node not in names)
+    return [(name, name if name in old else next(unassigned, "")) for name in names]

@@ -1,0 +1,354 @@
+"""Resolving the backup, the target's configuration and the user's options into a ``RebuildSpec``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.datastore.detect import DatastoreType
+from drkit.cluster.referenced_files import missing_message
+from drkit.common.config.sections import Server
+from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.providers import naming
+from drkit.restore.plan import database_plan
+from drkit.restore.plan.rebuild_spec import (
+    ETCD,
+    HETZNER,
+    LAB,
+    PARTS,
+    SSH,
+    ArchiveSpec,
+    CnpgClusterSpec,
+    DatabaseSpec,
+    DatastoreRestoreSpec,
+    MachineSpec,
+    RebuildSpec,
+    VolumeSpec,
+    assign_old_nodes,
+    choose_mode,
+    cnpg_cluster_name,
+    old_node_names,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Target
+    from drkit.points.descriptor import SourceEntry
+    from drkit.restore.plan.rebuild_spec import BackupContents, RebuildOptions
+
+
+_CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
+
+
+@dataclass(frozen=True)
+class ResolvedRebuild:
+    """A rebuild specification, the names of the sources that it reads, and warnings for the user."""
+
+    spec: RebuildSpec
+    sources: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+
+def resolve_rebuild(name: str, config: Config, backup: BackupContents, options: RebuildOptions) -> ResolvedRebuild:
+    """Decide what to restore to the target called ``name``.
+
+    Raises:
+        UsageError: the options contradict each other.
+        ConfigurationError: the target's servers or provider are not configured.
+        NoSuchPoint: a source that the mode needs was not backed up.
+        PreflightFailed: the target cannot accept a requested source.
+    """
+    return _Resolver(name, config, backup, options).resolve()
+
+
+class _Resolver:
+    def __init__(self, name: str, config: Config, backup: BackupContents, options: RebuildOptions) -> None:
+        self._name, self._config, self._backup, self._options = name, config, backup, options
+        self._target: Target = config.clusters[name]
+        self._mode = choose_mode({backup.sources[source].kind for source in options.selected}, options)
+        self._warnings: list[str] = []
+        self._used: list[str] = []
+
+    def resolve(self) -> ResolvedRebuild:
+        options, target, is_full = self._options, self._target, self._mode != PARTS
+        # A rehearsal gets no traffic and changes nothing that belongs to the live cluster.
+        takes_traffic = is_full and not options.expires
+        if options.expires:
+            self._check_rehearsal()
+        datastore = self._datastore() if self._mode == ETCD else None
+        servers, agents = self._machines() if is_full else ((), ())
+        if is_full:
+            self._check_firewall()
+        manifests = self._manifests()
+        if is_full and "topology" in self._backup.sources:
+            self._use_archive("topology")
+        clusters = self._clusters()
+        external, roles = self._external_databases()
+        if not (is_full or manifests or clusters or external):
+            raise UsageError(
+                "--only: roles cannot be restored into a cluster on their own", "also select its databases"
+            )
+        spec = RebuildSpec(
+            target=self._name,
+            mode=self._mode,
+            provider=_resolve_provider(self._name, target) if is_full else SSH,
+            servers=servers,
+            agents=agents,
+            version=self._version(),
+            datastore=datastore,
+            manifests=manifests,
+            parts=options.parts,
+            namespaces=options.namespaces,
+            clusters=clusters,
+            databases=external,
+            dsn_roles=roles,
+            all_roles=bool(options.selected & set(roles)),
+            replace=options.replace,
+            old_is_dead=options.old_is_dead,
+            switch_off=options.switch_off,
+            volumes=self._volumes() if is_full else (),
+            empty_volumes=(*self._empty_volumes(), *self._empty_databases(clusters)) if is_full else (),
+            expires=options.expires,
+            balancer=takes_traffic and self._has_balancer(),
+            dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
+            health=takes_traffic and bool(self._config.health),
+            patches=is_full and bool(self._config.patches),
+        )
+        return ResolvedRebuild(spec, tuple(dict.fromkeys(self._used)), tuple(self._warnings))
+
+    def _check_rehearsal(self) -> None:
+        """Check that a rehearsal cannot interfere with the live cluster."""
+        options, renamed = self._options, dict(self._options.namespaces)
+        if options.replace:
+            raise UsageError("--rehearsal: --replace would take the names of the live cluster's servers")
+        if self._mode != PARTS:
+            if _resolve_provider(self._name, self._target) == HETZNER and self._target.network is None:
+                self._warnings.append(
+                    "the rehearsal uses the private network from the backup, which the live cluster may share;"
+                    f" to use another one, set clusters.{self._name}.network"
+                )
+            return
+        used = {name.partition("/")[0] for name in options.parts}
+        sources = self._backup.sources
+        clusters = (cnpg_cluster_name(sources[name]) for name in options.selected if name in sources)
+        used |= {name.partition("/")[0] for name in clusters if name}
+        not_renamed = sorted(used - renamed.keys())
+        if not_renamed:
+            raise UsageError(
+                "a partial --rehearsal runs in the live cluster and needs new namespaces: "
+                f"--namespace {not_renamed[0]}=NEW"
+            )
+
+    def _check_firewall(self) -> None:
+        if self._target.provider == HETZNER and not (self._backup.topology.get("hetzner") or {}).get("servers"):
+            self._warnings.append(
+                "the new servers get no firewall, because the backup has no record of the old Hetzner servers (see"
+                " cluster.token): API (6443/tcp), kubelet (10250/tcp) and VXLAN (8472/udp) will be public; create a"
+                f" firewall in Hetzner's console and apply it to the label selector {naming.CREATED_BY}"
+            )
+
+    def _has_balancer(self) -> bool:
+        """Return whether a load balancer is configured, or the old cluster had one or a floating IP."""
+        provider, project = _resolve_provider(self._name, self._target), self._backup.topology.get("hetzner") or {}
+        inherited = provider == LAB or (
+            provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
+        )
+        return bool(self._target.load_balancer) or inherited
+
+    def _use_archive(self, source: str) -> ArchiveSpec:
+        self._used.append(source)
+        return ArchiveSpec(source, self._backup.sources[source].size)
+
+    def _datastore(self) -> DatastoreRestoreSpec:
+        kind = DatastoreType(self._backup.sources["datastore"].details["datastore"])
+        return DatastoreRestoreSpec(kind, self._use_archive("datastore"))
+
+    def _manifests(self) -> ArchiveSpec | None:
+        available = "manifests" in self._backup.sources
+        if self._mode == ETCD:
+            if not available:
+                self._warnings.append("no manifests were backed up: object counts are not compared")
+            return self._use_archive("manifests") if available else None
+        return self._use_archive("manifests") if "manifests" in self._options.selected else None
+
+    def _machines(self) -> tuple[tuple[MachineSpec, ...], tuple[MachineSpec, ...]]:
+        old_servers, old_agents = old_node_names(self._backup)
+        servers, agents = _machine_names(self._target.servers), _machine_names(self._target.agents)
+        if not servers and _resolve_provider(self._name, self._target) != SSH:
+            servers, agents = old_servers, agents or old_agents
+        if not servers:
+            raise ConfigurationError(
+                f"clusters.{self._name}.servers: expected the names of the machines that will run k3s server",
+                f"add it: clusters: {{{self._name}: {{servers: [k3s-1]}}}}",
+            )
+        duplicates = sorted({name for name in (*servers, *agents) if (*servers, *agents).count(name) > 1})
+        if duplicates:
+            raise ConfigurationError(f"clusters.{self._name}: {', '.join(duplicates)} is listed twice")
+        self._check_server_count(len(servers))
+        server_specs = [self._machine(name, node, old_servers) for name, node in assign_old_nodes(servers, old_servers)]
+        agent_specs = [self._machine(name, node, ()) for name, node in assign_old_nodes(agents, old_agents)]
+        self._check_token(server_specs[0])
+        return tuple(server_specs), tuple(agent_specs)
+
+    def _check_server_count(self, servers: int) -> None:
+        datastore = self._backup.sources.get("datastore") if self._mode == ETCD else None
+        if datastore is not None and datastore.details["datastore"] == DatastoreType.SQLITE and servers > 1:
+            raise PreflightFailed(
+                f"the datastore is SQLite, which supports only one server, but target {self._name} has {servers}",
+                "configure one server, or restore with --mode manifests",
+            )
+
+    def _machine(self, name: str, node: str, templates: Iterable[str]) -> MachineSpec:
+        """Return a machine with its old node's files or, failing that, those of the first available template."""
+        source = f"server-files/{node}"
+        if source in self._backup.sources:
+            not_archived = self._backup.sources[source].details.get("not_archived", ())
+            self._warnings += [missing_message(node, path) for path in not_archived]
+            return MachineSpec(name, node, self._use_archive(source))
+        template = next(
+            (f"server-files/{other}" for other in templates if f"server-files/{other}" in self._backup.sources), ""
+        )
+        if template:
+            reason = f"no files of {node} were backed up" if node else "the old cluster had fewer servers"
+            self._warnings.append(f"{name}: {reason}; it is set up like {template.partition('/')[2]}")
+            return MachineSpec(name, node, self._use_archive(template))
+        return MachineSpec(name, node)
+
+    def _check_token(self, first: MachineSpec) -> None:
+        """Check that the backup has the token that was valid when the snapshot was taken."""
+        if self._mode != ETCD:
+            return
+        if first.files is None:
+            raise NoSuchPoint(
+                "mode etcd needs the cluster's token, and no server's files were backed up",
+                "restore with --mode manifests, or choose another point: drkit points",
+            )
+        files_point, datastore_point = self._backup.points[first.files.source], self._backup.points["datastore"]
+        if files_point != datastore_point:
+            self._warnings.append(
+                f"the datastore is from {datastore_point} and its token from {files_point}: "
+                "the restore will fail if the token changed in between"
+            )
+
+    def _clusters(self) -> tuple[CnpgClusterSpec, ...]:
+        renamed = dict(self._options.namespaces)
+        by_cluster: dict[str, list[DatabaseSpec]] = {}
+        for source in self._backup.of_kind("database"):
+            cluster = cnpg_cluster_name(source)
+            if cluster is None:
+                continue
+            if source.name not in self._options.selected:
+                self._warn_skipped(source.name)
+                continue
+            members = by_cluster.setdefault(cluster, [])
+            if self._options.only or not _is_empty_maintenance(source):
+                members.append(DatabaseSpec(source.name.split("/", 3)[3], self._use_archive(source.name)))
+        specs = []
+        for cluster, members in by_cluster.items():
+            namespace, _, name = cluster.partition("/")
+            roles = f"globals/{cluster}"
+            roles_archive = self._use_archive(roles) if roles in self._backup.sources else None
+            specs.append(CnpgClusterSpec(f"{renamed.get(namespace, namespace)}/{name}", tuple(members), roles_archive))
+        return tuple(specs)
+
+    def _warn_skipped(self, source: str) -> None:
+        if self._mode != PARTS:
+            self._warnings.append(f"{source} is skipped, and its cluster is not recreated for it")
+
+    def _volumes(self) -> tuple[VolumeSpec, ...]:
+        renamed = dict(self._options.namespaces)
+        specs = []
+        for source in self._backup.of_kind("volumes"):
+            if source.name not in self._options.selected:
+                self._warnings.append(f"{source.name} is skipped: its volume will be empty")
+                continue
+            _, namespace, claim = source.name.split("/", 2)
+            new_claim = f"{renamed.get(namespace, namespace)}/{claim}"
+            specs.append(VolumeSpec(new_claim, self._use_archive(source.name), str(source.details.get("node", ""))))
+        return tuple(specs)
+
+    def _external_databases(self) -> tuple[tuple[DatabaseSpec, ...], tuple[str, ...]]:
+        """Return the databases that are reached through connection strings, and the sources of their roles."""
+        names = [database.name for database in self._target.databases]
+        matched: dict[str, DatabaseSpec] = {}
+        for source in self._backup.of_kind("database"):
+            if cnpg_cluster_name(source) is not None or source.name not in self._options.selected:
+                continue
+            match = database_plan.match_database(source.name, names)
+            if match in matched:
+                raise PreflightFailed(f"more than one source would go to {match} of target {self._name}")
+            if match is not None:
+                matched[match] = DatabaseSpec(match, self._use_archive(source.name))
+            elif self._options.only:
+                raise PreflightFailed(
+                    f"target {self._name} has no database for {source.name} (it has: {', '.join(names) or 'none'})",
+                    f"add it to clusters.{self._name}.databases, or choose what to restore with --only",
+                )
+            else:
+                self._warnings.append(f"{source.name} is skipped: target {self._name} has no database for it")
+        points = {self._backup.points[database.archive.source] for database in matched.values()}
+        cnpg_roles = {f"globals/{cnpg_cluster_name(entry)}" for entry in self._backup.of_kind("database")}
+        roles = [
+            entry.name
+            for entry in self._backup.of_kind("globals")
+            if entry.name not in cnpg_roles and self._backup.points[entry.name] in points
+        ]
+        return tuple(matched.values()), tuple(self._use_archive(name).source for name in roles)
+
+    def _version(self) -> str:
+        for source, keys in (("datastore", ("k3s",)), ("manifests", ("versions", "kubernetes"))):
+            value: Any = self._backup.sources[source].details if source in self._backup.sources else {}
+            for key in keys:
+                value = value.get(key, {})
+            if isinstance(value, str) and "k3s" in value:
+                return value
+        return ""
+
+    def _empty_volumes(self) -> tuple[str, ...]:
+        in_use = []
+        for volume in self._backup.volumes:
+            name = f"{volume['namespace']}/{volume['claim']}"
+            users = f", used by {', '.join(volume['used_by'])}" if volume["used_by"] else ""
+            self._warnings.append(f"the volume {name} has no backup and will be empty{users}")
+            if volume["used_by"]:
+                in_use.append(name)
+        return tuple(in_use)
+
+    def _empty_databases(self, restored: Collection[CnpgClusterSpec]) -> tuple[str, ...]:
+        """Warn about CloudNativePG clusters that are in the manifests but have no database backup."""
+        if self._options.only or "manifests" not in self._backup.sources:
+            return ()
+        kinds = self._backup.sources["manifests"].details.get("kinds", {}).values()
+        total = sum(kind["objects"] for kind in kinds if (kind["group"], kind["plural"]) == _CNPG_CLUSTERS)
+        if total <= len(restored):
+            return ()
+        summary = f"{total - len(restored)} of {total} CloudNativePG clusters"
+        self._warnings.append(
+            f"{summary}: the selection has no backup of their databases; check drkit points show, or omit"
+            " --point to use the newest backup of each source"
+        )
+        return (summary,)
+
+
+def _resolve_provider(name: str, target: Target) -> str:
+    if target.provider is not None:
+        return target.provider
+    if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
+        return SSH
+    raise ConfigurationError(
+        f"clusters.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
+        f"add it: clusters: {{{name}: {{provider: hetzner}}}}",
+    )
+
+
+def _is_empty_maintenance(source: SourceEntry) -> bool:
+    """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
+    fingerprint = source.details["proof"]
+    used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
+    return database_plan.is_maintenance(source.name) and not used
+
+
+def _machine_names(machines: Iterable[str | Server]) -> list[str]:
+    return [machine if isinstance(machine, str) else machine.name for machine in machines]

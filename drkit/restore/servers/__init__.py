@@ -1,0 +1,1 @@
+"""Provisioning the servers of a restore and connecting to them."""

@@ -1,0 +1,251 @@
+"""The plan actions that provision servers (``network``, ``server``, ``mark``) and their preflight checks.
+
+The actions are idempotent, because every created resource is labeled with the restore id. They also report which
+external settings still refer to the old addresses.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.nodes import host_facts
+from drkit.common import process
+from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.providers import first_boot
+from drkit.providers.provider import ADOPTED
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.nodes import install_k3s
+from drkit.restore.nodes.node_replacement import NewNode, ip_family
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import MANIFESTS, SSH
+from drkit.restore.servers.server_access import server_to_result
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+    from drkit.cluster.nodes.node import Node
+    from drkit.providers.desired_resources import DesiredFirewall
+    from drkit.providers.provider import ProvisionedServer
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.servers.infrastructure import Infrastructure
+
+
+BOOT_SECONDS = 600.0
+"""How long a running server may take to accept SSH and get its private address."""
+_SSH_TIMEOUT_SECONDS = 30.0
+_POLL_SECONDS = 1.0
+
+
+class ProvisionSteps:
+    """The actions that create the network and the servers."""
+
+    def __init__(self, infra: Infrastructure) -> None:
+        self._infra = infra
+
+    def actions(self) -> Mapping[str, StepAction]:
+        """Return the actions by name."""
+        return {
+            cluster_plan.NETWORK: StepAction(self.network, always_run=True),
+            cluster_plan.PROVISION: StepAction(self.server),
+            cluster_plan.MARK: StepAction(self.mark),
+        }
+
+    def preflight(
+        self, restore_id: str, *, confirmed_dead: bool, results: Mapping[str, Mapping[str, Any]] | None = None
+    ) -> None:
+        """Check that the resources are available and that the old cluster is not in the way.
+
+        Args:
+            confirmed_dead: skip the check of the old cluster.
+            results: the step results of earlier attempts.
+
+        Raises:
+            PreflightFailed: a resource is unavailable, an existing host has an incompatible k3s, or the old cluster is
+                alive and cannot be fenced.
+            TargetNotEmpty: k3s has run on an existing host, or another restore owns it.
+            ConfigurationError: the target's settings contradict each other.
+            ProviderFailed: the provider does not respond.
+        """
+        infra = self._infra
+        for note in infra.provider.check(infra.desired):
+            infra.context.reporter.note(note)
+        if infra.provider.name == SSH:
+            self._check_existing_hosts(restore_id)
+        balancer = infra.desired.balancer
+        if not (confirmed_dead or infra.desired.expires):
+            # In all other cases the fence step powers the old servers off in time.
+            must_be_off = not infra.replace and balancer is not None and balancer.managed_by_cluster
+            infra.require_old_cluster_dead(results or {}, must_be_off=must_be_off)
+
+    def _check_existing_hosts(self, restore_id: str) -> None:
+        infra = self._infra
+        planned = (step for step in infra.context.plan.steps if step.action == cluster_plan.K3S)
+        versions = {step.details["name"]: str(step.details["version"]) for step in planned}
+        for name, step in infra.machines.steps.items():
+            node = infra.machines.connect(name, infra.provider.ensure_server(infra.desired, infra.provider_name(name)))
+            try:
+                install_k3s.require_unclaimed(node, restore_id)
+                install_k3s.check_k3s_version(node, step.details["role"], versions.get(name, ""))
+            except (NodeUnreachable, DeadlineExceeded) as error:
+                hint = error.hint if isinstance(error, NodeUnreachable) else ""
+                raise PreflightFailed(f"{error}; nothing was changed", hint) from error
+
+    def network(self, call: StepCall) -> dict[str, Any]:
+        """Create or adopt the resources that the servers share."""
+        resources = self._infra.provider.ensure_shared_resources(self._infra.desired)
+        for resource in resources:
+            if resource.outcome == ADOPTED:
+                call.note(f"{resource.kind} {resource.name}: already exists and is adopted")
+            elif resource.kind == "network" and _has_cloud_controller(self._infra.topology):
+                call.warn(
+                    f"the network {resource.name} is new: update the network and token in the Secret kube-system/hcloud"
+                    " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"
+                )
+        return {
+            "things": [
+                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+            ]
+        }
+
+    def server(self, call: StepCall) -> dict[str, Any]:
+        """Create or adopt one server, wait for SSH, pin its host key and determine its addresses."""
+        infra, name = self._infra, call.step.details["name"]
+        created = infra.provider.ensure_server(infra.desired, infra.provider_name(name))
+        node = infra.machines.connect(name, created)
+        deadline = time.monotonic() + BOOT_SECONDS
+        _wait_for_ssh(node, deadline)
+
+        def trust(server: ProvisionedServer) -> None:
+            infra.machines.connect(name, server)
+
+        trusted = first_boot.replace_bootstrap_key(infra.provider, created, node, trust)
+        machine = _wait_for_addresses(node, call.step.details["role"], trusted, deadline)
+        old_addresses = infra.old_addresses(name)
+        for line in address_reminders(call.step.details["node"], old_addresses, machine.addresses):
+            call.reissue(line)
+        all_old_addresses = {*old_addresses, *infra.old_interface_addresses(name)}
+        for line in firewall_warnings(
+            infra.desired.firewalls, call.step.details["node"], all_old_addresses, machine.addresses
+        ):
+            call.warn(line)
+        if name == infra.machines.first:
+            for line in api_reminders(infra.context.plan.mode, machine.addresses):
+                call.reissue(line)
+        return server_to_result(trusted, machine)
+
+    def mark(self, call: StepCall) -> None:
+        """Claim a machine for this restore, unless k3s has run on it before."""
+        install_k3s.write_marker(self._infra.machines.node(call.step.details["name"], call), call.restore)
+
+
+def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
+    """Return whether Hetzner's cloud controller managed the old nodes, as their ``providerID`` shows."""
+    return any(str(node.get("provider_id", "")).startswith("hcloud://") for node in topology.get("nodes") or ())
+
+
+def _wait_for_ssh(node: Node, deadline: float) -> None:
+    while True:
+        try:
+            node.run(["true"], deadline=_SSH_TIMEOUT_SECONDS)
+        except (NodeUnreachable, DeadlineExceeded) as error:
+            if time.monotonic() > deadline:
+                raise RestoreFailed(
+                    f"{node.name} exists, but SSH login did not succeed within {BOOT_SECONDS:.0f} s: {error}",
+                    "check the server's console, then retry with --resume or start over after --destroy",
+                ) from error
+            process.pause(_POLL_SECONDS)
+        else:
+            return
+
+
+def _wait_for_addresses(node: Node, role: Any, server: ProvisionedServer, deadline: float) -> NewNode:
+    """Wait for the server's private interface, which may come up after the public one."""
+    while True:
+        try:
+            host = host_facts.inspect_host(node)
+        except SourceFailed as error:
+            raise RestoreFailed(error.message, error.hint) from error
+        new_node = build_new_node(server, role, host)
+        if new_node is not None:
+            return new_node
+        if time.monotonic() > deadline:
+            raise RestoreFailed(
+                f"{node.name}: none of its interfaces has the address {', '.join(server.private)}",
+                "use an image that configures the private network through DHCP, as Hetzner's images do",
+            )
+        process.pause(_POLL_SECONDS)
+
+
+def build_new_node(server: ProvisionedServer, role: Any, host: Mapping[str, Any]) -> NewNode | None:
+    """Choose a new node's addresses, or return None if its internal address is not on an interface yet.
+
+    Args:
+        role: ``server`` or ``agent``.
+        host: the interfaces and routes that the machine reports.
+    """
+    interfaces = {
+        address.partition("/")[0]: str(link["name"]) for link in host["interfaces"] for address in link["addresses"]
+    }
+    internal = tuple(_first_per_family(server.private))
+    if internal and internal[0] not in interfaces:
+        return None
+    if not internal:
+        internal = tuple(
+            _first_per_family(address for address in server.public if address in interfaces)
+        ) or _default_route_addresses(host, interfaces)
+    if not internal:
+        return None
+    external, interface = tuple(_first_per_family(server.public)), interfaces[internal[0]]
+    return NewNode(server.name, role, internal, external, interface, provider_id=server.provider_id)
+
+
+def _first_per_family(addresses: Iterable[str]) -> Iterator[str]:
+    seen: set[int] = set()
+    for address in addresses:
+        kind = ip_family(address)
+        if kind and kind not in seen:
+            seen.add(kind)
+            yield address
+
+
+def _default_route_addresses(host: Mapping[str, Any], interfaces: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the addresses of the default route's interface, which k3s uses if ``--node-ip`` is unset."""
+    device = next((route.get("dev") for route in host["routes"] if route.get("dst") == "default"), None)
+    return tuple(_first_per_family(address for address, interface in interfaces.items() if interface == device))
+
+
+def address_reminders(node: str, before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
+    """Yield a reminder to update external references if a node's addresses have changed."""
+    obsolete = [address for address in before if address not in after]
+    if obsolete:
+        new = ", ".join(after)
+        yield f"firewall entries, allow-lists and known_hosts for {node} ({', '.join(obsolete)}): now at {new}"
+
+
+def firewall_warnings(
+    firewalls: Iterable[DesiredFirewall], node: str, before: Collection[str], after: Sequence[str]
+) -> Iterator[str]:
+    """Yield a warning for each provider firewall whose rules list a node's old addresses.
+
+    Without a private network, nodes cannot reach each other until the rules allow the new public addresses.
+    """
+    obsolete = set(before) - set(after)
+    for firewall in firewalls:
+        ranges = {cidr for rule in firewall.rules for cidr in (*rule.source_ips, *rule.destination_ips)}
+        stale = sorted(cidr for cidr in ranges if cidr.removesuffix("/32").removesuffix("/128") in obsolete)
+        if stale:
+            new = ", ".join(after)
+            yield f"the firewall {firewall.name} lists {', '.join(stale)} of the old {node}: also allow {new}"
+
+
+def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[str]:
+    """Yield reminders to update the clients of the API, given the first server's addresses."""
+    api = ", ".join(addresses)
+    if mode == MANIFESTS:
+        yield f"every kubeconfig, such as CI's: the cluster has new certificates, and its API is at {api}"
+        yield "service account tokens used outside the cluster: they are no longer valid"
+    else:
+        yield f"every kubeconfig, such as CI's, that contains an old server address: the API is at {api}"
+    yield "drkit.yaml: cluster (servers, kubeconfig), if it refers to the old machines"

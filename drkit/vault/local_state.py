@@ -1,0 +1,112 @@
+"""A vault's state on this machine: drkit's writer lock, Borg's cache, and their repair after a rollback.
+
+Borg 1 encrypts with AES-CTR. It takes the next free counter value (nonce) from the repository or from its security
+directory, whichever is higher (``borg/crypto/nonces.py``). A rollback resets the repository's value, and this machine
+does not know how far other machines had counted. A value that is used twice reveals the XOR of two plaintexts.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from drkit.common import state
+from drkit.common.errors import VaultLocked
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime
+    from pathlib import Path
+
+    from drkit.common.progress import Reporter
+    from drkit.vault.borg_command import BorgPaths
+    from drkit.vault.vault import Vault
+
+
+_NONCES_PER_SECOND = 2**31
+"""More than Borg can use: it reserves 2**28 for each run and each 4 GiB. The 64 bits last until the year 2242."""
+_NONCE, _TIMESTAMP = "nonce", "manifest-timestamp"
+
+_HOST_ID = "BORG_HOST_ID"
+
+
+def known_repositories(identity: str) -> set[str]:
+    """Return the ids of the repositories that this machine has written to at a vault's address."""
+    return {path.parent.name for path in borg_cache_dir(identity).glob("*/config")}
+
+
+def skip_used_nonces(own: BorgPaths, temporary: BorgPaths, repository_id: str, now: datetime) -> None:
+    """Move both counters beyond every value that any machine can have used, earlier rollbacks included."""
+    file = own.security / repository_id / _NONCE
+    unused = max(int(_read(file) or "0", 16), int(now.timestamp() * _NONCES_PER_SECOND))
+    state.write_durably(file, f"{unused + _NONCES_PER_SECOND:016x}")
+    state.write_durably(temporary.security / repository_id / _NONCE, f"{unused:016x}")
+
+
+def adopt_state(own: BorgPaths, temporary: BorgPaths, repository_id: str) -> None:
+    """Take the state that was seen through ``temporary`` as the newest. Anything older is still refused."""
+    shutil.rmtree(own.cache / repository_id, ignore_errors=True)
+    own.cache.mkdir(parents=True, exist_ok=True)
+    if (temporary.cache / repository_id).exists():
+        shutil.move(temporary.cache / repository_id, own.cache / repository_id)
+    state.write_durably(
+        own.security / repository_id / _TIMESTAMP, _read(temporary.security / repository_id / _TIMESTAMP)
+    )
+
+
+def _read(file: Path) -> str:
+    return file.read_text(encoding="ascii").strip() if file.exists() else ""
+
+
+@contextmanager
+def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Reporter) -> Iterator[None]:
+    """Lock a vault against other writers on this machine. The lock is released if the process dies.
+
+    Raises:
+        VaultLocked: another process still holds the lock after ``wait`` seconds.
+    """
+    with state.exclusive_lock(
+        _lock_name(vault),
+        purpose,
+        wait,
+        lambda holder: VaultLocked(
+            f"vault {vault.name} is in use by {holder}", "wait for it to finish, or raise lock_wait"
+        ),
+        lambda holder: reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}"),
+    ):
+        _remove_foreign_locks(vault)
+        yield
+
+
+def clear_stale_locks(vault: Vault) -> None:
+    """Remove stale Borg cache locks for a reader, which does not call ``acquire_vault_lock``."""
+    if _HOST_ID in os.environ:
+        lock = state.exclusive_lock(_lock_name(vault), "clearing dead locks", 0, VaultLocked, lambda _: None)
+        with suppress(VaultLocked), lock:  # a live holder has already removed them
+            _remove_foreign_locks(vault)
+
+
+def _lock_name(vault: Vault) -> str:
+    return f"vault-{vault.identity}"
+
+
+def borg_cache_dir(identity: str) -> Path:
+    """Return Borg's cache directory for the vault with this ``Vault.identity``."""
+    return state.state_dir() / "borg" / ".cache" / "borg" / identity
+
+
+def _remove_foreign_locks(vault: Vault) -> None:
+    """Remove the locks that other pods left in Borg's cache. The caller must hold drkit's lock.
+
+    Borg detects stale locks of its own host by PID, but pods reuse PIDs. Each pod therefore has its own Borg host id,
+    and drkit removes the locks of the others. The repository lock belongs to ``borg serve`` and is not touched.
+    """
+    host_id = os.environ.get(_HOST_ID)
+    for lock in borg_cache_dir(vault.identity).glob("*/lock.exclusive/*"):
+        if host_id and lock.name.rpartition(".")[0] != host_id:
+            with suppress(OSError):
+                lock.unlink()
+                lock.parent.with_name("lock.roster").unlink(missing_ok=True)
+                lock.parent.rmdir()

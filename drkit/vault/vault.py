@@ -1,0 +1,161 @@
+"""The ``Vault`` interface and its value types."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Never, Protocol, TypeVar
+
+from drkit.common.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+
+V = TypeVar("V")
+
+
+@dataclass(frozen=True)
+class Archive:
+    """An archive's name and Borg id (a hex hash of its content)."""
+
+    name: str
+    archive_id: str
+
+
+@dataclass(frozen=True)
+class StoredArchive:
+    """A new archive, the size and SHA-256 (hex) of its stream, and the bytes added to the vault."""
+
+    archive: Archive
+    size: int
+    sha256: str
+    added: int
+
+
+class ArchiveInput(Protocol):
+    """The data to store in an archive. Nothing is committed unless ``finish`` returns."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor to read until EOF."""
+        ...
+
+    def finish(self) -> None:
+        """Confirm that the data is complete. Called after EOF and before the commit.
+
+        Raises:
+            SourceFailed: the data is incomplete; the vault discards it.
+        """
+        ...
+
+
+class VaultReader(Protocol):
+    """The content of an archive."""
+
+    def read(self, size: int) -> bytes:
+        """Return up to ``size`` bytes, or no bytes at the end.
+
+        Raises:
+            DrkitError: the archive is damaged or the connection was lost. Raised at EOF at the latest.
+        """
+        ...
+
+
+class Vault(Protocol):
+    """A store for archives. Every method raises a ``DrkitError`` on failure."""
+
+    @property
+    def name(self) -> str:
+        """The name in the configuration, such as ``cluster`` or ``databases``."""
+        ...
+
+    @property
+    def identity(self) -> str:
+        """A short, stable id of the vault's address, used in the names of lock and state files."""
+        ...
+
+    def create(self) -> bool:
+        """Create the repository unless it exists, and return whether it was created."""
+        ...
+
+    def archives(self) -> tuple[Archive, ...]:
+        """Return all archives, oldest first.
+
+        Raises:
+            NoRepository: the address is reachable but has no repository.
+        """
+        ...
+
+    def comments(self, names: Iterable[str]) -> Mapping[str, str]:
+        """Return the comments of the named archives, omitting archives that do not exist."""
+        ...
+
+    def prepare(self, name: str, *, file_name: str) -> None:
+        """Do the start-up work for a later ``store`` without a comment, while other archives are stored.
+
+        Preparing takes no lock, and an archive that is never stored leaves nothing behind.
+        """
+        ...
+
+    def drop_prepared(self) -> None:
+        """Discard prepared archives that were not stored."""
+        ...
+
+    def store(
+        self,
+        name: str,
+        stream: ArchiveInput,
+        *,
+        file_name: str,
+        comment: str = "",
+        progress: Callable[[int], None] = lambda _: None,
+    ) -> StoredArchive:
+        """Atomically store a stream as an archive with one file.
+
+        ``progress`` is called periodically with the number of bytes so far.
+        """
+        ...
+
+    def open(self, name: str) -> AbstractContextManager[VaultReader]:
+        """Open the concatenated contents of an archive's files. Leaving the context stops the transfer."""
+        ...
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Remove archives in the given order, ignoring missing ones. Only ``compact`` frees the space."""
+        ...
+
+    def compact(self) -> None:
+        """Free the space of deleted archives."""
+        ...
+
+    def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
+        """Read the whole repository and every archive's metadata.
+
+        Raises:
+            VerificationFailed: the repository is damaged.
+        """
+        ...
+
+
+class ConfiguredVaults(dict[str, V]):
+    """Vaults by name. An unknown name, which an old point may refer to, raises ``ConfigurationError``."""
+
+    def __missing__(self, name: str) -> Never:
+        raise unconfigured_vault_error(name, "the requested data")
+
+
+def unconfigured_vault_error(vault: str, contents: str) -> ConfigurationError:
+    """Return the error for data that exists only in a vault that is no longer configured."""
+    return ConfigurationError(
+        f"only vault {vault} has {contents}, but it is no longer in drkit.yaml",
+        f"add vaults.{vault} again, with its original address and passphrase",
+    )
+
+
+@dataclass(frozen=True)
+class VaultListing:
+    """A vault's archives, and the comments of its descriptors and signed records."""
+
+    vault: str
+    archives: Sequence[Archive]
+    comments: Mapping[str, str]

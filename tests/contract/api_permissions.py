@@ -1,0 +1,63 @@
+"""Kubernetes RBAC rules: which permission a request needs, and whether it is granted.
+
+https://kubernetes.io/docs/reference/access-authn-authz/authorization/#determine-the-request-verb
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from drkit.cli.checks.cluster_checks import ApiPermission
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+_PATH = re.compile(
+    r"/(?:api/v1|apis/(?P<group>[^/]+)/[^/]+)(?:/namespaces/(?P<namespace>[^/]+))?/(?P<plural>[^/]+)"
+    r"(?:/(?P<name>[^/]+)(?:/(?P<part>[^/]+))?)?"
+)
+_NAMESPACE = re.compile(r"/api/v1/namespaces(?:/(?P<name>[^/]+))?")
+_VERBS = {"POST": "create", "PATCH": "patch", "DELETE": "delete", "PUT": "update"}
+
+
+def required_permission(method: str, target: str) -> ApiPermission:
+    """Return the permission that a request needs."""
+    path, _, query = target.partition("?")
+    namespace = _NAMESPACE.fullmatch(path)
+    match = _PATH.fullmatch(path)
+    if namespace is None and match is None:
+        return ApiPermission(method.lower(), path=path)
+    name = namespace["name"] if namespace else (match and match["name"])
+    watches = "watch=true" in query or "watch=1" in query
+    verb = _VERBS.get(method) or ("watch" if watches else "get" if name else "list")
+    if namespace or match is None:
+        return ApiPermission(verb, "", "namespaces")
+    part = f"/{match['part']}" if match["part"] else ""
+    return ApiPermission(verb, match["group"] or "", match["plural"] + part, match["namespace"] or "")
+
+
+def reviewed_permission(spec: dict[str, Any]) -> ApiPermission:
+    """Return the permission that a SelfSubjectAccessReview checks."""
+    other = spec.get("nonResourceAttributes")
+    if other is not None:
+        return ApiPermission(other["verb"], path=other["path"])
+    found = spec["resourceAttributes"]
+    part = f"/{found['subresource']}" if found.get("subresource") else ""
+    return ApiPermission(found["verb"], found.get("group", ""), found["resource"] + part, found.get("namespace", ""))
+
+
+def covers(granted: Iterable[ApiPermission], required: ApiPermission) -> bool:
+    """Return whether a granted permission includes the required one."""
+    return any(_covers(grant, required) for grant in granted)
+
+
+def _covers(grant: ApiPermission, required: ApiPermission) -> bool:
+    if grant.verb not in {"*", required.verb}:
+        return False
+    if grant.path or required.path:
+        star = grant.path.endswith("*") and required.path.startswith(grant.path[:-1])
+        return bool(grant.path and required.path) and (star or grant.path == required.path)
+    group, plural = grant.group in {"*", required.group}, grant.resource in {"*", required.resource}
+    return group and plural and grant.namespace in {"", required.namespace}

@@ -1,0 +1,41 @@
+"""An external datastore with several hosts, of which k3s uses the first that accepts it."""
+
+from __future__ import annotations
+
+import socketserver
+import threading
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.backup.datastore.external_datastores import tunnel_to_postgresql
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.connect import LocalNode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.postgres import LabPostgres
+
+
+@pytest.fixture
+def down() -> Iterator[int]:
+    """Yield a port that accepts connections and closes them, like a tunnel to a dead host."""
+    with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server.server_address[1]
+        server.shutdown()
+
+
+@pytest.mark.parametrize("order", ["{down},{up}", "{up},{down}"])
+def test_first_reachable_host_is_used(
+    order: str, down: int, postgres: LabPostgres, database: Callable[..., str]
+) -> None:
+    name = database()
+    up = f"127.0.0.1:{postgres.port}"
+    endpoint = postgres.address(name).replace(up, order.format(down=f"127.0.0.1:{down}", up=up))
+    with ExitStack() as stack:
+        reached = tunnel_to_postgresql(stack, LocalNode("s1"), K3sSettings(endpoint=endpoint))
+        with reached.connect() as connection:
+            assert connection.execute("select current_database()").fetchone() == (name,)

@@ -1,0 +1,364 @@
+"""Backup, prune and verify with several in-memory vaults, some of which fail."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.prune import PruneRun
+from drkit.backup.verify import results
+from drkit.backup.verify.verify_run import VerifyRun
+from drkit.cli.common import CommandSetup
+from drkit.cli.main import app
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.sections import RetentionPolicy, Secret, VaultConfig
+from drkit.common.errors import (
+    NoRepository,
+    NoSuchPoint,
+    SourceFailed,
+    StartAgain,
+    VaultUnreachable,
+    VerificationFailed,
+)
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import MemoryStream
+from drkit.points import catalog
+from drkit.points.archive_names import DESCRIPTOR
+from drkit.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.points.selection import select_newest
+from drkit.points.signing import load_verifier
+from tests.contract.memory_vault import MemoryVault
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
+
+
+BOTH = ("cluster", "offsite")
+
+
+class Vaults(dict[str, MemoryVault]):
+    """Two vaults and their configuration."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__({name: MemoryVault(name) for name in BOTH})
+        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="NOT_ASKED_FOR"))
+        self.config = Config.model_validate(
+            {
+                "cluster": {"vaults": list(BOTH)},
+                "vaults": dict.fromkeys(BOTH, settings),
+                "signing_key": {"file": directory / "signing.key"},
+            }
+        )
+
+    def points(self) -> catalog.Catalog:
+        """Return the combined catalog."""
+        return catalog.read_catalog(self.config.cluster.name, self, load_verifier(self.config))
+
+    def classified_points(self) -> catalog.Catalog:
+        """Return the catalog with absent archives classified, as ``drkit verify`` sees it."""
+        return explain_missing_archives(
+            self.points(), self.config.retention, read_all_recorded_archives(self, self.config.cluster.name)
+        )
+
+
+@dataclass
+class Source:
+    """A source that counts its readers and fails the first ``failures`` reads."""
+
+    name: str
+    vaults: Sequence[str] = BOTH
+    failures: int = 0
+    kind: str = "topology"
+    file_name: str = "content"
+    open_now: int = 0
+    max_open: int = 0
+    reads: int = 0
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @contextmanager
+    def open(self) -> Iterator[MemoryStream]:
+        """Yield content that includes the number of this read."""
+        with self.lock:
+            self.reads += 1
+            self.open_now += 1
+            self.max_open = max(self.max_open, self.open_now)
+            number = self.reads
+        try:
+            if number <= self.failures:
+                raise SourceFailed("not now")
+            with MemoryStream(f"{self.name} {number}".encode(), {"reading": number}) as stream:
+                yield stream
+        finally:
+            with self.lock:
+                self.open_now -= 1
+
+
+class SlowVault(MemoryVault):
+    """A vault that stores slowly, so that other vaults overtake it."""
+
+    def store(
+        self,
+        name: str,
+        stream: ArchiveInput,
+        *,
+        file_name: str,
+        comment: str = "",
+        progress: Callable[[int], None] = lambda _: None,
+    ) -> StoredArchive:
+        time.sleep(0.05)
+        return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
+
+
+class Clock(SystemClock):
+    """A clock that can skip ahead."""
+
+    passed = 0.0
+
+    def monotonic(self) -> float:
+        return super().monotonic() + self.passed
+
+
+class HourLongVault(MemoryVault):
+    """A vault that takes an hour to store the first of two sources."""
+
+    def __init__(self, name: str, clock: Clock, second: Source) -> None:
+        super().__init__(name)
+        self._clock, self._second = clock, second
+
+    def store(
+        self,
+        name: str,
+        stream: ArchiveInput,
+        *,
+        file_name: str,
+        comment: str = "",
+        progress: Callable[[int], None] = lambda _: None,
+    ) -> StoredArchive:
+        """Wait until the second source is prefetched, then skip ahead until it is closed again."""
+        if not self._second.reads:
+            progress(1)
+            until(lambda: self._second.open_now == 1)
+
+            def closed_after_an_hour() -> bool:
+                self._clock.passed += 3600
+                progress(2)
+                return self._second.open_now == 0
+
+            until(closed_after_an_hour)
+        return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
+
+
+class UnreachableVault(MemoryVault):
+    def _repository(self) -> NoReturn:
+        raise VaultUnreachable("nobody answers")
+
+
+class DamagedVault(MemoryVault):
+    """A vault whose descriptors are listed but unreadable."""
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[VaultReader]:
+        if name.endswith(f".{DESCRIPTOR}"):
+            raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
+        with super().open(name) as reader:
+            yield reader
+
+
+@pytest.fixture
+def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
+    """Return two vaults with their own state and cache directories."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return Vaults(tmp_path)
+
+
+def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults) -> None:
+    """Each archive gets the details of its own read, and the vaults do not deadlock."""
+    vaults["offsite"] = SlowVault("offsite")
+    sources = [Source(f"topology/{number}") for number in range(8)]
+    sealed = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(sources).descriptor
+    assert [item.max_open for item in sources] == [1] * 8
+    assert [item.reads for item in sources] == [2] * 8
+    for source in sources:
+        readings = {entry.vault: entry.details["reading"] for entry in sealed.sources if entry.name == source.name}
+        assert readings.keys() == set(BOTH)
+        assert sorted(readings.values()) == [1, 2]
+    (point,) = vaults.points().points
+    assert (point.complete, point.incomplete_in, set(point.vaults)) == (True, (), set(BOTH))
+
+
+def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
+    """The server refuses connections immediately, which must not use up all attempts."""
+
+    class Crashed(Source):
+        """A source that recovers after two seconds."""
+
+        @contextmanager
+        def open(self) -> Iterator[MemoryStream]:
+            if time.monotonic() < recovered_at:
+                raise StartAgain("the database system is starting up")
+            with super().open() as stream:
+                yield stream
+
+    recovered_at = time.monotonic() + 2
+    assert BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Crashed("topology/a")]).complete
+
+
+def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
+    """A dump that was started early holds locks, so it is stopped and restarted when its turn comes."""
+    clock, second = Clock(), Source("topology/b", vaults=("cluster",))
+    vaults["cluster"] = HourLongVault("cluster", clock, second)
+    first = Source("topology/a", vaults=("cluster",))
+    outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute([first, second])
+    assert outcome.complete
+    assert (first.reads, second.reads, second.open_now) == (1, 2, 0)
+    assert [entry.details["reading"] for entry in outcome.descriptor.sources] == [1, 2]
+
+
+def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) -> None:
+    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
+        [Source("topology/a", failures=1), Source("topology/b")]
+    )
+    assert outcome.complete
+    (failed_vault,) = outcome.incomplete_in
+    (point,) = vaults.points().points
+    assert (point.complete, point.incomplete_in, point.missing_sources) == (True, (failed_vault,), ())
+    selection = select_newest([point])
+    assert {choice.source.vault for choice in selection.chosen if choice.source.name == "topology/a"} == set(BOTH) - {
+        failed_vault
+    }
+    assert all(choice.source.ok for choice in selection.chosen)
+
+
+def test_unreachable_vault_is_skipped_by_backup_and_restore(vaults: Vaults) -> None:
+    run = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+    assert run.execute([Source("topology/a")]).complete
+    vaults["cluster"] = UnreachableVault("cluster")
+    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+    assert (outcome.complete, outcome.incomplete_in, dict(outcome.unsealed)) == (True, ("cluster",), {})
+    listed = vaults.points()
+    assert [point.complete for point in listed.points] == [True, True]
+    assert {choice.source.vault for point in listed.points for choice in select_newest([point]).chosen} == {"offsite"}
+
+
+def test_missing_repository_stops_pruning_in_all_vaults(vaults: Vaults) -> None:
+    """The other vaults may hold the only remaining copies."""
+    for _ in range(3):
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+    vaults["cluster"] = MemoryVault("cluster")
+    pruning = PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+    with pytest.raises(NoRepository):
+        pruning.execute(carry_out=True)
+    assert len(vaults.points().points) == 3
+
+
+def test_point_is_incomplete_if_the_only_vault_of_a_source_is_lost(vaults: Vaults) -> None:
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
+        [Source("topology/a"), Source("topology/b", vaults=("cluster",))]
+    )
+    vaults["cluster"] = MemoryVault("cluster")
+    with pytest.raises(NoRepository):
+        vaults["cluster"].archives()
+    (point,) = vaults.points().points
+    assert (point.complete, point.missing_sources) == (False, ("topology/b",))
+    assert [entry.name for entry in point.complete_sources] == ["topology/a"]
+
+
+def _keep_one(vaults: Vaults) -> None:
+    last = {
+        name: vault.model_copy(update={"keep": RetentionPolicy(daily=1, weekly=0)})
+        for name, vault in vaults.config.vaults.items()
+    }
+    vaults.config = vaults.config.model_copy(update={"vaults": last})
+
+
+def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults) -> None:
+    _keep_one(vaults)
+    both = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
+    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
+    newer = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both[1:]).descriptor
+    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
+        carry_out=True
+    )
+    [old] = [point for point in vaults.points().points if point.id == first.id]
+    assert (set(old.vaults), old.missing_sources) == ({"cluster"}, ("topology/b",))
+    assert _verify_problems(vaults) == []
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both)
+    vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
+    assert any("topology/b in vault offsite is gone" in problem for problem in _verify_problems(vaults))
+
+
+def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
+    vaults: Vaults, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _keep_one(vaults)
+    both = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
+    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both[1:])
+    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
+        carry_out=True
+    )
+    setup = CommandSetup(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
+    monkeypatch.setattr("drkit.cli.verify.set_up", lambda _: setup)
+
+    def verified(*options: str) -> int:
+        return CliRunner().invoke(app, ["verify", first.id, *options]).exit_code
+
+    assert vaults.points().find(first.id).missing_sources == ("globals/offsite",)
+    assert setup.read_catalog().find(first.id).pruned_sources == ("globals/offsite",)
+    assert (verified(), verified("--deep")) == (0, 0)
+    vaults["cluster"].delete([entry.archive for entry in first.sources if entry.vault == "cluster"])
+    assert (verified(), verified("--deep")) == (13, 15)
+    assert any(first.id in key for key in results.read_known_problems(vaults.config.cluster.name))
+
+
+def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults) -> None:
+    """A new machine has no cache, so the vault's copy must be readable."""
+    vaults["offsite"] = DamagedVault("offsite")
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+    work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+    work.verify_checksums(vaults.points().find("latest"))
+    (problem,) = work.findings.problems
+    assert "its descriptor in vault offsite" in problem
+    assert vaults.points().find("latest").verified is None
+
+
+def test_unconfigured_vault_is_reported_as_unread_not_as_damaged(vaults: Vaults) -> None:
+    both, one = Source("globals/a", kind="globals"), Source("globals/b", vaults=("offsite",), kind="globals")
+    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both]).descriptor
+    second = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both, one]).descriptor
+    del vaults["offsite"]
+    for id_, unread in ((first.id, 0), (second.id, 1)):
+        for deep in (False, True):
+            work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+            point = vaults.points().find(id_)
+            work.verify_by_restore(select_newest([point])) if deep else work.verify_checksums(point)
+            assert "globals/a" in {item.subject.partition(" ")[0] for item in work.findings.items}
+            assert (work.findings.problems, len(work.access_errors)) == ([], unread)
+            assert all("only vault offsite has globals/b" in error.message for error in work.access_errors)
+        assert (vaults.points().find(id_).verified is None) == bool(unread)
+
+
+def test_verify_fails_without_recovery_points(vaults: Vaults) -> None:
+    for vault in vaults.values():
+        vault.create()
+    with pytest.raises(NoSuchPoint, match="no recovery point"):
+        _verify_problems(vaults)
+
+
+def _verify_problems(vaults: Vaults) -> list[str]:
+    work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+    work.check_all_vaults(vaults.classified_points())
+    return [problem for item in work.findings.items for problem in item.problems]

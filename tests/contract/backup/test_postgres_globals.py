@@ -1,0 +1,62 @@
+"""Backing up the roles of a PostgreSQL server and discovering its databases."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.backup.sources.cnpg_databases import LIST_DATABASES
+from drkit.backup.sources.dsn_databases import GlobalsSource
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.postgres import LabPostgres
+    from tests.lab.site import Site
+
+
+@pytest.fixture
+def plain(postgres: LabPostgres) -> Iterator[str]:
+    """Create an unprivileged user whose password equals its name."""
+    with postgres.dsn("postgres").connect() as connection:
+        connection.execute("create role plain_reader login password 'plain_reader'")
+        yield "plain_reader"
+        connection.execute("drop role plain_reader")
+
+
+def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, plain: str) -> None:
+    """The user must find out before a restore that the roles have no passwords."""
+    owner_dsn = postgres.dsn("postgres", user=plain, password=plain)
+    with GlobalsSource("globals/shop", (owner_dsn,), ()).open() as stream:
+        (message,) = stream.details()["warnings"]
+    assert "passwords" in message
+    with GlobalsSource("globals/shop", (postgres.dsn("postgres"),), ()).open() as stream:
+        assert "warnings" not in stream.details()
+
+
+def test_deep_verification_loads_the_roles(site: Site, small: str, plain: str) -> None:
+    """An invalid role setting is reported. A locale missing from the scratch server is not."""
+    with site.connect("postgres") as server:
+        server.execute(f"alter role {plain} set work_mem = '1MB'")
+        server.execute(
+            "update pg_db_role_setting set setconfig = '{lc_time=xx_XX,work_mem=plenty}' where setrole = %s::regrole",
+            [plain],
+        )
+    site.write({"shop": small})
+    site.run("backup")
+    result = site.run("verify", "--deep", expect=13)
+    assert 'the roles cannot be restored: invalid value for parameter "work_mem"' in result.out
+
+
+def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, database: Callable[..., str]) -> None:
+    """User templates are listed, closed databases are flagged, and half-dropped ones are skipped."""
+    template, broken, closed, drill_database = database(), database(), database(), database(name="drkit_drill_x")
+    with postgres.dsn("postgres").connect() as connection:
+        connection.execute(f"alter database {template} is_template true")
+        connection.execute("update pg_database set datconnlimit = -2 where datname = %s", [broken])
+        connection.execute(f"alter database {closed} allow_connections false")
+        found = dict(connection.execute(LIST_DATABASES).fetchall())
+        connection.execute(f"alter database {template} is_template false")
+    assert (found["postgres"], found[template], found[closed]) == (True, True, False)
+    assert not found.keys() & {broken, drill_database, "template0", "template1"}

@@ -1,0 +1,221 @@
+"""Pruned archives are never reported as damage; archives deleted in any other way always are."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, NoReturn
+
+import pytest
+
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.prune import PruneRun
+from drkit.backup.verify import results
+from drkit.backup.verify.results import VerifyResult
+from drkit.backup.verify.verify_run import VerifyRun
+from drkit.common.config.sections import RetentionPolicy
+from drkit.common.errors import VaultUnreachable, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.monitor.status.assess import AT_RISK, assess_status
+from drkit.monitor.status.status_facts import gather_facts
+from drkit.points import catalog
+from drkit.points.missing_archives import read_all_recorded_archives
+from drkit.points.signing import load_verifier
+from tests.contract.backup.test_multiple_vaults import Source, Vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from pathlib import Path
+
+    from drkit.monitor.status.assess import StatusAssessment
+
+
+DAY = timedelta(days=1)
+SHORT, LONG = RetentionPolicy(daily=2, weekly=0), RetentionPolicy(daily=30, weekly=0)
+
+
+class ManualClock:
+    """A clock that the test sets."""
+
+    def __init__(self) -> None:
+        self.time = datetime(2026, 3, 1, 3, tzinfo=UTC)
+
+    def now(self) -> datetime:
+        return self.time
+
+    def monotonic(self) -> float:
+        return self.time.timestamp()
+
+
+class Site:
+    """Two vaults with separate retention rules, and the commands that operate on them."""
+
+    def __init__(self, directory: Path, short: RetentionPolicy = SHORT, long: RetentionPolicy = LONG) -> None:
+        self.vaults, self.clock = Vaults(directory), ManualClock()
+        self.set_retention(short, long)
+
+    def set_retention(self, short: RetentionPolicy, long: RetentionPolicy) -> None:
+        """Set the retention of the vaults ``cluster`` and ``offsite``."""
+        config = self.vaults.config
+        rules = {"cluster": short, "offsite": long}
+        vaults = {name: vault.model_copy(update={"keep": rules[name]}) for name, vault in config.vaults.items()}
+        self.vaults.config = config.model_copy(update={"vaults": vaults})
+
+    def back_up(self, days: int, *sources: Source) -> list[str]:
+        """Run one backup per day and return the point IDs."""
+        point_ids = []
+        for _ in range(days):
+            run = BackupRun(self.vaults.config, self.vaults, self.clock, PlainReporter())
+            point_ids.append(run.execute(list(sources)).descriptor.id)
+            self.clock.time += DAY
+        return point_ids
+
+    def prune(self, accepted: Collection[str] = ()) -> None:
+        config = self.vaults.config
+        PruneRun(config, self.vaults, load_verifier(config), self.clock, PlainReporter()).execute(
+            carry_out=True, accepted=accepted
+        )
+
+    def verify(self, point: str = "") -> list[str]:
+        """Return the problems that ``drkit verify [POINT]`` would report."""
+        config = self.vaults.config
+        work = VerifyRun(config, self.vaults, load_verifier(config), self.clock, PlainReporter())
+        points = self.vaults.classified_points()
+        work.verify_checksums(points.find(point)) if point else work.check_all_vaults(points)
+        return work.findings.problems
+
+    def status(self) -> StatusAssessment:
+        """Return the status behind ``drkit status`` and ``drkit metrics``."""
+        config, cluster = self.vaults.config, self.vaults.config.cluster.name
+        remembered, listings = (
+            read_all_recorded_archives(self.vaults, cluster),
+            catalog.list_vaults(cluster, self.vaults),
+        )
+        return assess_status(
+            gather_facts(config, self.vaults, load_verifier(config), remembered, listings, self.clock.now())
+        )
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    """Return a site whose vault ``cluster`` keeps two days and ``offsite`` a month."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return Site(tmp_path)
+
+
+@pytest.mark.parametrize("elsewhere", [False, True], ids=["this-machine", "another-machine"])
+def test_verifying_an_old_point_reports_no_damage(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, elsewhere: bool
+) -> None:
+    """Retention keeps the last verified point, but must not expect its pruned archives to exist."""
+    points = site.back_up(6, Source("topology"))
+    site.prune()
+    assert site.verify() == []
+    if elsewhere:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert site.verify(points[1]) == []
+    assert site.verify() == []
+    site.prune()
+
+
+def test_longer_retention_does_not_report_pruned_points_as_missing(site: Site) -> None:
+    site.back_up(6, Source("topology", vaults=("cluster",)), Source("globals/x", vaults=("offsite",), kind="globals"))
+    site.prune()
+    site.set_retention(RetentionPolicy(daily=5, weekly=0), LONG)
+    assert site.verify() == []
+    site.prune()
+    site.prune()
+
+
+def test_acknowledged_loss_is_silent_but_a_new_loss_is_reported(site: Site) -> None:
+    site.set_retention(LONG, LONG)
+    points = site.back_up(4, Source("topology"))
+    site.prune()
+    cluster = site.vaults["cluster"]
+    cluster.delete([archive.name for archive in cluster.archives() if points[1] in archive.name])
+    assert site.verify()
+    with pytest.raises(VerificationFailed):
+        site.prune()
+    site.prune(accepted=[points[1]])
+    assert site.verify() == []
+    cluster.delete([archive.name for archive in cluster.archives() if points[2] in archive.name])
+    assert any(points[2] in problem for problem in site.verify())
+
+
+def test_descriptor_missing_from_one_vault_is_reported(site: Site) -> None:
+    """If the other vault were lost, this vault's archives would have no descriptor."""
+    points = site.back_up(2, Source("topology"))
+    cluster = site.vaults["cluster"]
+    cluster.delete([f"cluster.{points[0]}.point"])
+    assert any(
+        f"cluster.{points[0]}.point of recovery point {points[0]} is missing" in problem for problem in site.verify()
+    )
+
+
+def test_points_retained_after_an_interrupted_prune_are_monitored_again(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    points = site.back_up(6, Source("topology", vaults=("cluster",)))
+
+    def refuse(_names: object) -> NoReturn:
+        raise VaultUnreachable("the connection broke")
+
+    with monkeypatch.context() as broken:
+        broken.setattr(site.vaults["cluster"], "delete", refuse)
+        with pytest.raises(VaultUnreachable):
+            site.prune()
+    site.set_retention(LONG, LONG)
+    site.prune()
+    cluster = site.vaults["cluster"]
+    cluster.delete([archive.name for archive in cluster.archives() if points[1] in archive.name])
+    assert any(points[1] in problem for problem in site.verify())
+    with pytest.raises(VerificationFailed):
+        site.prune()
+
+
+def test_missing_verification_record_is_reported(site: Site) -> None:
+    """Without the record, retention would keep the wrong point as the last verified one."""
+    [point] = site.back_up(1, Source("topology", vaults=("cluster",)))
+    site.verify(point)
+    site.prune()
+    cluster = site.vaults["cluster"]
+    cluster.delete([archive.name for archive in cluster.archives() if "verified" in archive.name])
+    assert any("verified" in problem for problem in site.verify())
+    assert any("missing or changed" in finding.text for finding in site.status().findings)
+
+
+def test_partially_pruned_point_can_be_verified(site: Site) -> None:
+    """Databases may have a shorter retention than the cluster."""
+    shorter = Source("globals/x", vaults=("cluster",), kind="globals")
+    points = site.back_up(4, Source("topology", vaults=("offsite",)), shorter)
+    site.prune()
+    assert site.vaults.classified_points().find(points[0]).pruned_sources == ("globals/x",)
+    assert site.verify(points[0]) == []
+    assert site.vaults.classified_points().find(points[0]).verification_times().keys() == {"topology"}
+    assert site.verify() == []
+    site.prune()
+
+
+def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
+    shorter = Source("globals/x", vaults=("cluster",), kind="globals")
+    points = site.back_up(4, Source("topology", vaults=("offsite",)), shorter)
+    site.prune()
+    before = site.status()
+    assert all(point.complete for point in before.facts.points)
+    assert not any("missing or changed" in finding.text for finding in before.findings)
+    offsite = site.vaults["offsite"]
+    offsite.delete([archive.name for archive in offsite.archives() if points[1] in archive.name])
+    [reported] = [finding for finding in site.status().findings if "missing or changed" in finding.text]
+    assert reported.weight == AT_RISK
+
+
+def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:
+    site.back_up(1, Source("topology"))
+    cluster = site.vaults.config.cluster.name
+    results.update_known_problems(
+        cluster, [VerifyResult("topology", ("it ends early",))], "2026-03-01T03:00:00Z", deep=True
+    )
+    [reported] = [finding.text for finding in site.status().findings if "verification failed" in finding.text]
+    assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
+    results.update_known_problems(cluster, [VerifyResult("topology")], "2026-03-02T03:00:00Z", deep=True)
+    assert not any("verification failed" in finding.text for finding in site.status().findings)

@@ -1,0 +1,166 @@
+"""Copying kine's SQLite database on a local node, with python3 and with sqlite3."""
+
+from __future__ import annotations
+
+import io
+import os
+import sqlite3
+import threading
+from contextlib import closing
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.backup.datastore import etcd_snapshot
+from drkit.backup.datastore.detect import ServerInspection
+from drkit.backup.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.connect import LocalNode
+from drkit.common.errors import SourceFailed, VerificationFailed
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+TOKEN = "K10" + "a" * 64 + "::server:secret"
+TABLE = """
+create table kine (id integer primary key autoincrement, name integer, created integer, deleted integer,
+                   create_revision integer, prev_revision integer, lease integer, value blob, old_value blob)
+"""
+"""The schema from github.com/k3s-io/kine, pkg/drivers/sqlite/sqlite.go."""
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> ServerInspection:
+    """Create a k3s data directory with a populated database."""
+    (tmp_path / "server/db").mkdir(parents=True)
+    seen = ServerInspection(
+        K3sSettings(data_directory=str(tmp_path)), has_etcd=False, has_sqlite=True, version="v1.34.4+k3s1", token=TOKEN
+    )
+    with closing(connect(seen)) as database:
+        database.execute("pragma journal_mode = wal")
+        database.execute(TABLE)
+        put(database, seen.bootstrap_key)
+        put(database, "/bootstrap/000000000000")
+        put(database, "/bootstrap/000000000000", deleted=1)
+        for number in range(500):
+            put(database, f"/registry/{number}", value=os.urandom(900))
+        database.commit()
+    return seen
+
+
+def connect(datastore: ServerInspection) -> sqlite3.Connection:
+    return sqlite3.connect(f"{datastore.settings.database_directory}/state.db", timeout=30, check_same_thread=False)
+
+
+def put(database: sqlite3.Connection, name: str, *, deleted: int = 0, value: bytes = b"v") -> None:
+    """Insert a revision."""
+    database.execute("insert into kine (name, created, deleted, value) values (?, 1, ?, ?)", (name, deleted, value))
+
+
+@pytest.fixture(params=["python3", "sqlite3"])
+def program(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Select the copy program. A broken python3 forces the fallback to sqlite3."""
+    if request.param == "sqlite3":
+        (tmp_path / "bin").mkdir()
+        (tmp_path / "bin/python3").write_text("#!/bin/sh\nexit 1\n")
+        (tmp_path / "bin/python3").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    return str(request.param)
+
+
+def copy(datastore: ServerInspection) -> tuple[bytes, dict[str, Any]]:
+    """Return the content and details of a copy."""
+    with copy_sqlite(LocalNode("server-1"), datastore, "20260301T120000Z-ABC") as stream:
+        content = b"".join(iter(lambda: os.read(stream.fileno(), 65536), b""))
+        stream.finish()
+        return content, stream.details()
+
+
+def differences(content: bytes, sealed: dict[str, Any], tmp_path: Path) -> list[str]:
+    """Reread a copy and return its differences from the sealed details."""
+    found = fingerprint_sqlite(io.BytesIO(content), tmp_path)
+    return etcd_snapshot.compare_fingerprints(sealed, {**asdict(found), "bootstrap": list(found.bootstrap)})
+
+
+def leftovers(datastore: ServerInspection) -> list[str]:
+    """Return the names of drkit's files next to the database."""
+    return [name for name in os.listdir(datastore.settings.database_directory) if "drkit" in name]  # noqa: PTH208 - names
+
+
+def test_copy_is_complete_and_leaves_no_files(server: ServerInspection, program: str, tmp_path: Path) -> None:
+    content, details = copy(server)
+    assert details == {"revision": 503, "rows": 503, "bootstrap": [server.bootstrap_key]}
+    assert differences(content, details, tmp_path) == []
+    assert leftovers(server) == []
+
+
+def test_copy_is_consistent_under_concurrent_writes(server: ServerInspection, program: str, tmp_path: Path) -> None:
+    done = threading.Event()
+
+    def write() -> None:
+        with closing(connect(server)) as database:
+            while not done.is_set():
+                put(database, "/registry/busy", value=os.urandom(3000))
+                database.commit()
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        content, details = copy(server)
+    finally:
+        done.set()
+        writer.join()
+    assert details["rows"] == details["revision"] >= 503
+    assert differences(content, details, tmp_path) == []
+
+
+def test_leftover_copy_of_a_dead_run_is_removed(server: ServerInspection, program: str) -> None:
+    directory = server.settings.database_directory
+    for name in ("state.db.drkit-4194303-old", "state.db.drkit-note"):
+        with open(f"{directory}/{name}", "wb"):  # noqa: PTH123 - the path is a string
+            pass
+    copy(server)
+    assert leftovers(server) == ["state.db.drkit-note"]
+
+
+def test_a_damaged_database_is_refused(server: ServerInspection, program: str) -> None:
+    with closing(connect(server)) as database:
+        database.execute("pragma wal_checkpoint(truncate)")
+    path = f"{server.settings.database_directory}/state.db"
+    with open(path, "r+b") as file:  # noqa: PTH123 - the path is a string
+        file.seek(5 * 4096)
+        file.write(b"\xff" * 4096 * 20)
+    with pytest.raises(SourceFailed, match=r"damaged|malformed"):
+        copy(server)
+    assert leftovers(server) == []
+
+
+def test_copy_that_would_fill_the_disk_is_refused(
+    server: ServerInspection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "full").mkdir()
+    (tmp_path / "full/df").write_text("#!/bin/sh\necho Filesystem\necho /dev/sda1 40000000 39999500 500 100% /\n")
+    (tmp_path / "full/df").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/full:{os.environ['PATH']}")
+    with pytest.raises(SourceFailed, match="would fill the disk: 0 MiB are free"):
+        copy(server)
+
+
+def test_another_clusters_database_is_refused(server: ServerInspection) -> None:
+    """The database cannot be restored without bootstrap data that matches the server's token."""
+    with closing(connect(server)) as database:
+        put(database, server.bootstrap_key, deleted=1)
+        database.commit()
+    with pytest.raises(SourceFailed, match="bootstrap data"):
+        copy(server)
+
+
+def test_truncated_or_modified_copy_fails_verification(server: ServerInspection, tmp_path: Path) -> None:
+    content, details = copy(server)
+    with pytest.raises(VerificationFailed):
+        differences(content[: len(content) // 2], details, tmp_path)
+    with pytest.raises(VerificationFailed):
+        differences(content[:8192] + b"\xff" * 8192 + content[16384:], details, tmp_path)
+    assert differences(content, {**details, "rows": 504}, tmp_path) == ["rows is 503, expected 504"]

@@ -1,0 +1,61 @@
+"""Resource usage over years of nightly backups and pruning, with an in-memory vault."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.prune import PruneRun
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Secret, VaultConfig
+from drkit.common.progress import PlainReporter
+from drkit.points import catalog
+from drkit.points.signing import load_verifier
+from tests.contract.backup.test_multiple_vaults import Source
+from tests.contract.memory_vault import MemoryVault
+from tests.resource_usage import current_usage
+from tests.unit.clocks import ManualClock
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pytest
+
+
+NIGHTS, WARM = 1000, 200
+KEPT = 7 + 4 + 1
+"""Daily and weekly points, plus the newest one."""
+
+
+def disk_usage(state: Path) -> tuple[int, int]:
+    """Return the number and total size of the files in a directory tree."""
+    files = [path for path in state.rglob("*") if path.is_file()]
+    return len(files), sum(path.stat().st_size for path in files)
+
+
+def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="NOT_ASKED_FOR"))
+    config = Config.model_validate({"vaults": {"cluster": settings}, "signing_key": {"file": tmp_path / "signing.key"}})
+    vaults, reporter = {"cluster": MemoryVault("cluster")}, PlainReporter()
+    clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))
+    sources = [Source("topology", ("cluster",)), Source("datastore", ("cluster",), kind="datastore")]
+    warm, baseline = current_usage(), disk_usage(tmp_path)
+    for night in range(NIGHTS):
+        assert BackupRun(config, vaults, clock, reporter).execute(sources).descriptor.complete
+        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(carry_out=True, accepted=())
+        clock.advance(days=1)
+        if night == WARM:
+            warm, baseline = current_usage(), disk_usage(tmp_path)
+    now, (files, size) = current_usage(), disk_usage(tmp_path)
+    assert now.memory - warm.memory < 4 * 1024 * 1024
+    assert now.files <= warm.files
+    assert now.threads <= warm.threads
+    assert files <= baseline[0]
+    assert size < 1.1 * baseline[1]
+    points = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config)).points
+    assert len(points) <= KEPT
+    assert len(vaults["cluster"].archives()) == len(points) * (len(sources) + 1)

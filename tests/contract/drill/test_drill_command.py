@@ -1,0 +1,190 @@
+"""``drkit drill run`` end to end, on an in-memory cluster with one application."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.restore.nodes.stale_objects import PODS
+from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
+from tests.contract.kubeconfigs import kubeconfig
+from tests.lab.site import DRKIT, finish
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.lab.site import CommandResult
+
+
+LEASES = resource("leases", "Lease", "coordination.k8s.io")
+KEPT, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130
+SCENARIO = """
+title: The only pod of an application is deleted
+steady: {{for: {steady}}}
+probes:
+  - {{kind: http, name: page, url: "{url}", every: 50ms, timeout: 500ms, window: 1s, session: false}}
+faults:
+  - {{fault: delete-pod, on: {{pod: any, labels: {{app: web}}}}, lasts: {lasts}}}
+needed: 3
+settle: 10m
+"""
+
+
+@dataclass
+class DrillCluster:
+    """A cluster with one pod that serves a page, and a controller that replaces the pod.
+
+    Attributes:
+        replace_after: seconds until a deleted pod is replaced; None for never.
+    """
+
+    kube: MemoryApi
+    directory: Path
+    url: str = ""
+    replace_after: float | None = 0.0
+    stopped: threading.Event = field(default_factory=threading.Event)
+
+    def make_pod(self, number: int) -> None:
+        owner = {"kind": "ReplicaSet", "name": "web", "uid": "o", "controller": True}
+        metadata = {"namespace": "web", "name": f"web-{number}", "uid": f"u{number}", "labels": {"app": "web"}}
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        self.kube.put(PODS, {"metadata": {**metadata, "ownerReferences": [owner]}, "spec": {}, "status": status})
+
+    def run_controller(self) -> None:
+        """Replace the pod whenever it is deleted."""
+        number = 0
+        while not self.stopped.wait(0.01):
+            if not self.kube.objects[PODS.path] and self.replace_after is not None:
+                self.stopped.wait(self.replace_after)
+                number += 1
+                self.make_pod(number)
+
+    def start(self, **times: str) -> subprocess.Popen[str]:
+        """Start the drill in a child process."""
+        durations = {"steady": "500ms", "lasts": "1s", **times}
+        (self.directory / "chaos").mkdir(exist_ok=True)
+        (self.directory / "chaos/page-lost.yaml").write_text(SCENARIO.format(url=self.url, **durations))
+        config = ["--config", str(self.directory / "drkit.yaml"), "--force", "backup-age", "--json"]
+        return subprocess.Popen(
+            ["env", "--default-signal=INT", DRKIT, "drill", "run", "page-lost", *config],
+            env={**os.environ, "XDG_STATE_HOME": str(self.directory / "state")},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def recorded(self) -> str:
+        """Return the drill record written so far."""
+        return "".join(path.read_text() for path in (self.directory / "state").glob("drkit/drills/*.jsonl"))
+
+    def holder(self) -> str:
+        """Return the holder of the cluster's Lease."""
+        return "".join(lease["spec"].get("holderIdentity", "") for lease in self.kube.objects.get(LEASES.path, ()))
+
+
+@contextmanager
+def page(world: DrillCluster) -> Iterator[str]:
+    """Yield the URL of a page that is available while the pod exists."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200 if world.kube.objects[PODS.path] else 503)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    thread = threading.Thread(target=server.serve_forever)
+    thread.start()
+    yield f"http://127.0.0.1:{server.server_port}/"
+    server.shutdown()
+    thread.join()
+    server.server_close()
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[DrillCluster]:
+    with memory_api() as kube:
+        kube.resources = [*kube.resources, resource("nodes", "Node", namespaced=False), resource("pods", "Pod"), LEASES]
+        kube.put(NAMESPACES, {"metadata": {"name": "kube-system"}})
+        (tmp_path / "drkit.yaml").write_text(
+            f"cluster: {{name: of-the-test, kubeconfig: {kubeconfig(tmp_path, kube.url)}}}\n"
+            "drills: {allow: [page-lost]}\n"
+            f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{file: {tmp_path / 'passphrase'}}}}}}}\n"
+        )
+        cluster = DrillCluster(kube, tmp_path)
+        cluster.make_pod(0)
+        owner = threading.Thread(target=cluster.run_controller)
+        owner.start()
+        with page(cluster) as cluster.url:
+            yield cluster
+        cluster.stopped.set()
+        owner.join()
+
+
+def parse_verdict(result: CommandResult) -> dict[str, Any]:
+    assert result.status in {KEPT, EXCEEDED, INVALID}, result.err
+    (verdict,) = result.json()["verdicts"]
+    assert verdict["exit_code"] == result.status
+    found: dict[str, Any] = verdict
+    return found
+
+
+@pytest.mark.parametrize(("out", "status"), [(0.3, KEPT), (2.0, EXCEEDED)])
+def test_drill_measures_the_outage_and_releases_the_lease(world: DrillCluster, out: float, status: int) -> None:
+    world.replace_after = out
+    result = finish(world.start())
+    if result.status == INVALID:  # the test machine was too busy to probe on time, so retry
+        result = finish(world.start())
+    verdict = parse_verdict(result)
+    assert result.status == status, verdict["reasons"]
+    (series,) = (item for item in verdict["series"] if item["probe"] == "page")
+    assert out - 0.1 < series["longest"] < out + 1.0
+    assert not world.holder()
+
+
+@pytest.mark.parametrize(
+    ("moment", "times"),
+    [
+        ('"probe":"page"', {"steady": "10m"}),
+        ('"phase":"confirmed"', {"lasts": "10m"}),
+        ('"phase":"undone"', {}),
+    ],
+    ids=["steady state", "fault", "settling"],
+)
+def test_a_drill_can_be_interrupted_at_any_time(world: DrillCluster, moment: str, times: dict[str, str]) -> None:
+    """Ctrl-C exits with 130, is recorded, and releases the Lease."""
+    world.replace_after = None
+    child = world.start(**times)
+    until(lambda: moment in world.recorded() or child.poll() is not None, 60.0, every=0.05)
+    assert world.holder()
+    child.send_signal(signal.SIGINT)
+    result = finish(child)
+    assert result.status == INTERRUPTED, result.err
+    assert result.json()["error"]["code"] == INTERRUPTED
+    assert '"how":"interrupted"' in world.recorded()
+    assert not world.holder()
+
+
+def test_concurrent_drill_is_refused_and_the_first_continues(world: DrillCluster) -> None:
+    first = world.start(steady="10m")
+    until(lambda: '"probe":"page"' in world.recorded() or first.poll() is not None, 60.0, every=0.05)
+    second = finish(world.start())
+    assert second.status == REFUSED, second.err
+    assert "drill run" in second.json()["error"]["message"]
+    assert first.poll() is None
+    first.send_signal(signal.SIGTERM)
+    assert finish(first).status == INTERRUPTED

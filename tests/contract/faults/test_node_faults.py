@@ -1,0 +1,309 @@
+"""Faults that are injected over SSH, tested on a machine with systemd, nftables and k3s."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import pytest
+
+from drkit.drill.faults import factory
+from drkit.drill.faults.cleanup import revert_leftovers
+from drkit.drill.faults.late import Late
+from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.faults.slow_network import NetworkImpairment
+from drkit.drill.record import NOTHING_TO_REVERT
+from drkit.drill.resolved_scenario import Injection
+from tests.contract.fault_suite import LONG, FaultSuite
+from tests.contract.faults.machine import NAME, PEER, PEER_PORT, SMALL_DISK
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from drkit.drill.faults.fault import Fault, FaultContext
+    from tests.contract.fault_suite import EffectCheck, FaultFactory
+    from tests.contract.faults.machine import Machine
+
+
+pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]
+
+
+def injection(kind: str, **options: Any) -> Injection:
+    return Injection(kind, NAME, after=0.0, lasts=1.0, options=options)
+
+
+class NodeFaultSuite(FaultSuite):
+    """Tests for every node fault. Subclasses define ``kind``, ``options`` and ``effect``."""
+
+    kind: ClassVar[str]
+    options: ClassVar[dict[str, Any]] = {}
+    effect: ClassVar[str] = "false"
+    """A shell script that succeeds on the node while the fault is in effect."""
+
+    @pytest.fixture
+    def make(self, means: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(injection(self.kind, **self.options), means)
+
+    @pytest.fixture
+    def there(self, machine: Machine) -> EffectCheck:
+        """Observe the effect through Docker, without SSH."""
+        return lambda: machine.succeeds(self.effect)
+
+    @pytest.fixture
+    def remains(self, machine: Machine) -> Callable[[], str]:
+        return machine.list_leftovers
+
+    @pytest.fixture
+    def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Skip the commands that inject the fault."""
+        monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
+
+    def test_cleanup_reverts_leftover_fault_once(
+        self, make: FaultFactory, there: EffectCheck, machine: Machine
+    ) -> None:
+        fault = make()
+        fault.arm(LONG)
+        fault.inject()
+        cleaned = revert_leftovers("of-the-test", [machine.node])
+        assert cleaned.failed == []
+        assert len(cleaned.done) == 1
+        assert cleaned.done[0].startswith(NAME)
+        assert not there()
+        assert machine.list_leftovers() == ""
+        assert revert_leftovers("of-the-test", [machine.node]).done == []
+
+
+class PartitionFaultSuite(NodeFaultSuite):
+    """Tests for faults that make the peer unreachable. Every check sends packets."""
+
+    @pytest.fixture
+    def there(self, machine: Machine) -> EffectCheck:
+        return lambda: not machine.reaches_peer()
+
+
+class TestIsolate(PartitionFaultSuite):
+    kind = "isolate"
+    options: ClassVar[dict[str, Any]] = {"peers": [PEER, "10.42.77.0/24", "fd00:77::/64"]}
+
+
+class TestIsolateFromApi(PartitionFaultSuite):
+    kind = "isolate-from-api"
+    options: ClassVar[dict[str, Any]] = {"servers": [f"{PEER}:{PEER_PORT}"]}
+
+
+class TestBlockClient(PartitionFaultSuite):
+    kind = "block-client"
+    options: ClassVar[dict[str, Any]] = {"each_server": [[f"{PEER}:{PEER_PORT}"], ["10.99.0.9:6443"]]}
+
+
+class TestLoss(PartitionFaultSuite):
+    """Total packet loss, with netem if the kernel has it and with nftables otherwise."""
+
+    kind = "slow-network"
+    options: ClassVar[dict[str, Any]] = {"loss_percent": 100.0, "to": "peers", "peers": [PEER]}
+
+
+class TestDelay(NodeFaultSuite):
+    """Packet delay, with netem if the kernel has it and in user space otherwise."""
+
+    kind = "slow-network"
+    options: ClassVar[dict[str, Any]] = {"delay": 0.3, "jitter": 0.05, "to": "peers", "peers": [PEER, "10.42.77.0/24"]}
+    effect = f"ping -c 1 -W 5 {PEER} | grep 'time=[2-9][0-9][0-9]'"
+
+
+class TestDelayOfAll(NodeFaultSuite):
+    """Packet delay to all destinations."""
+
+    kind = "slow-network"
+    options: ClassVar[dict[str, Any]] = {"delay": 0.2, "to": "all", "loss_percent": 0.001}
+
+    @pytest.fixture
+    def there(self, machine: Machine) -> EffectCheck:
+        """Observe the delay by pinging the test host."""
+        return lambda: machine.succeeds(f"ping -c 1 -W 5 {machine.gateway} | grep 'time=[2-9][0-9][0-9]'")
+
+
+class TestFillDisk(NodeFaultSuite):
+    """``fill-disk`` on a small tmpfs."""
+
+    kind = "fill-disk"
+    options: ClassVar[dict[str, Any]] = {"path": SMALL_DISK, "leave_bytes": 2**20}
+    effect = f"! head -c {2**21} /dev/zero >{SMALL_DISK}/more; status=$?; rm -f {SMALL_DISK}/more; exit $status"
+
+
+class TestPressMemory(NodeFaultSuite):
+    """``press-memory`` in a container with a memory limit."""
+
+    kind = "press-memory"
+    options: ClassVar[dict[str, Any]] = {"leave_bytes": 800 * 2**20}
+    effect = "systemctl is-active --quiet 'drkit-drill-*-holds.service'"
+
+    def test_revert_detects_that_memory_pressure_ended_early(
+        self, make: FaultFactory, there: EffectCheck, machine: Machine
+    ) -> None:
+        fault = make()
+        fault.arm(LONG)
+        fault.inject()
+        until(there)
+        machine.sh("systemctl kill --signal=KILL 'drkit-drill-*-holds.service'")
+        until(lambda: not there())
+        assert fault.revert() == NOTHING_TO_REVERT
+        assert machine.list_leftovers() == ""
+
+
+class TestStoppedEtcd(NodeFaultSuite):
+    """``kill-process`` by SIGSTOP."""
+
+    kind = "kill-process"
+    options: ClassVar[dict[str, Any]] = {"process": "etcd", "signal": "STOP"}
+    effect = "ps -eo stat=,args= | grep -q '^T.*/bin/etcd '"
+
+
+def run_fault_cycle(fault: Fault) -> None:
+    """Prepare, arm, inject, confirm and revert a fault."""
+    assert fault.prepare().obstacle == ""
+    fault.arm(LONG)
+    assert fault.confirm() == ""
+    fault.inject()
+    until(fault.confirm, every=0.2)
+    fault.revert()
+
+
+@pytest.mark.parametrize("process", ["etcd", "containerd", "k3s"])
+def test_killed_process_is_confirmed_and_restarts(process: str, means: FaultContext, machine: Machine) -> None:
+    run_fault_cycle(factory.create_fault(injection("kill-process", process=process, signal="KILL"), means))
+    machine.wait_until_healthy()
+    assert machine.list_leftovers() == ""
+
+
+def test_service_restart_is_confirmed(means: FaultContext, machine: Machine) -> None:
+    """The confirmation is a new systemd invocation ID."""
+    run_fault_cycle(factory.create_fault(injection("restart-service", unit="k3s"), means))
+    assert machine.list_leftovers() == ""
+
+
+@pytest.mark.usefixtures("machine")
+def test_ineffective_restart_is_not_confirmed(means: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault = factory.create_fault(injection("restart-service", unit="k3s"), means)
+    fault.arm(LONG)
+    monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
+    fault.inject()
+    assert fault.confirm() == ""
+    fault.revert()
+
+
+def test_k3s_binary_is_replaced_and_restored(means: FaultContext, machine: Machine, tmp_path: Path) -> None:
+    from dataclasses import replace  # noqa: PLC0415 - only this test needs it
+
+    content = machine.sh("cat /usr/local/bin/k3s").stdout
+    before = machine.sh("sha256sum /usr/local/bin/*").stdout
+    other = tmp_path / "k3s"
+    other.write_text(content + "\n# another one\n")
+    fault = factory.create_fault(injection("upgrade-k3s"), replace(means, k3s_binary=other))
+    assert fault.prepare().obstacle == ""
+    fault.arm(LONG)
+    assert fault.confirm() == ""
+    fault.inject()
+    until(fault.confirm, every=0.5)
+    assert machine.succeeds("tail -n 1 /usr/local/bin/k3s | grep -q another")
+    fault.revert()
+    assert machine.sh("sha256sum /usr/local/bin/*").stdout == before
+    assert machine.list_leftovers() == ""
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "said"),
+    [
+        ("fill-disk", {"path": "/var", "leave_bytes": 0}, "container"),
+        ("fill-disk", {"path": "/no/such/directory", "leave_bytes": 0}, "no directory"),
+        ("fill-disk", {"path": SMALL_DISK, "leave_bytes": 2**40}, "already has only"),
+        ("kill-process", {"process": "postgres"}, "no postgres"),
+        ("restart-service", {"unit": "k3s-of-nobody"}, "is not running"),
+        ("isolate", {"peers": []}, "nobody"),
+        ("isolate", {"peers": ["not an address"]}, "not an address"),
+        ("isolate-from-api", {"servers": ["172.17.0.1"]}, "expected an address with a port"),
+        ("upgrade-k3s", {}, "no k3s binary"),
+    ],
+)
+def test_impossible_fault_is_refused_with_reason(
+    kind: str, options: dict[str, Any], said: str, means: FaultContext, machine: Machine
+) -> None:
+    assert said in factory.create_fault(injection(kind, **options), means).prepare().obstacle
+    assert machine.list_leftovers() == ""
+
+
+def test_api_server_cannot_be_isolated_from_the_api(means: FaultContext, machine: Machine) -> None:
+    address = machine.sh("hostname -I").stdout.split()[0]
+    fault = factory.create_fault(injection("isolate-from-api", servers=[f"{address}:6443"]), means)
+    assert "itself" in fault.prepare().obstacle
+
+
+def test_fallback_to_userspace_delay_is_reported(means: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), means)
+    has_netem = machine.succeeds("unshare --net tc qdisc add dev lo root netem delay 1ms")
+    assert fault.prepare().obstacle == ""
+    fault.arm(LONG)
+    assert ("no netem" in fault.inject()) is not has_netem
+    fault.revert()
+
+
+def test_traffic_recovers_when_delay_process_is_killed(means: FaultContext, machine: Machine) -> None:
+    slowness = NetworkImpairment(0.3, 0.0, 0.0, (f"{PEER}/32",))
+    late = Late(RevertTimer(means.nodes[NAME], "killed"), slowness)
+    assert late.find_obstacle() == ""
+    RevertTimer(means.nodes[NAME], "killed").arm(late.revert_script(), "done", LONG)
+    late.inject()
+    assert machine.succeeds(TestDelay.effect)
+    machine.sh("systemctl kill --signal=KILL drkit-drill-killed-holds.service")
+    until(lambda: not machine.succeeds(TestDelay.effect) and machine.reaches_peer(), every=0.2)
+    RevertTimer(means.nodes[NAME], "killed").fire()
+    assert machine.list_leftovers() == ""
+
+
+def test_existing_clsact_qdisc_is_not_replaced(means: FaultContext, machine: Machine) -> None:
+    """Cilium, for example, attaches its programs there."""
+    machine.sh("tc qdisc add dev veth0 clsact")
+    late = Late(RevertTimer(means.nodes[NAME], "refused"), NetworkImpairment(0.3, 0.0, 0.0, (f"{PEER}/32",)))
+    assert "clsact" in late.find_obstacle()
+    machine.sh("tc qdisc del dev veth0 clsact")
+
+
+def test_ssh_keeps_working_during_isolation(means: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("isolate", peers=[machine.gateway, PEER]), means)
+    fault.arm(LONG)
+    fault.inject()
+    assert not machine.succeeds(f"ping -c 1 -W 1 {machine.gateway}")
+    assert means.nodes[NAME].run(["true"], deadline=10).status == 0
+    fault.revert()
+    assert machine.succeeds(f"ping -c 1 -W 1 {machine.gateway}")
+
+
+def test_cleanup_removes_filler_file_after_reboot(means: FaultContext, machine: Machine) -> None:
+    """A reboot removes the timer and its script, so the file is also recorded on disk."""
+    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), means)
+    fault.arm(LONG)
+    fault.inject()
+    machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
+    assert "was removed" in " ".join(revert_leftovers("of-the-test", [machine.node]).done)
+    assert machine.list_leftovers() == ""
+
+
+def test_revert_removes_filler_file_after_reboot(means: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), means)
+    fault.arm(LONG)
+    fault.inject()
+    machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
+    assert "was removed, after a reboot" in fault.revert()
+    assert fault.revert() == NOTHING_TO_REVERT
+    assert machine.list_leftovers() == ""
+
+
+def test_revert_timer_retries_after_failure(means: FaultContext, machine: Machine) -> None:
+    timer = RevertTimer(means.nodes[NAME], "retried")
+    timer.arm("[ -e /run/may ] || return 1", "done", 0.1)
+    was_restarted = "systemctl show drkit-drill-retried.service -P NRestarts | grep -q '^[1-9]'"
+    until(lambda: machine.succeeds(was_restarted), every=0.5)
+    machine.sh("touch /run/may")
+    until(lambda: machine.list_leftovers() == "", every=0.5)
+    machine.sh("rm /run/may")

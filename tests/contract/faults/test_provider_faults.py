@@ -1,0 +1,378 @@
+"""Faults that use the provider, tested against the Hetzner API stand-in with a local watchdog."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, NoReturn
+
+import pytest
+
+from drkit.cluster.nodes.connect import LocalNode
+from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, ProviderFailed
+from drkit.drill.faults import factory, revert_timer
+from drkit.drill.faults.cleanup import revert_leftovers
+from drkit.drill.faults.fault import FaultAssessment, FaultContext
+from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_path, write_note
+from drkit.drill.record import NOTHING_TO_REVERT
+from drkit.drill.resolved_scenario import Drill, Injection
+from drkit.drill.safety.collect_preconditions import find_mismatched_servers
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.providers.factory import create_power_control
+from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.power_control import ProviderRevert, revert_from_json
+from tests.contract.fault_suite import LONG, FaultSuite
+from tests.contract.faults.conftest import RUN
+from tests.contract.hetzner.restore_steps import TOKEN
+from tests.lab.processes import command_line
+from tests.lab.waiting import until
+from tests.old_cluster import RecordingReporter, client, create_old_cluster, not_none
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.drill.faults.fault import Fault
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from tests.contract.fault_suite import EffectCheck, FaultFactory
+
+
+CLUSTER, TARGET_NODE = "of-the-test", "k3s-w1"
+
+
+@pytest.fixture
+def api() -> Iterator[HetznerStandIn]:
+    """Serve the reference cluster, with load balancer targets listed by name."""
+    with serve_api(MemoryBackend(), TOKEN) as running:
+        create_old_cluster(running, by_label=False)
+        yield running
+
+
+@pytest.fixture
+def power(api: HetznerStandIn) -> HetznerPower:
+    """Return a client that polls often, because the stand-in's actions finish quickly."""
+    return HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+
+
+@pytest.fixture
+def means(power: HetznerPower) -> FaultContext:
+    """Return a fault context with a local watchdog."""
+    return FaultContext(RUN, CLUSTER, {}, power=power, watchdog=LocalWatchdog())
+
+
+def leftover_notes() -> str:
+    """Return the names of all revert notes, whether or not a watchdog holds them."""
+    return " ".join(sorted(file.name for file in note_path("").parent.glob("*")))
+
+
+def is_off(api: HetznerStandIn) -> bool:
+    """Check the server's status independently, with the hcloud library."""
+    return bool(not_none(client(api).servers.get_by_name(TARGET_NODE)).status == "off")
+
+
+def is_detached(api: HetznerStandIn) -> bool:
+    """Check the load balancer's targets independently, with the hcloud library."""
+    targets = not_none(client(api).load_balancers.get_by_name("k3s-lb")).targets
+    return not_none(client(api).servers.get_by_name(TARGET_NODE)).id not in {target.server.id for target in targets}
+
+
+class ProviderFaultSuite(FaultSuite):
+    """Tests for every provider fault. Subclasses define ``kind``, ``power_method`` and ``effect``."""
+
+    kind: ClassVar[str]
+    power_method: ClassVar[str]
+    """The provider method that injects the fault."""
+
+    def effect(self, api: HetznerStandIn) -> bool:
+        """Return whether the fault is in effect."""
+        raise NotImplementedError
+
+    @pytest.fixture
+    def make(self, means: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), means)
+
+    @pytest.fixture
+    def there(self, api: HetznerStandIn) -> EffectCheck:
+        """Observe the effect through a separate client."""
+        return lambda: self.effect(api)
+
+    @pytest.fixture
+    def remains(self) -> Callable[[], str]:
+        return leftover_notes
+
+    @pytest.fixture
+    def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Make the provider accept the request without acting on it."""
+        monkeypatch.setattr(HetznerPower, self.power_method, lambda *_: None)
+
+    def test_fault_declares_that_it_needs_a_watchdog(self, make: FaultFactory) -> None:
+        assert make().prepare().needs_watchdog
+
+    def test_fault_without_watchdog_requires_force(
+        self, means: FaultContext, there: EffectCheck, power: HetznerPower
+    ) -> None:
+        """If forced, the fault is reverted by drkit's next run."""
+        injection = Injection(self.kind, TARGET_NODE, 0.0, 1.0)
+        with pytest.raises(PreflightFailed, match="no watchdog would revert it"):
+            factory.create_fault(injection, replace(means, watchdog=None)).arm(LONG)
+        assert leftover_notes() == ""
+        fault = factory.create_fault(injection, replace(means, watchdog=None, allow_unwatched=True))
+        assert "only this or the next drkit run" in fault.arm(LONG)
+        fault.inject()
+        assert there()
+        assert len(revert_leftovers(CLUSTER, [], power).done) == 1
+        assert not there()
+        assert leftover_notes() == ""
+
+    def test_cleanup_reverts_leftover_fault_of_same_cluster_once(
+        self, make: FaultFactory, means: FaultContext, there: EffectCheck, power: HetznerPower
+    ) -> None:
+        fault = make()
+        fault.arm(LONG)
+        fault.inject()
+        assert revert_leftovers("another-cluster", [], power).done == []
+        assert len(revert_leftovers(CLUSTER, []).failed) == 1
+        assert there()
+        cleaned = revert_leftovers(CLUSTER, [], power, watchdog=means.watchdog)
+        assert cleaned.failed == []
+        assert len(cleaned.done) == 1
+        assert not there()
+        assert leftover_notes() == ""
+        assert revert_leftovers(CLUSTER, [], power).done == []
+
+    def test_watchdog_reverts_after_sigkill_without_exposing_token(
+        self, api: HetznerStandIn, there: EffectCheck
+    ) -> None:
+        script = (
+            "import sys, time\n"
+            "from drkit.drill.faults import factory as find\n"
+            "from drkit.drill.faults.fault import FaultContext as Means\n"
+            "from drkit.drill.faults.watchdog import LocalWatchdog\n"
+            "from drkit.drill.resolved_scenario import Injection\n"
+            "from drkit.common.progress import PlainReporter\n"
+            "from drkit.providers.hetzner.hetzner_power import HetznerPower\n"
+            "power = HetznerPower(sys.stdin.readline().strip(), sys.argv[1], PlainReporter(), pause=0.01)\n"
+            "means = Means(sys.argv[3], 'of-the-test', {}, power=power, watchdog=LocalWatchdog())\n"
+            "fault = find.make(Injection(sys.argv[2], 'k3s-w1', 0, 1), means)\n"
+            "said = fault.arm(6.0)\n"
+            "fault.inject()\n"
+            "print(said.split()[1], flush=True)\n"
+            "time.sleep(600)\n"
+        )
+        child = subprocess.Popen(
+            [sys.executable, "-c", script, api.endpoint, self.kind, RUN],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            process_group=0,
+        )
+        assert child.stdin is not None
+        assert child.stdout is not None
+        child.stdin.write(f"{TOKEN}\n")
+        child.stdin.flush()
+        watchdog = int(child.stdout.readline())
+        assert there()
+        os.killpg(child.pid, signal.SIGKILL)
+        child.communicate()
+        assert not any(TOKEN in word for word in command_line(watchdog))
+        assert TOKEN.encode() not in Path(f"/proc/{watchdog}/environ").read_bytes()
+        until(lambda: not there())
+        until(lambda: not Path(f"/proc/{watchdog}").exists())
+        assert leftover_notes() == ""
+
+
+def test_watchdog_must_reach_the_provider(power: HetznerPower, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(revert_timer, "unmet_requirements", lambda *_: "")  # the test may not run as root
+    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "elsewhere")
+    watchdog = HostWatchdog(LocalNode("elsewhere"))
+    assert watchdog.find_obstacle(note, power) == ""
+    remote = power.revert_script(note.recall)
+    assert remote is not None
+    monkeypatch.setattr(power, "revert_script", lambda _: replace(remote, address="http://127.0.0.1:1/v1"))
+    assert "cannot reach http://127.0.0.1:1/v1" in watchdog.find_obstacle(note, power)
+
+
+class TestPowerOff(ProviderFaultSuite):
+    kind = "power-off"
+    power_method = "power_off"
+
+    def effect(self, api: HetznerStandIn) -> bool:
+        return is_off(api)
+
+    def test_revert_waits_for_pending_power_off(self, make: FaultFactory, api: HetznerStandIn) -> None:
+        """The status is "running" until the action ends. Trusting it would leave the server off."""
+        fault = make()
+        fault.arm(LONG)
+        api.project.injected.seconds = 1.0
+        impatient = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=0.1, pause=0.005)
+        with pytest.raises(ProviderFailed, match="is still running"):
+            impatient.power_off(TARGET_NODE)
+        assert not is_off(api)
+        assert "is powered on again" in fault.revert()
+        assert not is_off(api)
+        assert leftover_notes() == ""
+
+    def test_revert_detects_external_power_on(self, make: FaultFactory, power: HetznerPower) -> None:
+        """The fault ended at an unknown time, so the drill measured a shorter one."""
+        fault = make()
+        fault.arm(LONG)
+        fault.inject()
+        power.power_on(TARGET_NODE)
+        assert fault.revert() == NOTHING_TO_REVERT
+
+
+class TestDetach(ProviderFaultSuite):
+    kind = "detach"
+    power_method = "detach"
+
+    def effect(self, api: HetznerStandIn) -> bool:
+        return is_detached(api)
+
+    def test_revert_restores_target_with_private_ip_setting(self, make: FaultFactory, api: HetznerStandIn) -> None:
+        before = not_none(client(api).load_balancers.get_by_name("k3s-lb")).targets
+        fault = make()
+        fault.arm(LONG)
+        fault.inject()
+        fault.revert()
+        after = not_none(client(api).load_balancers.get_by_name("k3s-lb")).targets
+        assert {(target.server.id, target.use_private_ip) for target in before} == {
+            (target.server.id, target.use_private_ip) for target in after
+        }
+
+
+def test_watchdog_falls_back_to_an_unaffected_host(power: HetznerPower) -> None:
+    named, worker, server = (LocalNode(name) for name in ("k3s-w2", "k3s-w1", "k3s-mgr"))
+    watchdog = HostWatchdog(named, [server, worker])
+    assert (watchdog.host("k3s-w1"), watchdog.host("k3s-w2")) == ("k3s-w2", "k3s-mgr")
+    both = watchdog.avoiding(["k3s-w2", "k3s-mgr"])
+    assert (both.host("k3s-mgr"), both.host("k3s-w1")) == ("k3s-w1", "")
+    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert("k3s-w1"), both.host("k3s-w1"))
+    assert "and all of its fallbacks" in both.find_obstacle(note, power)
+
+
+def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, power: HetznerPower) -> None:
+    """No timer fires in this case, so the next run has to revert the fault."""
+
+    class UnreachableNode(LocalNode):
+        def _start(self, *_what: object) -> NoReturn:
+            raise NodeUnreachable(f"{self.name} does not answer")
+
+    power.power_off(TARGET_NODE)
+    write_note(RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "k3s-w2"))
+    dead = HostWatchdog(UnreachableNode("k3s-w2"))
+    cleaned = revert_leftovers(CLUSTER, [], power, watchdog=dead)
+    assert [message.partition(";")[0] for message in cleaned.done] == ["n: k3s-w1 is powered on again"]
+    assert "revert timer on k3s-w2 is still armed: k3s-w2 does not answer" in cleaned.done[0]
+    assert not cleaned.failed
+    assert not is_off(api)
+    power.power_off(TARGET_NODE)  # the owner does this on purpose, days later
+    again = revert_leftovers(CLUSTER, [], power, watchdog=dead)
+    assert not again.done + again.failed
+    assert revert_leftovers(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).done
+    assert is_off(api)
+    assert not list_notes(CLUSTER)
+
+
+def test_fault_reverted_by_watchdog_is_not_reverted_again(api: HetznerStandIn, power: HetznerPower) -> None:
+    """A stale note must not start a server that its owner has since turned off."""
+
+    class FinishedWatchdog(LocalWatchdog):
+        def has_reverted(self, note: RevertNote) -> bool:
+            return bool(note.name)
+
+    power.power_off(TARGET_NODE)
+    write_note(RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "k3s-w2"))
+    assert revert_leftovers(CLUSTER, [], power, watchdog=FinishedWatchdog()).done == ["n: reverted by the watchdog"]
+    assert is_off(api)
+    assert leftover_notes() == ""
+
+
+def refusal_reason(fault: Fault) -> str:
+    return fault.prepare().obstacle
+
+
+def test_target_selected_by_label_cannot_be_detached(power: HetznerPower) -> None:
+    """Removing the selector would detach other servers too."""
+    with serve_api(MemoryBackend(), TOKEN) as running:
+        create_old_cluster(running)
+        by_label = HetznerPower(running.token, running.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+        fault = factory.create_fault(
+            Injection("detach", TARGET_NODE, 0.0, 1.0), FaultContext(RUN, CLUSTER, {}, power=by_label)
+        )
+        assert "not a direct target" in refusal_reason(fault)
+
+
+def test_server_unknown_to_provider_is_refused(means: FaultContext) -> None:
+    assert "no machine" in refusal_reason(factory.create_fault(Injection("power-off", "nobody", 0.0, 1.0), means))
+
+
+def test_server_that_is_already_off_is_refused(means: FaultContext, power: HetznerPower) -> None:
+    power.power_off(TARGET_NODE)
+    assert "already off" in refusal_reason(factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), means))
+
+
+def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
+    means: FaultContext, api: HetznerStandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault = factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), means)
+    real_power_off = power.power_off
+
+    def delayed_power_off(server: str) -> None:
+        until(lambda: leftover_notes() == "")
+        real_power_off(server)
+
+    monkeypatch.setattr(power, "power_off", delayed_power_off)
+    fault.arm(0.5)
+    with pytest.raises(FaultFailed, match="too late"):
+        fault.inject()
+    assert not is_off(api)
+
+
+def test_reset_uses_the_hetzner_action(power: HetznerPower, api: HetznerStandIn) -> None:
+    power.reset(TARGET_NODE)
+    assert not is_off(api)
+    assert power.has_server(TARGET_NODE)
+    assert "reset_server" in {
+        action.command
+        for action in client(api).servers.get_actions(not_none(client(api).servers.get_by_name(TARGET_NODE)))
+    }
+
+
+def test_revert_data_round_trips_through_json_without_token(power: HetznerPower) -> None:
+    recall = ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE))
+    text = json.dumps(recall.as_json())
+    assert revert_from_json(json.loads(text)) == recall
+    assert TOKEN not in text
+    with pytest.raises(ValueError, match="invalid revert description"):
+        revert_from_json({"server": TARGET_NODE})
+
+
+def test_provider_can_be_recreated_from_its_access_data(power: HetznerPower) -> None:
+    access = power.spec()
+    assert TOKEN not in repr(access)
+    assert create_power_control(access, RecordingReporter()).has_server(TARGET_NODE)
+    with pytest.raises(ProviderFailed):
+        create_power_control(replace(access, provider="another"), RecordingReporter())
+
+
+def test_server_with_same_name_in_another_project_is_detected(power: HetznerPower, api: HetznerStandIn) -> None:
+    """A rebuilt cluster reuses node names. The old token would power off the old servers."""
+    server = not_none(client(api).servers.get_by_name(TARGET_NODE))
+    drill = Drill("d", "", 1.0, (), (Injection("power-off", TARGET_NODE, 0.0, 1.0),), 3, 60.0)
+    prepared = [FaultAssessment(affected_nodes=(TARGET_NODE,), needs_watchdog=True)]
+
+    def find_mismatches(address: str) -> tuple[str, ...]:
+        node = {
+            "metadata": {"name": TARGET_NODE},
+            "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+        }
+        return find_mismatched_servers(power, drill, prepared, [node])
+
+    assert find_mismatches(server.private_net[0].ip) == ()
+    (message,) = find_mismatches("192.0.2.99")
+    assert server.private_net[0].ip in message

@@ -1,0 +1,115 @@
+"""Faults whose revert timer runs on a k3s server: cordon, drain, and provider faults with a host watchdog."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, ClassVar
+
+import pytest
+
+from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.ssh_tunnel import SshTransport
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig
+from drkit.common.errors import PreflightFailed
+from drkit.drill.faults import factory
+from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.watchdog import HostWatchdog
+from drkit.drill.resolved_scenario import Injection
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.providers.hetzner.hetzner_power import HetznerPower
+from tests.contract.fault_suite import LONG, SHORT
+from tests.contract.faults.conftest import RUN
+from tests.contract.faults.machine import NAME
+from tests.contract.faults.test_node_faults import NodeFaultSuite
+from tests.contract.faults.test_provider_faults import TARGET_NODE, is_detached, is_off
+from tests.contract.hetzner.restore_steps import TOKEN
+from tests.lab.waiting import until
+from tests.old_cluster import RecordingReporter, create_old_cluster
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from tests.contract.faults.machine import Machine
+
+
+pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]
+
+
+class TestCordon(NodeFaultSuite):
+    kind = "cordon"
+    effect: ClassVar[str] = f"k3s kubectl get node {NAME} -o 'jsonpath={{.spec.unschedulable}}' | grep -q true"
+
+    @pytest.fixture
+    def means(self, machine: Machine) -> Iterator[FaultContext]:
+        """Yield a fault context that reaches the API through an SSH tunnel."""
+        with closing(SshTransport([machine.node])) as tunnel:
+            yield FaultContext(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,), kube=HttpApi(tunnel))
+
+    @pytest.fixture
+    def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Make the API accept requests without acting on them."""
+        monkeypatch.setattr(HttpApi, "patch", lambda *_, **__: {})
+        monkeypatch.setattr(HttpApi, "evict", lambda *_, **__: True)
+
+
+class TestDrain(TestCordon):
+    """A drain of the only node. Its pods stay pending until the revert."""
+
+    kind = "drain"
+
+
+@pytest.fixture
+def api(machine: Machine) -> Iterator[HetznerStandIn]:
+    """Serve the Hetzner API stand-in at an address that the machine can reach."""
+    with serve_api(MemoryBackend(), TOKEN, machine.gateway) as running:
+        create_old_cluster(running, by_label=False)
+        yield running
+
+
+@pytest.fixture
+def watched(machine: Machine, api: HetznerStandIn) -> FaultContext:
+    """Return a fault context with the machine as watchdog."""
+    power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+    return FaultContext(RUN, "of-the-test", {}, power=power, watchdog=HostWatchdog(machine.node))
+
+
+@pytest.mark.parametrize(("kind", "seen"), [("power-off", is_off), ("detach", is_detached)])
+def test_host_watchdog_reverts_fault_and_protects_token(
+    kind: str, seen: Callable[[HetznerStandIn], bool], watched: FaultContext, api: HetznerStandIn, machine: Machine
+) -> None:
+    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watched)
+    assert fault.prepare().obstacle == ""
+    fault.arm(SHORT)
+    assert machine.sh(f"stat -c '%a %U' /run/drkit-drill/{RUN}-0/header").stdout.split() == ["600", "root"]
+    assert machine.sh("stat -c '%a %U' /run/drkit-drill").stdout.split() == ["700", "root"]
+    fault.inject()
+    assert seen(api)
+    # The brackets keep grep from matching its own command line.
+    assert not machine.succeeds(f"grep -ls '{TOKEN[:-1]}[{TOKEN[-1]}]' /proc/[0-9]*/cmdline /proc/[0-9]*/environ")
+    until(lambda: not seen(api), every=0.2)
+    until(lambda: machine.list_leftovers() == "", every=0.2)
+
+
+@pytest.mark.parametrize("kind", ["power-off", "detach"])
+def test_revert_removes_timer_and_token_from_watchdog(kind: str, watched: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watched)
+    fault.arm(LONG)
+    assert machine.list_leftovers()
+    fault.inject()
+    until(fault.confirm, every=0.2)
+    fault.revert()
+    assert machine.list_leftovers() == ""
+
+
+def test_target_cannot_be_its_own_watchdog(watched: FaultContext) -> None:
+    itself = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
+    fault = factory.create_fault(
+        Injection("power-off", TARGET_NODE, 0.0, 1.0), replace(watched, watchdog=HostWatchdog(itself))
+    )
+    assert "affects the watchdog" in fault.prepare().obstacle
+    with pytest.raises(PreflightFailed):
+        fault.arm(LONG)

@@ -1,0 +1,103 @@
+"""SIGKILL at any point between arming and reverting a power-off leaves the server running.
+
+Each run kills the process group after a different number of calls to drkit functions.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.drill.faults import watchdog
+from drkit.drill.faults.cleanup import revert_leftovers
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.providers.hetzner.hetzner_power import HetznerPower
+from tests.contract.faults.conftest import RUN
+from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
+from tests.contract.hetzner.restore_steps import TOKEN
+from tests.lab.waiting import until
+from tests.old_cluster import RecordingReporter, create_old_cluster
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+
+
+_DRILL = """
+import os, signal, sys, threading
+from drkit.drill.faults import factory as find
+from drkit.drill.faults.fault import FaultContext as Means
+from drkit.drill.faults.watchdog import LocalWatchdog
+from drkit.drill.resolved_scenario import Injection
+from drkit.common.progress import PlainReporter
+from drkit.providers.hetzner.hetzner_power import HetznerPower
+token, endpoint, run, cluster, hit, last = sys.stdin.readline().split()
+power = HetznerPower(token, endpoint, PlainReporter(), pause=0.01)
+fault = find.make(Injection("power-off", hit, 0, 1), Means(run, cluster, {}, power=power, watchdog=LocalWatchdog()))
+calls = 0
+def count(frame, event, _):
+    global calls
+    if event == "call" and "/drkit/" in frame.f_code.co_filename:
+        calls += 1
+        if calls == int(last):
+            os.killpg(0, signal.SIGKILL)
+sys.setprofile(count)
+fault.arm(4.0)
+fault.inject()
+fault.undo()
+sys.setprofile(None)
+print(calls, flush=True)
+"""
+
+
+@pytest.fixture
+def api() -> Iterator[HetznerStandIn]:
+    """Serve the reference cluster."""
+    with serve_api(MemoryBackend(), TOKEN) as running:
+        create_old_cluster(running, by_label=False)
+        yield running
+
+
+def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> int | None:
+    """Power a server off and on. Return the number of calls, or None if killed at ``kill_at_call``."""
+    child = subprocess.Popen(
+        [sys.executable, "-c", _DRILL],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    )
+    stdout, _ = child.communicate(f"{TOKEN} {api.endpoint} {RUN} {CLUSTER} {TARGET_NODE} {kill_at_call}\n")
+    return int(stdout.split()[-1]) if child.returncode == 0 else None
+
+
+def is_watched() -> bool:
+    """Return whether a watchdog still holds the lock on a revert note."""
+    for path in watchdog.note_path("").parent.glob("*"):
+        with path.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+    return False
+
+
+@pytest.mark.parametrize("moment", [0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98])
+def test_server_ends_up_running_after_sigkill_at_any_point(api: HetznerStandIn, moment: float) -> None:
+    calls = run_until_killed(api, 0)
+    assert calls is not None
+    assert not is_off(api)
+    assert leftover_notes() == ""
+    assert run_until_killed(api, max(1, round(calls * moment))) is None, "it was killed"
+    until(lambda: not is_watched())
+    assert not is_off(api)
+    power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+    assert revert_leftovers(CLUSTER, [], power).failed == []
+    assert leftover_notes() == "", "the next run finds nothing more to do"
+    assert not is_off(api)

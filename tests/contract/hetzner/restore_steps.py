@@ -1,0 +1,37 @@
+"""The provider calls that a restore makes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.provider import DnsRecordSet
+from tests.old_cluster import RecordingReporter
+
+if TYPE_CHECKING:
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.provider import ProvisionedServer
+
+
+TOKEN = "a-token-for-tests"
+APEX = "docfast.dev"
+
+
+def hetzner(api: HetznerStandIn, heard: RecordingReporter | None = None, **more: float) -> HetznerProvider:
+    """Return a provider with a short poll interval."""
+    return HetznerProvider(
+        api.token, api.endpoint, heard or RecordingReporter(), **{"timeout": 20.0, "pause": 0.005, **more}
+    )
+
+
+def run_restore_steps(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedServer]:
+    """Make all provider calls of a restore in order, and return the new servers."""
+    provider.check(desired)
+    provider.ensure_shared_resources(desired)
+    servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+    provider.fence(desired)
+    provider.ensure_load_balancer(desired)
+    provider.set_dns_record(desired.restore_id, DnsRecordSet(APEX, "A", ("198.51.100.9",)))
+    provider.set_dns_record(desired.restore_id, DnsRecordSet(f"www.{APEX}", "A", ("198.51.100.9",)))
+    return servers

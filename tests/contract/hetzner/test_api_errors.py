@@ -1,0 +1,177 @@
+"""Hetzner API errors: transient ones are retried, permanent ones are reported."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
+from drkit.lab.hetzner_api import product_catalog
+from drkit.lab.hetzner_api.error_responses import FailedAction, RequestFault
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from tests.contract.hetzner.restore_steps import APEX, hetzner, run_restore_steps
+from tests.old_cluster import (
+    RESTORE,
+    RecordingReporter,
+    create_old_cluster,
+    delete_resources,
+    project_state,
+    requested_resources,
+)
+
+if TYPE_CHECKING:
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+
+
+def test_lost_response_creates_no_duplicates(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document = create_old_cluster(api)
+    delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+    desired = requested_resources(document)
+    paths = ("/networks", "/servers", "/load_balancers", "/zones/[0-9]+/rrsets")
+    api.project.injected.faults = [RequestFault(path, "POST", cut=True, after=True) for path in paths]
+    run_restore_steps(provider, desired)
+    assert not [fault for fault in api.project.injected.faults if fault.times]
+    assert len(project_state(api)["servers"]) == 4
+
+
+def test_transient_errors_are_retried(api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    api.project.injected.faults = [
+        RequestFault("/servers", "POST", status=423, code="locked"),
+        RequestFault("/ssh_keys", "POST", status=503, code="unavailable"),
+        RequestFault("/ssh_keys", "POST", status=500, code=""),
+        RequestFault("/server_types", "GET", cut=True),
+        RequestFault("/servers", "POST", status=429, code="rate_limit_exceeded"),
+    ]
+    run_restore_steps(provider, desired)
+    assert not [fault for fault in api.project.injected.faults if fault.times]
+    assert any("locked" in note for note in heard.notes)
+
+
+def test_persistent_error_is_reported_after_the_timeout(api: HetznerStandIn) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    api.project.injected.faults = [RequestFault("/ssh_keys", "POST", times=10**6, status=423, code="locked")]
+    with pytest.raises(ProviderFailed, match="locked") as caught:
+        hetzner(api, timeout=0.3).ensure_shared_resources(desired)
+    assert caught.value.code == "locked"
+
+
+def test_server_is_returned_only_when_running(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider.ensure_shared_resources(desired)
+    api.project.injected.seconds = 0.3
+    server = provider.ensure_server(desired, desired.servers[0].name)
+    assert project_state(api)["servers"][server.name]["status"] == "running"
+
+
+def test_project_limit_is_reported_with_a_hint(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider.ensure_shared_resources(desired)
+    api.project.injected.limits = {"servers": 4}
+    with pytest.raises(ProviderFailed, match="server_limit") as caught:
+        provider.ensure_server(desired, desired.servers[0].name)
+    assert "higher limit" in caught.value.hint
+
+
+def test_alternatives_are_tried_in_order_when_sold_out(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(
+        create_old_cluster(api), alternatives=[{"location": "fsn1"}, {"server_type": "cax21", "location": "hel1"}]
+    )
+    provider.ensure_shared_resources(desired)
+    api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
+    server = provider.ensure_server(desired, desired.servers[0].name)
+    assert (server.server_type, server.location) == ("cax21", "hel1")
+    assert provider.ensure_server(desired, desired.servers[0].name) == server
+
+
+def test_discontinued_server_type_needs_an_alternative(
+    api: HetznerStandIn, provider: HetznerProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    document = create_old_cluster(api)
+    types = product_catalog.server_types(api.project.injected)
+    for server_type in types:
+        server_type["locations"] = [place for place in server_type["locations"] if place["name"] != "nbg1"]
+    monkeypatch.setattr(product_catalog, "server_types", lambda _: types)
+    with pytest.raises(ConfigurationError, match="cax11 in nbg1") as caught:
+        provider.check(requested_resources(document))
+    assert "server_type" in caught.value.hint
+    desired = requested_resources(document, alternatives=[{"location": "fsn1"}])
+    provider.check(desired)
+    provider.ensure_shared_resources(desired)
+    assert provider.ensure_server(desired, desired.servers[0].name).location == "fsn1"
+
+
+def test_sold_out_server_type_is_retried(
+    api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter
+) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider.ensure_shared_resources(desired)
+    api.project.injected.faults = [RequestFault("/servers", "POST", times=2, status=412, code="resource_unavailable")]
+    server = hetzner(api, heard, timeout=5.0).ensure_server(desired, desired.servers[0].name)
+    assert server.location == "nbg1"
+    assert any("sold out: cax11 in nbg1" in note for note in heard.notes)
+
+
+def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
+    desired = requested_resources(create_old_cluster(api), alternatives=[{"location": "fsn1"}])
+    provider = hetzner(api, timeout=0.3)
+    provider.ensure_shared_resources(desired)
+    api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
+    with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as caught:
+        provider.ensure_server(desired, desired.servers[0].name)
+    assert "alternatives" in caught.value.hint
+    assert any("sold out now" in note for note in provider.check(desired))
+
+
+@pytest.mark.parametrize("code", ["placement_error", "internal_error"])
+def test_server_is_recreated_after_a_failed_action(api: HetznerStandIn, provider: HetznerProvider, code: str) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider.ensure_shared_resources(desired)
+    api.project.injected.failing = [FailedAction("create_server", code)]
+    server = provider.ensure_server(desired, desired.servers[0].name)
+    servers = project_state(api)["servers"]
+    assert servers[server.name]["status"] == "running"
+    assert len(servers) == 5
+
+
+def test_server_that_never_starts_fails_and_can_be_destroyed(api: HetznerStandIn) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider = hetzner(api, timeout=0.5)
+    provider.ensure_shared_resources(desired)
+    api.project.injected.failing = [FailedAction("start_server", "internal_error", 10**6)]
+    with pytest.raises(ProviderFailed):
+        provider.ensure_server(desired, desired.servers[0].name)
+    api.project.injected.failing = []
+    provider.destroy(RESTORE)
+    assert len(project_state(api)["servers"]) == 4
+
+
+def test_alternative_with_another_architecture_is_refused(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(create_old_cluster(api), alternatives=[{"server_type": "cx23"}])
+    with pytest.raises(ConfigurationError, match="cx23 is x86") as caught:
+        provider.check(desired)
+    assert "cax11, cax21" in caught.value.hint
+
+
+def test_wrong_token_is_reported_without_revealing_it(api: HetznerStandIn) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    with pytest.raises(ProviderFailed, match="unauthorized") as caught:
+        HetznerProvider("wrong-token", api.endpoint, RecordingReporter()).check(desired)
+    assert "API tokens" in caught.value.hint
+    assert "wrong-token" not in caught.value.message
+
+
+def test_wrong_endpoint_raises_a_provider_error(api: HetznerStandIn) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    provider = HetznerProvider(api.token, api.endpoint.replace("/v1", "/stand-in"), RecordingReporter(), timeout=0.1)
+    with pytest.raises(ProviderFailed) as caught:
+        provider.check(desired)
+    assert caught.value.message
+
+
+def test_missing_dns_zone_is_reported_with_the_existing_zones(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    create_old_cluster(api)
+    with pytest.raises(PreflightFailed, match=r"example\.org.*docfast\.dev"):
+        provider.get_dns_record("www.example.org", "A")
+    assert provider.get_dns_record(f"www.{APEX}", "A") is None

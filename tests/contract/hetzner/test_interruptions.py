@@ -1,0 +1,149 @@
+"""Restore and destroy reach the same result when rerun after a kill at any API call."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import hcloud
+import pytest
+
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.providers.provider import RETAINED
+from tests.contract.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
+from tests.old_cluster import RESTORE, create_old_cluster, delete_resources, project_state, requested_resources
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+
+
+class Killed(BaseException):
+    """Simulates the death of the drkit process."""
+
+
+@contextmanager
+def killed_after(calls: int) -> Iterator[list[str]]:
+    """Raise ``Killed`` after ``calls`` write requests, discarding the last response."""
+    requests: list[str] = []
+    real = hcloud.Client.request
+
+    def request(self: hcloud.Client, method: str, url: str, **more: Any) -> dict[str, Any]:
+        answer = real(self, method, url, **more)
+        if method != "GET":
+            requests.append(f"{method} {url}")
+            if len(requests) == calls:
+                raise Killed
+        return answer
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hcloud.Client, "request", request)
+        yield requests
+
+
+def run_uninterrupted(
+    set_up: Callable[[HetznerStandIn], DesiredResources],
+) -> tuple[dict[str, Any], dict[str, Any], int, int]:
+    """Return the states after restore and destroy, and the number of write requests of each."""
+    with serve_api(MemoryBackend(), TOKEN) as api:
+        desired = set_up(api)
+        with killed_after(0) as restore_calls:
+            run_restore_steps(hetzner(api), desired)
+        restored = project_state(api)
+        with killed_after(0) as removed:
+            hetzner(api).destroy(RESTORE)
+        return restored, project_state(api), len(restore_calls), len(removed)
+
+
+def beside_old_cluster(api: HetznerStandIn) -> DesiredResources:
+    return requested_resources(create_old_cluster(api))
+
+
+def after_total_loss(api: HetznerStandIn) -> DesiredResources:
+    document = create_old_cluster(api)
+    delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+    return requested_resources(document)
+
+
+def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
+    return requested_resources(create_old_cluster(api), replace=True)
+
+
+@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
+def test_restore_can_be_rerun_after_a_kill_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
+    restored, _, calls, _ = run_uninterrupted(wanting)
+    assert calls > 10
+    for number in range(1, calls + 1):
+        with serve_api(MemoryBackend(), TOKEN) as api:
+            desired = wanting(api)
+            with killed_after(number), pytest.raises(Killed):
+                run_restore_steps(hetzner(api), desired)
+            run_restore_steps(hetzner(api), desired)
+            assert project_state(api) == restored, f"after call {number}"
+
+
+@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
+def test_destroy_can_be_rerun_after_a_kill_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
+    _, destroyed, _, calls = run_uninterrupted(wanting)
+    for number in range(1, calls + 1):
+        with serve_api(MemoryBackend(), TOKEN) as api:
+            desired = wanting(api)
+            run_restore_steps(hetzner(api), desired)
+            with killed_after(number), pytest.raises(Killed):
+                hetzner(api).destroy(RESTORE)
+            hetzner(api).destroy(RESTORE)
+            assert project_state(api) == destroyed, f"after call {number}"
+
+
+@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
+def test_destroy_cleans_up_a_restore_killed_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
+    _, _, calls, _ = run_uninterrupted(wanting)
+    for number in range(1, calls + 1, 3):
+        with serve_api(MemoryBackend(), TOKEN) as api:
+            desired = wanting(api)
+            before = _without_power(project_state(api))
+            with killed_after(number), pytest.raises(Killed):
+                run_restore_steps(hetzner(api), desired)
+            hetzner(api).destroy(RESTORE)
+            assert _without_power(project_state(api)) == before, f"after call {number}"
+
+
+def _without_power(project: dict[str, Any]) -> dict[str, Any]:
+    """Blank out the server status, because destroy deliberately leaves old servers off."""
+    return {**project, "servers": {name: {**server, "status": ""} for name, server in project["servers"].items()}}
+
+
+def test_destroy_keeps_resources_that_a_later_restore_uses(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document = create_old_cluster(api)
+    delete_resources(api, "servers", "load_balancers", "networks")
+    first, second = requested_resources(document), requested_resources(document, restore_id="restore-2")
+    run_restore_steps(provider, first)
+    run_restore_steps(provider, second)
+    before = project_state(api)
+    retained = {
+        (resource.kind, resource.name)
+        for resource in provider.destroy(first.restore_id)
+        if resource.outcome == RETAINED
+    }
+    after = project_state(api)
+    assert {"network", "load balancer", "record"} <= {kind for kind, _ in retained}
+    assert after["balancers"]["k3s-lb"][0] == before["balancers"]["k3s-lb"][0]
+    assert after["records"] == before["records"]
+    assert {server.name for server in second.servers} <= set(after["servers"])
+    assert not {server.name for server in first.servers} & set(after["servers"])
+
+
+def test_destroy_keeps_the_servers_of_another_restore(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document = create_old_cluster(api)
+    first, second = requested_resources(document), requested_resources(document, restore_id="restore-2")
+    run_restore_steps(provider, first)
+    before = set(project_state(api)["servers"])
+    provider.ensure_shared_resources(second)
+    for server in second.servers:
+        provider.ensure_server(second, server.name)
+    provider.destroy("restore-2")
+    assert set(project_state(api)["servers"]) == before

@@ -1,0 +1,49 @@
+"""The provider contract suite for Hetzner, with the old cluster in three states."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.contract.hetzner.restore_steps import APEX
+from tests.contract.provider_suite import ProviderSuite
+from tests.old_cluster import create_old_cluster, delete_resources, requested_resources
+
+if TYPE_CHECKING:
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.desired_resources import DesiredResources
+
+
+class TestHetznerBesideTheOldCluster(ProviderSuite):
+    """The old cluster's servers still exist."""
+
+    @pytest.fixture
+    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+        return requested_resources(create_old_cluster(api))
+
+    @pytest.fixture
+    def name(self) -> str:
+        return APEX
+
+
+class TestHetznerWithNothingLeft(ProviderSuite):
+    """All resources of the old cluster are lost."""
+
+    @pytest.fixture
+    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+        document = create_old_cluster(api, by_label=False)
+        delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+        return requested_resources(document)
+
+    @pytest.fixture
+    def name(self) -> str:
+        return APEX
+
+
+class TestHetznerReplacing(ProviderSuite):
+    """The new servers take over the old servers' names."""
+
+    @pytest.fixture
+    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+        return requested_resources(create_old_cluster(api), replace=True)

@@ -1,0 +1,318 @@
+"""Restoring a lost cluster with its identity onto machines with new names and addresses."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.common.errors import TargetNotEmpty, WrongKey
+from drkit.common.progress import PlainReporter
+from drkit.lab.image_build import ensure_image
+from drkit.lab.image_recipes import read_recipe
+from drkit.lab.topology import DATABASE_PORT
+from drkit.restore.nodes import install_k3s
+from drkit.restore.nodes.restore_datastore import DONE_STAMP, STARTED_STAMP, restore_etcd, restore_sqlite, snapshot_path
+from tests.contract.k3s.cluster import SECRET, TAINT, container, pods_running
+from tests.contract.k3s.nodes import Node, run_in_parallel, until
+from tests.contract.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill
+from tests.lab import postgres_clients
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from docker import DockerClient
+
+    from tests.contract.k3s.machines import Machines
+
+
+# The first fixture builds Kubernetes if the cache is empty.
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.disaster,
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("k3s"),
+]
+
+KILLS = {
+    "datastore": (0.3, 1.5, 4.0),
+    "first-start": (1.0,),
+    "remove-stale-objects": (0.2, 0.4),
+    "start": (0.5, 3.0),
+    "resume-workloads": (0.2,),
+}
+"""Seconds after which each step is killed. Unlisted steps are killed after 0.3 s."""
+
+
+def workload() -> list[dict[str, Any]]:
+    """Return Deployments with a database, with a volume and with neither, and a frequent CronJob."""
+
+    def deployment(name: str, replicas: int, **spec: Any) -> dict[str, Any]:
+        labels = {"app": name}
+        template = {"metadata": {"labels": labels}, "spec": {"terminationGracePeriodSeconds": 0, **spec}}
+        return {
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": name},
+            "spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template},
+        }
+
+    url = {"name": "DATABASE_URL", "value": f"postgres://app@{DATABASE}/app"}
+    job = {"restartPolicy": "Never", "containers": [container("nightly")]}
+    disk = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}}
+    volume = {"name": "disk", "persistentVolumeClaim": {"claimName": "disk"}}
+    mount = {"name": "disk", "mountPath": "/disk"}
+    return [
+        deployment("with-database", 2, containers=[container("with-database", env=[url])]),
+        deployment("static", 1, containers=[container("static")]),
+        deployment("with-disk", 1, containers=[container("with-disk", volumeMounts=[mount])], volumes=[volume]),
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "disk"}, "spec": disk},
+        {
+            "apiVersion": "batch/v1",
+            "kind": "CronJob",
+            "metadata": {"name": "nightly"},
+            "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": job}}}},
+        },
+    ]
+
+
+def count_ready_pods(server: Node, app: str) -> int:
+    return sum(name.startswith(f"{app}-") for name in pods_running(server))
+
+
+@pytest.fixture
+def login(tmp_path: Path) -> Login:
+    return Login(tmp_path)
+
+
+def write_restore_file(work: SteppedRestore, directory: Path) -> Path:
+    """Write the restore to a JSON file for a child process, and return the path."""
+    file = directory / "rebuilding.json"
+    file.write_text(json.dumps(asdict(work)))
+    return file
+
+
+def plan_restore(tmp_path: Path, old: list[Node], new: list[Node], servers: int) -> SteppedRestore:
+    """Return a restore that pairs old and new nodes by position."""
+    machines = {
+        before.name: {
+            "name": now.name,
+            "role": "server" if number < servers else "agent",
+            "address": now.address,
+            "join": new[0].address if number else "",
+        }
+        for number, (before, now) in enumerate(zip(old, new, strict=True))
+    }
+    return SteppedRestore("restore-1", str(tmp_path / "backup"), str(tmp_path), machines)
+
+
+def boot_machines(machines: Machines, login: Login, *names: str) -> list[Node]:
+    """Boot machines and set up SSH access for drkit."""
+    nodes = machines.add(*names)
+    for node in nodes:
+        login.prepare(node)
+    return nodes
+
+
+def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, login: Login, tmp_path: Path) -> None:
+    """Pods, labels and taints are restored, old nodes are removed, and no workload resumes early."""
+    old = boot_machines(machines, login, "srv1", "w1")
+    server, agent = old
+    server.configure(cluster_init=True, token=SECRET, node_taint=[TAINT], tls_san=[server.address])
+    server.start()
+    agent.join(server, SECRET, node_label=["tier=worker"])
+    until(lambda: server.ready_nodes() == {"srv1", "w1"}, what="the cluster")
+    server.ok("k3s", "kubectl", "label", "node", "w1", "disk=fast", "node-role.kubernetes.io/worker=true")
+    server.ok("k3s", "kubectl", "taint", "node", "w1", "kept=yes:PreferNoSchedule")
+    server.write("/var/lib/rancher/k3s/server/manifests/mine.yaml", json.dumps(config_map("from-file")))
+    server.apply(*workload())
+    until(lambda: [count_ready_pods(server, app) for app in ("with-database", "static", "with-disk")] == [2, 1, 1])
+    until(lambda: server.kubectl("get", "configmap/from-file").good, what="the deployed manifest")
+    # The Job never finishes, so the snapshot captures it while it runs.
+    until(lambda: count_ready_pods(server, "nightly"), what="the CronJob's first run")
+    (tmp_path / "backup").mkdir()
+    back_up(tmp_path / "backup", login, [server], [agent])
+    run_in_parallel(Node.power_off, old)
+    new = boot_machines(machines, login, "new1", "new2")
+    work = plan_restore(tmp_path, old, new, 1)
+    file = write_restore_file(work, tmp_path)
+    first = new[0]
+    for step in work.steps:
+        if step == "resume-workloads":
+            assert_suspended(first)
+        for seconds in KILLS.get(step.partition(" ")[0], (0.3,)):
+            run_and_kill(file, step, seconds)
+        for _ in range(2):
+            work.run(step)
+    assert_resumed(first)
+    machines.remove(*old, *new)
+
+
+def config_map(name: str) -> dict[str, Any]:
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}, "data": {}}
+
+
+def assert_suspended(first: Node) -> None:
+    """Assert that database clients and Jobs are suspended while other workloads run."""
+    until(
+        lambda: [count_ready_pods(first, app) for app in ("static", "with-disk")] == [1, 1],
+        what="what uses no database",
+    )
+    users = [pod for pod in first.get("pods")["items"] if pod["metadata"]["name"].startswith(("with-", "nightly"))]
+    assert [pod["metadata"] for pod in users if "with-disk" not in pod["metadata"]["name"]] == []
+    assert [job["spec"]["suspend"] for job in first.get("jobs")["items"]] == [True]
+
+
+def assert_resumed(first: Node) -> None:
+    """Assert that the cluster is fully restored on its new machines."""
+    until(lambda: count_ready_pods(first, "with-database") == 2, what="the application")
+    until(lambda: count_ready_pods(first, "nightly"), what="the CronJob's run")
+    nodes = {item["metadata"]["name"]: item for item in first.get("nodes")["items"]}
+    assert set(nodes) == {"new1", "new2"}
+    labels = nodes["new2"]["metadata"]["labels"]
+    assert (labels["tier"], labels["disk"], labels["node-role.kubernetes.io/worker"]) == ("worker", "fast", "true")
+    assert {"key": "kept", "value": "yes", "effect": "PreferNoSchedule"} in nodes["new2"]["spec"]["taints"]
+    assert nodes["new1"]["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
+    found = first.kubectl("get", "--all-namespaces", "deployments,cronjobs", "--output=json").output
+    assert "drkit.dev/suspended" not in found
+    directory = "/var/lib/rancher/k3s/server/manifests"
+    assert not first.run("sh", "-c", f"ls {directory}/*.skip /etc/rancher/k3s/config.yaml.d/zzzzzzzz*").good
+    assert first.sh("cat /var/lib/rancher/k3s/server/token").endswith(f"::server:{SECRET}")
+    # k3s watches the manifest again and deploys changes.
+    first.write(f"{directory}/mine.yaml", json.dumps({**config_map("from-file"), "data": {"changed": "yes"}}))
+    until(lambda: "changed" in first.get("configmap", "from-file").get("data", {}), what="the changed manifest")
+
+
+def test_three_servers_are_restored_with_quorum(machines: Machines, login: Login, tmp_path: Path) -> None:
+    old = boot_machines(machines, login, "srv1", "srv2", "srv3")
+    server, *others = old
+    server.configure(cluster_init=True, token=SECRET)
+    for other in others:
+        other.configure(server=f"https://{server.address}:6443", token=SECRET)
+    for node in old:
+        node.start()
+    until(lambda: server.ready_nodes() == {node.name for node in old}, what="the cluster")
+    until(lambda: len(server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")["items"]) == 3)
+    server.apply(config_map("kept"))
+    (tmp_path / "backup").mkdir()
+    # A server that had joined the old cluster becomes the first server of the new one.
+    ordered = [others[0], server, others[1]]
+    back_up(tmp_path / "backup", login, ordered, [])
+    run_in_parallel(Node.power_off, old)
+    new = boot_machines(machines, login, "new1", "srv1", "srv2")
+    work = plan_restore(tmp_path, ordered, new, 3)
+    for step in work.steps:
+        work.run(step)
+    assert new[0].kubectl("get", "configmap/kept").good
+    # With three voting members, the cluster survives the loss of one.
+    until(lambda: count_voting_members(new[0]) == 3, what="three members that vote")
+    new[0].power_off()
+    until(lambda: new[1].kubectl("create", "configmap", "without-the-first").good, what="a write without the first")
+    machines.remove(*old, *new)
+
+
+def count_voting_members(server: Node) -> int:
+    found = json.loads(server.ok("k3s", "etcdctl", "member", "list", "--write-out=json"))["members"]
+    return sum(not member.get("isLearner") for member in found)
+
+
+def test_sqlite_is_restored_despite_a_kill_in_every_step(machines: Machines, login: Login, tmp_path: Path) -> None:
+    (old,) = boot_machines(machines, login, "srv1")
+    old.configure()
+    old.start()
+    until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
+    old.apply(*workload())
+    until(lambda: count_ready_pods(old, "with-database") == 2, what="the application")
+    (tmp_path / "backup").mkdir()
+    back_up(tmp_path / "backup", login, [old], [])
+    old.power_off()
+    (new,) = boot_machines(machines, login, "srv1")
+    work = plan_restore(tmp_path, [old], [new], 1)
+    file = write_restore_file(work, tmp_path)
+    for step in work.steps:
+        run_and_kill(file, step, 0.3)
+        work.run(step)
+    until(lambda: count_ready_pods(new, "with-database") == 2, what="the application")
+    assert new.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
+    assert_used_machine_is_refused(work, login, new)
+    machines.remove(old, new)
+
+
+def assert_used_machine_is_refused(work: SteppedRestore, login: Login, alive: Node) -> None:
+    """Assert that a restore refuses a machine that belongs to another restore or has run k3s."""
+    with login.host(alive.name, alive.address) as host:
+        with pytest.raises(TargetNotEmpty, match="belongs to restore restore-1"):
+            install_k3s.write_marker(host, "restore-2")
+        with pytest.raises(TargetNotEmpty, match="does not belong to restore"):
+            restore_sqlite(host, work.files["srv1"].settings, work.archive, "restore-2")
+        alive.ok("rm", install_k3s.MARKER_PATH)
+        with pytest.raises(TargetNotEmpty, match="k3s has run on this machine before"):
+            install_k3s.write_marker(host, "restore-2")
+        assert not alive.run("test", "-e", install_k3s.MARKER_PATH).good
+
+
+def test_external_postgresql_is_restored_despite_interruptions(
+    machines: Machines, login: Login, tmp_path: Path, docker_engine: DockerClient
+) -> None:
+    """The objects are loaded exactly once, and never into a database that already has some."""
+    image = ensure_image(docker_engine, read_recipe("database"), PlainReporter())
+    endpoints = [
+        f"postgres://postgres:of-the-database@{machines.add_database(image, 'of-the-database')}:{DATABASE_PORT}/k3s"
+        for _ in range(2)
+    ]
+    (old,) = boot_machines(machines, login, "srv1")
+    old.configure(datastore_endpoint=endpoints[0], token=SECRET)
+    old.start()
+    until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
+    old.apply(config_map("kept"))
+    for subdirectory in ("backup", "clients"):
+        (tmp_path / subdirectory).mkdir()
+    programs = postgres_clients.unpack(old.container, tmp_path / "clients")
+    back_up(tmp_path / "backup", login, [old], [], (programs,))
+    old.power_off()
+    (new,) = boot_machines(machines, login, "new1")
+    work = replace(plan_restore(tmp_path, [old], [new], 1), endpoint=endpoints[1], programs=str(programs))
+    file = write_restore_file(work, tmp_path)
+    for step in work.steps:
+        for seconds in (0.2, 0.6, 1.2) if step == "datastore" else (0.3,):
+            run_and_kill(file, step, seconds)
+        for _ in range(2):
+            work.run(step)
+    assert new.kubectl("get", "configmap/kept").good
+    assert {item["metadata"]["name"] for item in new.get("nodes")["items"]} == {"new1"}
+    with login.host(new.name, new.address) as host:
+        new.ok("rm", DONE_STAMP, STARTED_STAMP)
+        with pytest.raises(TargetNotEmpty, match="holds a cluster's objects"):
+            work.load(host)
+    machines.remove(old, new)
+
+
+def test_wrong_token_is_refused_and_restore_can_be_retried(machines: Machines, login: Login, tmp_path: Path) -> None:
+    (old,) = boot_machines(machines, login, "srv1")
+    old.configure(cluster_init=True, token=SECRET)
+    old.start()
+    until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
+    old.apply(config_map("kept"))
+    (tmp_path / "backup").mkdir()
+    back_up(tmp_path / "backup", login, [old], [])
+    old.power_off()
+    (new,) = boot_machines(machines, login, "new1")
+    work = plan_restore(tmp_path, [old], [new], 1)
+    for step in ("mark new1", "k3s new1"):
+        work.run(step)
+    found = work.files["new1"]
+    with login.host(new.name, new.address) as host:
+        install_k3s.write_node_files(host, found)
+        began = time.monotonic()
+        with pytest.raises(WrongKey, match="the token does not decrypt the snapshot"):
+            restore_etcd(host, found.settings, work.archive, work.restore, token="another-token")
+        assert time.monotonic() - began < 120
+        assert host.read(DONE_STAMP) is None
+        assert new.run("test", "-e", snapshot_path(found.settings)).good
+    for step in work.steps[2:]:
+        work.run(step)
+    assert new.kubectl("get", "configmap/kept").good
+    machines.remove(old, new)

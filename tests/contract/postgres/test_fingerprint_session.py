@@ -1,0 +1,31 @@
+"""The session in which a dump's rows are counted."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from psycopg import sql
+
+from drkit.postgres import fingerprints
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from drkit.lab.postgres import LabPostgres
+
+
+_IN_FORCE = r"""select name from pg_catalog.pg_settings
+ where name ~ '^(lock|statement|.*(session|transaction))_timeout$' and setting <> '0' order by 1"""
+
+
+def test_database_timeouts_are_disabled_for_the_session(postgres: LabPostgres, database: Callable[..., str]) -> None:
+    name = database()
+    with postgres.dsn(name).connect() as connection:
+        limits = [row[0] for row in connection.execute(_IN_FORCE.replace("<> '0'", "= '0'"))]
+        for limit in limits:
+            chosen = sql.SQL("alter database {} set {} = '1min'").format(sql.Identifier(name), sql.Identifier(limit))
+            connection.execute(chosen)
+    with postgres.dsn(name).connect() as connection:
+        assert [row[0] for row in connection.execute(_IN_FORCE)] == limits
+        fingerprints.prepare_session(connection)
+        assert connection.execute(_IN_FORCE).fetchall() == []

@@ -1,0 +1,117 @@
+"""Scratch server behavior that is specific to containers."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.common.errors import PreflightFailed
+from drkit.common.progress import PlainReporter
+from drkit.postgres.scratch import container
+from tests.stand_in_image import docker, require_docker
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+
+    from drkit.lab.postgres import LabPostgres
+    from drkit.postgres.scratch.server import ScratchServer
+
+
+pytestmark = pytest.mark.lab
+
+
+@pytest.fixture
+def image(scratch_image: str, postgres: LabPostgres) -> str:
+    """Return the full name of the stand-in image."""
+    return scratch_image.replace("{major}", str(postgres.major))
+
+
+def _server(major: int, image: str) -> AbstractContextManager[ScratchServer]:
+    return container.start_container_server(major, image, None, PlainReporter())
+
+
+def _inspect(name: str) -> dict[str, Any]:
+    found: list[dict[str, Any]] = json.loads(docker("inspect", name).stdout)
+    return found[0]
+
+
+def test_container_has_no_network_capabilities_password_or_logs(image: str, postgres: LabPostgres) -> None:
+    with _server(postgres.major, image) as scratch:
+        name = scratch.directory.parent.name
+        interfaces = docker("exec", name, "cat", "/proc/net/dev").stdout.splitlines()[2:]
+        status = docker("exec", name, "cat", "/proc/1/status").stdout
+        inspected = _inspect(name)
+    assert [line.split(":")[0].strip() for line in interfaces if not line.strip().startswith(_TUNNELS)] == ["lo"]
+    assert "CapEff:\t0000000000000000" in status
+    assert "CapPrm:\t0000000000000000" in status
+    assert "NoNewPrivs:\t1" in status
+    assert inspected["NetworkSettings"]["Ports"] == {}
+    assert inspected["HostConfig"]["LogConfig"]["Type"] == "none"
+    assert inspected["HostConfig"]["ReadonlyRootfs"] is True
+    assert "password" not in json.dumps(inspected).lower()
+
+
+# Some kernels add these interfaces to every network namespace. They are down and have no address.
+_TUNNELS = ("tunl", "gre", "sit", "ip6", "ip_", "erspan")
+
+
+def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) -> None:
+    with _server(postgres.major, image) as scratch:
+        name = scratch.directory.parent.name
+        volumes = [mount["Name"] for mount in _inspect(name)["Mounts"] if mount["Type"] == "volume"]
+    assert volumes
+    assert docker("container", "inspect", name).returncode != 0
+    assert all(docker("volume", "inspect", volume).returncode != 0 for volume in volumes)
+
+
+@pytest.fixture
+def stranded(image: str) -> Iterator[dict[str, str]]:
+    """Create containers owned by a dead process, a live process and a process on another host."""
+    with subprocess.Popen(["true"]) as ended:
+        pass
+    namespace = Path("/proc/self/ns/pid").stat().st_ino
+    owners = {
+        "dead": f"{namespace}.{ended.pid}",
+        "living": f"{namespace}.{os.getpid()}",
+        "elsewhere": f"{namespace + 1}.{ended.pid}",
+    }
+    containers = {
+        kind: docker("create", "--label", f"{container.LABEL}={owner}", image, "true").stdout.strip()
+        for kind, owner in owners.items()
+    }
+    yield containers
+    docker("rm", "--force", *containers.values())
+
+
+def test_only_containers_of_dead_processes_are_removed(
+    stranded: dict[str, str], image: str, postgres: LabPostgres
+) -> None:
+    with _server(postgres.major, image):
+        exists = {
+            kind: docker("container", "inspect", container_id).returncode == 0
+            for kind, container_id in stranded.items()
+        }
+    assert exists == {"dead": False, "living": True, "elsewhere": True}
+
+
+def test_an_image_of_another_version_is_refused(image: str, postgres: LabPostgres) -> None:
+    """Loading into another major version would not verify a restore to the original one."""
+    with pytest.raises(PreflightFailed, match=f"has PostgreSQL {postgres.major}"), _server(postgres.major + 1, image):
+        pass
+
+
+def test_an_image_without_postgresql_is_refused(postgres: LabPostgres) -> None:
+    require_docker()
+    empty = f"drkit-tests/empty:{os.getpid()}"
+    subprocess.run(["docker", "import", "-", empty], input=bytes(10240), capture_output=True, check=True)
+    try:
+        with pytest.raises(PreflightFailed, match=f"a container of {empty} failed to start it"):
+            _server(postgres.major, empty).__enter__()
+    finally:
+        docker("rmi", empty)

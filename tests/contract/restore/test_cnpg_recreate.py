@@ -1,0 +1,254 @@
+"""Recreating a CloudNativePG cluster that lost its volumes, with interruptions at any request."""
+
+from __future__ import annotations
+
+import copy
+from typing import TYPE_CHECKING, TypeVar
+
+import pytest
+
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.api import FIELD_MANAGER
+from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.operations import Operation, patch_if_exists, perform_operation
+from drkit.cluster.kube.transport import HttpTransport
+from drkit.common.errors import KubeRefused, RestoreFailed
+from drkit.restore.databases.cnpg_recreate import (
+    CLAIMS,
+    CLUSTERS,
+    CONFIG_MAPS,
+    PODS,
+    SECRETS,
+    VOLUMES,
+    create_cluster,
+    remove_old_cluster,
+)
+from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
+from tests.contract.api_server import LIST_VERBS, MemoryApi, memory_api
+from tests.contract.cluster.test_kube_client import StoppedClock
+from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.cluster.kube.api import Object, Resource
+
+
+MAIN = PostgresCluster("postgres", "main-db")
+_Answer = TypeVar("_Answer")
+KINDS = (CLUSTERS, SECRETS, PODS, CLAIMS, VOLUMES, CONFIG_MAPS)
+LABEL = {"cnpg.io/cluster": "main-db"}
+
+
+class Killed(BaseException):
+    """Simulates ``kill -9``."""
+
+
+class KillableApi(HttpApi):
+    """An API client that raises ``Killed`` after a number of requests.
+
+    Args:
+        limit: the number of requests that succeed.
+        served: whether the next request still reaches the API server.
+    """
+
+    def __init__(self, transport: HttpTransport, limit: int, *, served: bool) -> None:
+        super().__init__(transport)
+        self._remaining, self._served = limit, served
+
+    def get(self, path: str) -> Object:
+        return self._counted(lambda: super(KillableApi, self).get(path))
+
+    def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
+        return iter(self._counted(lambda: list(super(KillableApi, self).pages(path, selector=selector))))
+
+    def apply(
+        self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
+    ) -> Object:
+        options = {"dry_run": dry_run, "take_over": take_over}
+        return self._counted(lambda: super(KillableApi, self).apply(path, obj, manager=manager, **options))
+
+    def patch(self, path: str, patch: Object) -> Object:
+        return self._counted(lambda: super(KillableApi, self).patch(path, patch))
+
+    def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
+        return self._counted(lambda: super(KillableApi, self).delete(path, uid=uid, orphan=orphan, grace=grace))
+
+    def _counted(self, send: Callable[[], _Answer]) -> _Answer:
+        self._remaining -= 1
+        if self._remaining < 0:
+            if self._served:
+                send()
+            raise Killed
+        return send()
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryApi]:
+    """Serve a restored datastore with a CloudNativePG cluster and some unrelated objects."""
+    with memory_api() as api:
+        api.resources = [*(kind.__class__(*_fields(kind), LIST_VERBS) for kind in KINDS)]
+        reset_objects(api)
+        yield api
+
+
+def _fields(kind: Resource) -> tuple[str, str, str, str, bool]:
+    return kind.group, kind.version, kind.plural, kind.kind, kind.namespaced
+
+
+def reset_objects(api: MemoryApi) -> None:
+    """Reset the API to its initial objects."""
+    api.objects.clear()
+    api.add(CLUSTERS, cluster())
+    api.add(SECRETS, secret("main-db-app", OWNER, username="docfast", password="kept"), secret("main-db-ca", OWNER))
+    api.add(SECRETS, secret("other"))
+    api.add(PODS, make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER]), make_object("web"))
+    finalizers = ["kubernetes.io/pvc-protection"]
+    api.add(
+        CLAIMS,
+        make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER], finalizers=finalizers),
+        make_object("web"),
+    )
+    volume = make_object(
+        "pvc-1", spec={"claimRef": {"namespace": "postgres", "name": "main-db-1"}}, finalizers=finalizers
+    )
+    del volume["metadata"]["namespace"]
+    api.add(VOLUMES, volume)
+
+
+def collect_garbage(api: MemoryApi) -> None:
+    """Delete objects whose owners no longer exist, as Kubernetes does."""
+    existing_uids = {obj["metadata"]["uid"] for obj in api.objects[CLUSTERS.path]}
+    for path, objects in api.objects.items():
+        api.objects[path] = [obj for obj in objects if not _is_garbage(obj, existing_uids)]
+
+
+def _is_garbage(obj: Object, existing_uids: set[str]) -> bool:
+    owners = obj["metadata"].get("ownerReferences") or []
+    return bool(owners) and not any(owner["uid"] in existing_uids for owner in owners)
+
+
+def make_client(api: MemoryApi, limit: int = 1000, *, served: bool = False) -> KillableApi:
+    clock = StoppedClock()
+    return KillableApi(HttpTransport(api.access, clock, clock.pause), limit, served=served)
+
+
+def names(api: MemoryApi, kind: Resource) -> list[str]:
+    return sorted(obj["metadata"]["name"] for obj in api.objects.get(kind.path, []))
+
+
+def assert_prepared(api: MemoryApi) -> None:
+    """Assert that the Cluster and its volumes are removed, its Secrets kept and its spec saved."""
+    collect_garbage(api)
+    assert names(api, CLUSTERS) == []
+    assert names(api, SECRETS) == ["main-db-app", "main-db-ca", "other"]
+    assert names(api, PODS) == names(api, CLAIMS) == ["web"]
+    assert names(api, VOLUMES) == []
+    assert names(api, CONFIG_MAPS) == ["drkit-recreated-main-db"]
+
+
+def start_primary(api: MemoryApi) -> None:
+    """Start a primary, as the operator would."""
+    found = api.objects[CLUSTERS.path][0]
+    found["status"] = {"currentPrimary": "main-db-1", "targetPrimary": "main-db-1", "instanceNames": ["main-db-1"]}
+    pod = make_object("main-db-1", labels=LABEL)
+    pod["status"] = {"containerStatuses": [{"name": "postgres", "ready": True, "containerID": "containerd://1"}]}
+    api.add(PODS, pod)
+
+
+@pytest.mark.parametrize("served", [False, True])
+def test_prepare_can_be_rerun_after_a_kill_at_any_request(memory: MemoryApi, served: bool) -> None:
+    """No Secret is lost, even if the garbage collector runs immediately."""
+    for limit in range(100):
+        reset_objects(memory)
+        try:
+            remove_old_cluster(make_client(memory, limit, served=served), MAIN, {}, ID)
+        except Killed:
+            collect_garbage(memory)
+            assert "main-db-app" in names(memory, SECRETS)
+            remove_old_cluster(make_client(memory), MAIN, {}, ID)
+            assert_prepared(memory)
+        else:
+            assert_prepared(memory)
+            assert limit > 10
+            return
+    raise AssertionError("it never ended")
+
+
+def test_cluster_is_not_deleted_if_a_secret_cannot_be_disowned(memory: MemoryApi) -> None:
+    memory.fail("secrets/main-db-app", status=409)
+    with pytest.raises(KubeRefused):
+        remove_old_cluster(make_client(memory), MAIN, {}, ID)
+    assert (names(memory, CLUSTERS), names(memory, CONFIG_MAPS)) == (["main-db"], [])
+    remove_old_cluster(make_client(memory), MAIN, {}, ID)
+    assert_prepared(memory)
+
+
+def test_operations_skip_an_object_with_another_uid(memory: MemoryApi) -> None:
+    api, path, before = make_client(memory), CLAIMS.object_path("postgres", "web"), names(memory, CLAIMS)
+    was = copy.deepcopy(memory.objects[CLAIMS.path])
+    perform_operation(api, Operation("patch", path, "", {"metadata": {"finalizers": None}}, uid="another"))
+    perform_operation(api, Operation("delete", path, "", uid="another"))
+    assert (names(memory, CLAIMS), memory.objects[CLAIMS.path]) == (before, was)
+    assert patch_if_exists(api, path, {"metadata": {"labels": {"a": "b"}}}, uid="uid web")
+    assert memory.objects[CLAIMS.path][1]["metadata"]["labels"] == {"a": "b"}
+    assert not patch_if_exists(api, CLAIMS.object_path("postgres", "nobody"), {})
+
+
+def test_cluster_is_recreated_once_from_the_saved_spec(memory: MemoryApi) -> None:
+    memory.objects[CLUSTERS.path][0]["spec"]["externalClusters"] = [{"name": "old"}]
+    warnings = remove_old_cluster(make_client(memory), MAIN, {}, ID)
+    assert warnings == ("references to other clusters are removed (externalClusters)",)
+    polls = []
+
+    def pause(_: float) -> None:
+        polls.append(1)
+        start_primary(memory)
+
+    primary = create_cluster(make_client(memory), MAIN, ID, pause=pause)
+    assert (primary.pod, polls) == ("main-db-1", [1])
+    recreated = copy.deepcopy(memory.objects[CLUSTERS.path][0])
+    assert recreated["metadata"]["annotations"] == {RESTORE_ID_ANNOTATION: ID}
+    assert recreated["spec"]["bootstrap"]["initdb"]["owner"] == "docfast"
+    assert names(memory, CONFIG_MAPS) == []
+    assert remove_old_cluster(make_client(memory), MAIN, {}, ID) == ()
+    assert create_cluster(make_client(memory), MAIN, ID) == primary
+    assert memory.objects[CLUSTERS.path] == [recreated]
+
+
+def test_unavailable_webhook_is_retried_but_a_rejection_is_not(memory: MemoryApi) -> None:
+    """The API server answers 500 while the operator's webhooks are starting."""
+    remove_old_cluster(make_client(memory), MAIN, {}, ID)
+    fault = memory.fail("clusters/main-db.*force", status=500, times=3)
+    pauses = []
+
+    def pause(_: float) -> None:
+        pauses.append(1)
+        if fault.seen == fault.times and memory.objects[CLUSTERS.path]:
+            start_primary(memory)
+
+    create_cluster(make_client(memory), MAIN, ID, pause=pause)
+    assert len(pauses) == 4
+    reset_objects(memory)
+    remove_old_cluster(make_client(memory), MAIN, {}, "another")
+    memory.fail("clusters/main-db.*force", status=422)
+    with pytest.raises(KubeRefused):
+        create_cluster(make_client(memory), MAIN, "another")
+
+
+def test_foreign_or_missing_cluster_is_refused(memory: MemoryApi) -> None:
+    with pytest.raises(RestoreFailed, match="not created by this restore"):
+        create_cluster(make_client(memory), MAIN, ID)
+    memory.objects[CLUSTERS.path] = []
+    with pytest.raises(RestoreFailed, match="no manifest was recorded"):
+        create_cluster(make_client(memory), MAIN, ID)
+    with pytest.raises(RestoreFailed, match="CloudNativePG cluster .* not found"):
+        remove_old_cluster(make_client(memory), MAIN, {}, ID)
+
+
+def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(memory: MemoryApi) -> None:
+    recreated = build_replacement(cluster(), [], {}, ID)
+    memory.objects.clear()
+    with pytest.raises(RestoreFailed, match=r"postgres/main-db: it has no primary yet, after 0 s"):
+        create_cluster(make_client(memory), MAIN, ID, recreated, seconds=0)
+    assert names(memory, CLUSTERS) == ["main-db"]

@@ -1,0 +1,179 @@
+"""Rehearsals in namespaces of a live cluster: their contents and their removal after expiry."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster.kube.client import connect
+from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.config.sections import Target
+from drkit.common.errors import TargetNotEmpty
+from drkit.restore.context import RestoreContext
+from drkit.restore.engine import journal
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
+from drkit.restore.objects.rehearsal_isolation import (
+    EXPIRES_LABEL,
+    REHEARSAL_LABEL,
+    create_namespaces,
+    namespace_labels,
+    reap_namespaces,
+)
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import PARTS
+from drkit.restore.servers.server_access import TargetMachines
+from drkit.schedule.cronjobs.pods import labels as own_labels
+from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
+from tests.contract.cluster_site import ClusterSite, cluster_site
+from tests.old_cluster import RecordingReporter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import Resource
+    from drkit.cluster.kube.client import HttpApi
+    from drkit.restore.nodes.cluster_api import AdminApi
+
+
+NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryApi]:
+    """Serve a cluster with two regular namespaces."""
+    with memory_api() as api:
+        for name in ("default", "docfast"):
+            api.add(NAMESPACES, {"metadata": {"name": name, "uid": f"uid-{name}"}})
+        yield api
+
+
+def names(memory: MemoryApi) -> set[str]:
+    """Return the names of all namespaces."""
+    return {obj["metadata"]["name"] for obj in memory.objects[NAMESPACES.path]}
+
+
+def test_only_expired_namespaces_are_removed(memory: MemoryApi) -> None:
+    api = connect(memory.access)
+    create_namespaces(api, ["a-copy", "b-copy"], namespace_labels("first", NOW))
+    create_namespaces(api, ["c-copy"], namespace_labels("second", NOW + timedelta(hours=1)))
+    assert list(reap_namespaces(api, NOW - timedelta(seconds=1))) == []
+    assert {removed.name for removed in reap_namespaces(api, NOW)} == {"a-copy", "b-copy"}
+    assert list(reap_namespaces(api, NOW)) == []
+    assert names(memory) == {"default", "docfast", "c-copy"}
+
+
+def test_resumed_rehearsal_reuses_its_namespaces(memory: MemoryApi) -> None:
+    api = connect(memory.access)
+    for _ in range(2):
+        create_namespaces(api, ["a-copy"], namespace_labels("first", NOW))
+    assert names(memory) == {"default", "docfast", "a-copy"}
+
+
+@pytest.mark.parametrize("taken", ["docfast", "a-copy"])
+def test_foreign_namespace_is_not_taken_over(memory: MemoryApi, taken: str) -> None:
+    """The rehearsal's labels would cause the namespace to be removed later."""
+    api = connect(memory.access)
+    create_namespaces(api, ["a-copy"], namespace_labels("first", NOW))
+    before = memory.objects[NAMESPACES.path]
+    with pytest.raises(TargetNotEmpty, match=taken):
+        create_namespaces(api, [taken], namespace_labels("second", NOW))
+    assert memory.objects[NAMESPACES.path] == before
+
+
+SECRETS = resource("secrets", "Secret")
+CRON_JOBS = resource("cronjobs", "CronJob", "batch")
+ISSUERS = resource("issuers", "Issuer", "cert-manager.io")
+INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
+    """Serve a cluster with an application and objects that a rehearsal must not copy."""
+    mounted = {"volumes": [{"name": "a", "secret": {"secretName": "vault-key"}}], "containers": []}
+    job = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": {"spec": mounted}}}}
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        cluster.config = cluster.config.model_copy(update={"clusters": {"here": Target()}})
+        cluster.api.resources = [NAMESPACES, CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS, INGRESSES]
+        cluster.api.add(NAMESPACES, {"metadata": {"name": "docfast", "uid": "1"}})
+        cluster.api.add(CONFIG_MAPS, {"metadata": {"name": "settings", "namespace": "docfast"}, "data": {"a": "b"}})
+        for name in ("vault-key", "of-the-application"):
+            cluster.api.add(SECRETS, {"metadata": {"name": name, "namespace": "docfast"}, "data": {}})
+        marked = {"name": "drkit-databases", "namespace": "docfast", "labels": own_labels("databases")}
+        cluster.api.add(CRON_JOBS, {"metadata": marked, "spec": job})
+        cluster.api.add(ISSUERS, {"metadata": {"name": "letsencrypt", "namespace": "docfast"}, "spec": {"acme": {}}})
+        cluster.api.add(INGRESSES, {"metadata": {"name": "docfast", "namespace": "docfast"}, "spec": {"rules": []}})
+        yield cluster
+
+
+class _MemoryTarget:
+    """A restore target that connects to the in-memory API."""
+
+    def __init__(self, api: MemoryApi) -> None:
+        self._api = connect(api.access)
+
+    def api(self, _: StepCall) -> HttpApi:
+        return self._api
+
+
+def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str:
+    """Restore a subset of ``docfast`` into ``docfast-copy`` and return the restore ID."""
+    details = {"parts": [part], "namespaces": {"docfast": "docfast-copy"}, "expires": format_timestamp(expires)}
+    step = Step("objects apply", cluster_plan.APPLY, "apply", (), details)
+    sources = {source.name: source for source in site.backup().sources}
+    plan, clock = RestorePlan("here", (step,), (), (), PARTS), SystemClock()
+    restore_journal = journal.create_journal("here", "20260301t120000z-abc123", plan.as_json())
+    attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
+    context = RestoreContext(
+        plan,
+        site.config,
+        {"cluster": site.vault},
+        sources,
+        {},
+        old_is_dead=False,
+        clock=clock,
+        reporter=RecordingReporter(),
+    )
+    with ExitStack() as stack, TargetMachines(plan, site.config) as machines:
+        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, details, stack)
+        actions = ObjectSteps(context, machines, sealed, cast("AdminApi", _MemoryTarget(site.api))).actions()
+        with RecordingReporter().task("apply") as task:
+            actions[cluster_plan.APPLY].run(StepCall(step, attempt, is_retry=False, results={}, task=task))
+    return restore_journal.restore
+
+
+def objects_in(site: ClusterSite, kind: Resource, namespace: str) -> dict[str, Any]:
+    """Return the objects of a kind in a namespace, by name."""
+    found = site.api.objects.get(kind.path, [])
+    return {obj["metadata"]["name"]: obj for obj in found if obj["metadata"].get("namespace") == namespace}
+
+
+def test_namespace_is_rehearsed_beside_the_live_one(site: ClusterSite) -> None:
+    """The copy has no vault key, Issuer or Ingress, and its CronJob is suspended."""
+    originals = {kind.path: objects_in(site, kind, "docfast") for kind in (CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS)}
+    restore = rehearse(site, NOW)
+    assert set(objects_in(site, CONFIG_MAPS, "docfast-copy")) == {"settings"}
+    assert set(objects_in(site, SECRETS, "docfast-copy")) == {"of-the-application"}
+    assert objects_in(site, ISSUERS, "docfast-copy") == {}
+    assert objects_in(site, INGRESSES, "docfast-copy") == {}
+    assert objects_in(site, CRON_JOBS, "docfast-copy")["drkit-databases"]["spec"]["suspend"] is True
+    assert {
+        kind.path: objects_in(site, kind, "docfast") for kind in (CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS)
+    } == originals
+    (copied,) = [obj for obj in site.api.objects[NAMESPACES.path] if obj["metadata"]["name"] == "docfast-copy"]
+    assert copied["metadata"]["labels"][REHEARSAL_LABEL] == restore
+    assert copied["metadata"]["labels"][EXPIRES_LABEL] == f"{NOW.timestamp():.0f}"
+    assert [removed.name for removed in reap_namespaces(connect(site.api.access), NOW)] == ["docfast-copy"]
+    assert names(site.api) == {"docfast"}
+
+
+def test_vault_key_is_excluded_when_only_secrets_are_restored(site: ClusterSite) -> None:
+    """The key is identified through drkit's CronJobs, even if those are not selected."""
+    rehearse(site, NOW, "docfast/Secret")
+    assert set(objects_in(site, SECRETS, "docfast-copy")) == {"of-the-application"}
+    assert objects_in(site, CRON_JOBS, "docfast-copy") == {}

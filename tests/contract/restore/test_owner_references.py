@@ -1,0 +1,202 @@
+"""Objects that an operator generated are left to the operator, or restored with their owner references."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.client import connect
+from drkit.common.clock import SystemClock
+from drkit.restore.context import RestoreContext
+from drkit.restore.databases.cnpg_recreate import remove_old_cluster
+from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
+from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
+from tests.contract.cluster_site import ClusterSite, cluster_site
+from tests.lab.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
+from tests.old_cluster import RecordingReporter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import Object, Resource
+
+
+SECRETS = resource("secrets", "Secret")
+INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")
+CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")
+BACKUPS = resource("backups", "Backup", "postgresql.cnpg.io")
+CERTIFICATES = resource("certificates", "Certificate", "cert-manager.io")
+SEALED = resource("sealedsecrets", "SealedSecret", "bitnami.com", "v1alpha1")
+EXTERNAL = resource("externalsecrets", "ExternalSecret", "external-secrets.io")
+BUNDLES = resource("bundles", "Bundle", "trust.cert-manager.io", "v1alpha1", namespaced=False)
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
+    """Serve a cluster with the namespace ``shop`` and the kinds of several operators."""
+    monkeypatch.setattr("drkit.restore.objects.object_steps._OWNERS_SECONDS", 0.0)
+    with cluster_site(tmp_path, monkeypatch) as cluster:
+        cluster.api.resources = [
+            *(NAMESPACES, CONFIG_MAPS, SECRETS, INGRESSES, CLUSTERS, BACKUPS, CERTIFICATES, SEALED, EXTERNAL, BUNDLES),
+            resource("nodes", "Node", namespaced=False),
+            resource("pods", "Pod"),
+            resource("persistentvolumeclaims", "PersistentVolumeClaim"),
+            resource("persistentvolumes", "PersistentVolume", namespaced=False),
+        ]
+        cluster.api.objects.clear()
+        add(cluster.api, NAMESPACES, "shop")
+        yield cluster
+
+
+def add(api: MemoryApi, kind: Resource, name: str, *owners: Object, uid: str = "old") -> Object:
+    """Create an object and return a controller reference to it."""
+    metadata: Object = {"name": name, "uid": uid, **({"namespace": "shop"} if kind.namespaced else {})}
+    if owners:
+        metadata["ownerReferences"] = list(owners)
+    api.put(kind, {"apiVersion": kind.api_version, "kind": kind.kind, "metadata": metadata})
+    return {"apiVersion": kind.api_version, "kind": kind.kind, "name": name, "uid": uid, "controller": True}
+
+
+def metadata_of(api: MemoryApi, kind: Resource) -> Object:
+    """Return the metadata of the newest object of a kind."""
+    return cast("Object", api.objects[kind.path][-1]["metadata"])
+
+
+@contextmanager
+def restoring(site: ClusterSite, mode: str = "manifests", **details: Any) -> Iterator[ActionRunner]:
+    """Back up the objects and yield the actions of a restore; mode ``manifests`` starts from an empty cluster."""
+    sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
+    if mode == "manifests":
+        site.api.objects.clear()
+    plan, api = RestorePlan("new", (), (), mode=mode), connect(site.api.access)
+    context = RestoreContext(
+        plan,
+        site.config,
+        {"cluster": site.vault},
+        sources,
+        {},
+        old_is_dead=True,
+        clock=SystemClock(),
+        reporter=RecordingReporter(),
+    )
+    target: Any = SimpleNamespace(steps={}, api=lambda _: api)
+    with ExitStack() as stack:
+        sealed = BackedUpObjects(context.vaults, sources, details, stack)
+        yield ActionRunner(ObjectSteps(context, target, sealed, target).actions(), FakeJournal([]))
+
+
+@pytest.mark.parametrize("kind", [CERTIFICATES, SEALED, EXTERNAL, BUNDLES], ids=lambda kind: kind.kind)
+def test_generated_secret_refers_to_its_restored_owner(site: ClusterSite, kind: Resource) -> None:
+    """The reference keeps all its fields and gets the owner's new UID; a second run changes nothing."""
+    reference = {**add(site.api, kind, "web"), "blockOwnerDeletion": True}
+    add(site.api, SECRETS, "web", reference)
+    with restoring(site) as work:
+        work.run("apply")
+        expected = [{**reference, "uid": metadata_of(site.api, kind)["uid"]}]
+        assert metadata_of(site.api, SECRETS).get("ownerReferences") == expected != [reference]
+        before = copy.deepcopy(site.api.objects)
+        work.run("apply")
+        assert work.run("objects")["equal"]
+        assert site.api.objects == before
+        assert work.journal.texts("warning") == []
+
+
+def test_plain_references_of_any_kind_are_restored(site: ClusterSite) -> None:
+    """Some operators mark their objects with references that are not controller references."""
+    references = [{**add(site.api, kind, "web"), "controller": False} for kind in (SEALED, EXTERNAL)]
+    add(site.api, INGRESSES, "web", *references)
+    with restoring(site) as work:
+        work.run("apply")
+    found = [reference["uid"] for reference in metadata_of(site.api, INGRESSES).get("ownerReferences", [])]
+    assert found == [metadata_of(site.api, kind)["uid"] for kind in (SEALED, EXTERNAL)]
+
+
+@pytest.mark.parametrize("mode", ["manifests", "etcd", "parts"])
+def test_pooler_secret_belongs_to_the_new_cluster_after_the_load(site: ClusterSite, mode: str) -> None:
+    """CloudNativePG integrates a pooler only if the Cluster owns its Secret, and must not do so during the load."""
+    add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
+    with restoring(site, mode) as work:
+        if mode == "etcd":
+            remove_old_cluster(connect(site.api.access), PostgresCluster("shop", "db"), {}, RESTORE)
+        else:
+            site.api.objects.clear()
+            work.run("apply")
+        assert "ownerReferences" not in metadata_of(site.api, SECRETS)
+        reference = add(site.api, CLUSTERS, "db", uid="new")
+        for _ in range(2):
+            work.run("owners")
+            assert metadata_of(site.api, SECRETS)["ownerReferences"] == [reference]
+            assert not metadata_of(site.api, SECRETS).get("annotations")
+
+
+def test_owner_that_an_operator_generates_is_found_later_or_reported(site: ClusterSite) -> None:
+    """cert-manager generates the Certificate of an Ingress; until then the Secret gets no dangling reference."""
+    add(site.api, SECRETS, "tls", add(site.api, CERTIFICATES, "tls", add(site.api, INGRESSES, "web")))
+    with restoring(site) as work:
+        work.run("apply")
+        work.run("objects")
+        assert "ownerReferences" not in metadata_of(site.api, SECRETS)
+        assert "Secret shop/tls (Certificate tls not found)" in "".join(work.journal.texts("warning"))
+        reference = add(site.api, CERTIFICATES, "tls", uid="new")
+        work.run("objects")
+        assert metadata_of(site.api, SECRETS)["ownerReferences"] == [reference]
+
+
+def test_conflict_with_the_operator_is_retried(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operator may change the Secret at the same moment."""
+    monkeypatch.setattr("drkit.restore.objects.object_steps._OWNERS_SECONDS", 30.0)
+    add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
+    with restoring(site) as work:
+        work.run("apply")
+        reference = add(site.api, CLUSTERS, "db", uid="new")
+        site.api.fail("secrets/db-pooler", status=409)
+        work.run("owners")
+    assert metadata_of(site.api, SECRETS)["ownerReferences"] == [reference]
+
+
+def test_current_controller_is_kept(site: ClusterSite) -> None:
+    """A Secret that another operator has taken over since the backup gets no second controller."""
+    add(site.api, SECRETS, "web", add(site.api, SEALED, "web"))
+    with restoring(site, "parts") as work:
+        current = add(site.api, EXTERNAL, "web", uid="new")
+        add(site.api, SECRETS, "web", current)
+        work.run("owners")
+    assert metadata_of(site.api, SECRETS)["ownerReferences"] == [current]
+
+
+def test_owner_that_is_being_deleted_gets_no_dependents(site: ClusterSite) -> None:
+    """The garbage collector would delete the restored Secret with it."""
+    add(site.api, SECRETS, "web", add(site.api, SEALED, "web"))
+    with restoring(site, "parts") as work:
+        add(site.api, SECRETS, "web")
+        metadata_of(site.api, SEALED)["deletionTimestamp"] = "2026-03-01T12:00:00Z"
+        work.run("owners")
+    assert "ownerReferences" not in metadata_of(site.api, SECRETS)
+
+
+def test_renamed_copy_belongs_only_to_copies(site: ClusterSite) -> None:
+    """A cluster-scoped owner did not generate the copy and might prune it."""
+    add(site.api, SECRETS, "web", add(site.api, SEALED, "web"), {**add(site.api, BUNDLES, "ca"), "controller": False})
+    with restoring(site, "parts", parts=["shop"], namespaces={"shop": "copy"}) as work:
+        work.run("apply")
+    secret, owner = metadata_of(site.api, SECRETS), metadata_of(site.api, SEALED)
+    assert secret["namespace"] == owner["namespace"] == "copy"
+    assert [reference["uid"] for reference in secret.get("ownerReferences", [])] == [owner["uid"]]
+
+
+def test_records_of_an_operators_work_are_left_to_the_operator(site: ClusterSite) -> None:
+    """Without its status a finished Backup would run again, and a Certificate would ignore its next private key."""
+    add(site.api, BACKUPS, "nightly-20260301")
+    site.api.objects[BACKUPS.path][0]["status"] = {"phase": "completed"}
+    add(site.api, SECRETS, "tls-x7k2p", add(site.api, CERTIFICATES, "tls"))
+    metadata_of(site.api, SECRETS)["labels"] = {"cert-manager.io/next-private-key": "true"}
+    with restoring(site) as work:
+        work.run("apply")
+    assert [len(site.api.objects.get(kind.path, [])) for kind in (BACKUPS, SECRETS, CERTIFICATES)] == [0, 0, 1]

@@ -1,0 +1,113 @@
+"""Provisioning with existing hosts. The host is this machine, which the tests do not modify."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config
+from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.restore.context import RestoreContext
+from drkit.restore.engine import journal
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.servers import provision
+from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
+from drkit.restore.servers.provision import ProvisionSteps
+from drkit.restore.servers.server_access import TargetMachines
+from tests.old_cluster import RecordingReporter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+CONFIG = """
+cluster: {servers: [{name: old, address: 127.0.0.1}, {name: older, address: ADDRESS}]}
+vaults: {databases: {url: vault, passphrase: {env: PASSPHRASE}}}
+clusters: {hosts: {servers: [{name: s1, address: ADDRESS}], ssh: {user: nobody, known_hosts: known_hosts}}}
+"""
+
+
+@pytest.fixture
+def shared(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Infrastructure]:
+    """Yield a single-host target at the parametrized address, by default this machine."""
+    address = getattr(request, "param", "127.0.0.1")
+    (tmp_path / "drkit.yaml").write_text(CONFIG.replace("ADDRESS", address))
+    (tmp_path / "known_hosts").touch()
+    config = load_config(tmp_path / "drkit.yaml")
+    spec = RebuildSpec("hosts", MANIFESTS, servers=(MachineSpec("s1"),), version="v1.34.4+k3s1")
+    plan = RestorePlan("hosts", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS)
+    context = RestoreContext(
+        plan, config, {}, {}, {}, old_is_dead=False, clock=SystemClock(), reporter=RecordingReporter()
+    )
+    with TargetMachines(plan, config) as machines:
+        yield load_infrastructure(context, machines, "restore-1")
+
+
+def server_call(shared: Infrastructure, result: dict[str, Any]) -> StepCall:
+    """Return a call of the step ``server s1``, with its previous result if there is one."""
+    clock = SystemClock()
+    restore_journal = journal.create_journal("hosts", "restore-1", shared.context.plan.as_json())
+    attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
+    step = shared.machines.steps["s1"]
+    return StepCall(
+        step, attempt, is_retry=False, results={step.id: result} if result else {}, task=RecordingReporter()
+    )
+
+
+def test_host_keeps_its_name_and_its_address_is_detected(shared: Infrastructure) -> None:
+    work = ProvisionSteps(shared)
+    # The new host is the old machine after a reinstall.
+    work.preflight("restore-1", confirmed_dead=False)
+    result = work.server(server_call(shared, {}))
+    call = server_call(shared, result)
+    machine = shared.machines.machine("s1", call)
+    assert (machine.name, machine.role, machine.join) == ("s1", "server", "")
+    assert machine.internal
+    listed = shared.machines.node("s1", call).run(["ip", "-brief", "address", "show", machine.interface], deadline=20)
+    assert f" {machine.internal[0]}/".encode() in listed.stdout
+    assert work.server(call) == result
+
+
+@pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
+def test_unreachable_host_fails_preflight(shared: Infrastructure) -> None:
+    with pytest.raises(PreflightFailed, match=r"(?s)s1.*nothing was changed"):
+        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+
+
+@pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
+def test_login_timeout_is_reported_with_a_hint(shared: Infrastructure, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(provision, "BOOT_SECONDS", 0.1)
+    with pytest.raises(RestoreFailed, match="s1 exists, but SSH login did not succeed") as failed:
+        ProvisionSteps(shared).server(server_call(shared, {}))
+    assert "--resume" in failed.value.hint
+    assert not failed.value.transient
+
+
+@pytest.mark.parametrize(("version", "will_do"), [("v1.33.9+k3s1", False), ("v1.36.0+k3s1", False), ("v1.35.1", True)])
+def test_incompatible_k3s_version_fails_preflight(
+    shared: Infrastructure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, will_do: bool
+) -> None:
+    (tmp_path / "k3s").write_text(f'#!/bin/sh\necho "k3s version {version} (0a1b2c3d)"\n')
+    (tmp_path / "k3s").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    if will_do:
+        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+        return
+    with pytest.raises(PreflightFailed, match=re.escape(f"s1 has k3s {version}, but the backup is from v1.34.4")):
+        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+
+
+@pytest.mark.parametrize("shared", ["127.0.0.2"], indirect=True)
+def test_live_cluster_fails_preflight_unless_confirmed_dead(shared: Infrastructure) -> None:
+    with pytest.raises(PreflightFailed, match=r"old at 127\.0\.0\.1:6443") as refused:
+        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=False)
+    assert "--old-is-dead" in refused.value.hint
+    ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)

@@ -1,0 +1,148 @@
+"""Files that settings name are archived and restored, or reported."""
+
+from __future__ import annotations
+
+import io
+import os
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.backup.sources.server_files import ServerFilesSource
+from drkit.cluster.nodes.file_archive import read_node_files
+from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.common.errors import TargetNotEmpty
+from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.nodes import install_k3s
+from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT, OldNode
+from drkit.restore.nodes.node_steps import NodeSetups
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import RebuildOptions
+from drkit.restore.plan.resolve_spec import resolve_rebuild
+from tests.contract.memory_vault import MemoryVault, store_source
+from tests.directory_node import DirectoryNode
+from tests.lab.node_access import read_source
+from tests.unit.restore import test_resolve_spec
+from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.restore.nodes.node_replacement import NewNode
+
+
+FILE = "/srv/own/file"
+AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"
+TEMPLATE = f"{AGENT_ETC}/containerd/config-v3.toml.tmpl"
+CASES = {
+    "resolver": {CONFIG: f"resolv-conf: {FILE}"},
+    "flannel": {CONFIG: f"flannel-cni-conf: {FILE}"},
+    "s3": {CONFIG: f"etcd-s3-endpoint-ca: {FILE}"},
+    "unknown setting": {CONFIG: f"kubelet-arg: [future={FILE}]"},
+    "list in a value": {CONFIG: f"kube-apiserver-arg: ['tls-sni-cert-key=/srv/c,{FILE}:a.example']", "/srv/c": ""},
+    "flag with dashes": {UNIT: f"ExecStart=/usr/local/bin/k3s server --kubelet-arg --tls-cert-file={FILE}"},
+    "flags in a variable": {UNIT: "ExecStart=/usr/local/bin/k3s server $A", f"{UNIT}.env": f"A='--resolv-conf {FILE}'"},
+    "variable": {f"{UNIT}.env": f"K3S_RESOLV_CONF='{FILE}'"},
+    "environment file": {UNIT: "EnvironmentFile=/srv/env", "/srv/env": f"SSL_CERT_FILE={FILE}"},
+    "unit's script": {f"{UNIT}.d/own.conf": f"ExecStartPre={FILE} --wait"},
+    "own configuration": {UNIT: "Environment=K3S_CONFIG_FILE=/srv/k", "/srv/k.d/a.yml": f"flannel-conf: {FILE}"},
+    "kubelet file": {CONFIG: "kubelet-arg: config=/etc/kubelet.yaml", "/etc/kubelet.yaml": f"resolvConf: {FILE}"},
+    "kubelet drop-in": {UNIT: "", f"{AGENT_ETC}/kubelet.conf.d/50-own.conf": f'{{"tlsCertFile": "{FILE}"}}'},
+    "directory": {CONFIG: "kubelet-arg: [config-dir=/srv/own/]"},
+    "relative": {CONFIG: "kube-apiserver-arg: [admission-control-config-file=/srv/a]", "/srv/a": "- path: own/file"},
+    "registry": {"/etc/rancher/k3s/registries.yaml": f"configs:\n  r.example:\n    tls: {{ca_file: {FILE}}}"},
+    "containerd": {TEMPLATE: f'{{{{ template "base" . }}}}\n  base_runtime_spec = "{FILE}"'},
+    "containerd import": {TEMPLATE: 'imports = [\n  "/srv/*.toml",\n]', "/srv/a.toml": f"ConfigPath = '{FILE}'"},
+}
+
+
+def restore(old: DirectoryNode, role: NewNode = FIRST, existing: dict[str, str] | None = None) -> DirectoryNode:
+    """Back a node up and write its files to a new one."""
+    new = DirectoryNode(old.root.with_name("new"), existing or {})
+    install_k3s.write_node_files(new, rewrite_node(OldNode("old", files=old.back_up()[0]), role))
+    return new
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_named_file_is_restored(case: str, tmp_path: Path) -> None:
+    """The file keeps its content and mode, and the files that refer to it are restored too."""
+    new = restore(DirectoryNode(tmp_path / "old", {**CASES[case], FILE: "content"}))
+    assert new.path(FILE).read_text() == "content"
+    assert new.path(FILE).stat().st_mode & 0o777 == 0o640
+    assert all(new.path(path).exists() for path in CASES[case])
+
+
+def test_symbolic_links_are_followed_on_an_agent(tmp_path: Path) -> None:
+    """A linked configuration and a chain of links arrive as files."""
+    old = DirectoryNode(
+        tmp_path / "old", {"/srv/k3s": "flannel-conf: /srv/first", FILE: "content", f"{CONFIG}.d/x": ""}
+    )
+    for link, target in ((CONFIG, "/srv/k3s"), ("/srv/first", "second"), ("/srv/second", "own/file")):
+        old.path(link).symlink_to(target)
+    assert restore(old, AGENT).path("/srv/first").read_text() == "content"
+
+
+def test_logs_data_and_generated_files_are_left_alone(tmp_path: Path) -> None:
+    """Paths that k3s or the operating system write are neither restored nor reported."""
+    paths = ["/var/audit.log", "/srv/volumes/a", "/etc/resolv.conf", f"{SERVER}/tls/client-ca.crt", "/root/kubeconfig"]
+    config = (
+        f"kube-apiserver-arg: [audit-log-path=/var/audit.log, client-ca-file={SERVER}/tls/client-ca.crt]\n"
+        "default-local-storage-path: /srv/volumes\nresolv-conf: /etc/resolv.conf\nwrite-kubeconfig: /root/kubeconfig\n"
+        "kubelet-arg: [kubelet-cgroups=/system.slice, root-dir=/srv]\n# flannel-conf: /srv/commented\n"
+    )
+    generated = f"{AGENT_ETC}/kubelet.conf.d/00-k3s-defaults.conf"
+    old = DirectoryNode(tmp_path / "old", {CONFIG: config, **dict.fromkeys([*paths, generated], "x")})
+    new = restore(old)
+    assert [path for path in (*paths, generated) if new.path(path).exists()] == []
+    assert not old.back_up()[1].get("not_archived")
+
+
+def test_files_that_cannot_be_archived_are_recorded(tmp_path: Path) -> None:
+    """A missing file, a large one and a packaged program do not fail the backup; the descriptor names them."""
+    config = "flannel-conf: /srv/missing\nimage-credential-provider-bin-dir: /srv/own"
+    old = DirectoryNode(tmp_path / "old", {CONFIG: config, FILE: "", TEMPLATE: 'BinaryName = "/usr/bin/env"'})
+    os.truncate(old.path(FILE), MAX_FILE_BYTES + 1)
+    assert old.back_up()[1]["not_archived"] == ["/srv/missing", FILE, "/usr/bin/env"]
+
+
+def test_a_resolver_file_on_the_new_server_is_kept(tmp_path: Path) -> None:
+    """The new network's name servers are the ones that its pods can reach."""
+    old = DirectoryNode(tmp_path / "old", {**CASES["resolver"], FILE: "old"})
+    assert restore(old, existing={FILE: "new"}).path(FILE).read_text() == "new"
+
+
+def test_manifests_in_subdirectories_are_resumed(tmp_path: Path) -> None:
+    """No packaged manifest is suspended through its base name, and only the user's own .skip files remain."""
+    names = ["a b/c/app.yaml", "infra/coredns.yaml", "auth-reader.yaml", "metrics-server/auth-reader.yaml", "x/y.skip"]
+    new = restore(DirectoryNode(tmp_path / "old", {f"{SERVER}/manifests/{name}": "" for name in names}))
+    assert {path.name for path in new.root.rglob("*.skip")} == {"app.yaml.skip", "y.skip"}
+    install_k3s.remove_skip_files(new, rewrite_node(OldNode("old")).settings, SKIP_FILE_CONTENT)
+    assert {path.name for path in new.root.rglob("*.skip")} == {"y.skip"}
+
+
+def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -> None:
+    """The backup, the restore's plan and its preflight all name the node and the file."""
+    vault = MemoryVault("cluster")
+    entry = store_source(vault, ServerFilesSource(DirectoryNode(tmp_path / "k3s-mgr", CASES["flannel"])))
+    (warning,) = entry.details["warnings"]
+    assert f"k3s-mgr: a setting names {FILE}" in warning
+    sealed = test_resolve_spec.make_backup([*test_resolve_spec.reference_sources()[:2], entry])
+    config = test_resolve_spec.config(provider="hetzner")
+    derived = resolve_rebuild("new-cluster", config, sealed, RebuildOptions("etcd", frozenset(sealed.sources)))
+    assert warning in derived.warnings
+    plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), ())
+    assert NodeSetups(plan, {"cluster": vault}, sealed.sources, cast("Any", None)).missing_files() == [warning]
+
+
+def test_large_archived_files_do_not_stop_a_restore(tmp_path: Path) -> None:
+    """A large manifest is restored; a large extra file stays in the archive."""
+    manifest, large = f"{SERVER}/manifests/crds.yaml", "x" * (MAX_FILE_BYTES + 1)
+    content, _ = read_source(ServerFilesSource(DirectoryNode(tmp_path, {manifest: large, FILE: large}), (FILE,)))
+    assert set(read_node_files(io.BytesIO(content))) == {manifest}
+
+
+def test_a_server_that_ran_k3s_is_refused_with_the_files_to_remove(tmp_path: Path) -> None:
+    """The uninstall script leaves the node's password behind."""
+    with pytest.raises(TargetNotEmpty) as caught:
+        install_k3s.require_unclaimed(DirectoryNode(tmp_path, {"/etc/rancher/node/password": ""}), "restore-1")
+    assert "rm /etc/rancher/node/password" in caught.value.hint

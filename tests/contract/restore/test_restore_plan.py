@@ -1,0 +1,253 @@
+"""Planning and preflight of ``drkit restore``, with a real vault and fake sources."""
+
+from __future__ import annotations
+
+import json
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.backup.backup_run import BackupRun
+from drkit.cli.main import app
+from drkit.cluster.volume_claims import UncoveredVolume
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config
+from drkit.common.errors import ConfigurationError
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import MemoryStream
+from drkit.restore.engine import journal
+from drkit.vault.configured import open_vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from typer.testing import Result
+
+
+CONFIG = """
+cluster: {name: docfast}
+vaults:
+  cluster: {url: cluster, passphrase: {file: passphrase}}
+  databases: {url: databases, passphrase: {file: passphrase}}
+health: [{url: "https://docfast.dev/health"}]
+clusters:
+  new-cluster: {provider: hetzner, token: {env: HCLOUD_TOKEN}, servers: [k3s-mgr], agents: [k3s-w1],
+                load_balancer: k3s-lb, dns: [docfast.dev]}
+  spare: {databases: [{name: docfast, dsn: {env: SPARE_DSN}}]}
+  hosts: {servers: [{name: s1, address: 198.51.100.7}]}
+"""
+TOPOLOGY = {
+    "format": 1,
+    "nodes": [
+        {"name": "k3s-mgr", "labels": {"node-role.kubernetes.io/control-plane": "true"}, "addresses": []},
+        {"name": "k3s-w1", "labels": {}, "addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]},
+    ],
+}
+
+
+@dataclass(frozen=True)
+class FakeSource:
+    """A source with placeholder content."""
+
+    name: str
+    vaults: Sequence[str] = ("cluster",)
+    content: bytes = b"made up"
+    details: dict[str, Any] = field(default_factory=dict)
+    file_name: str = "file"
+
+    @property
+    def kind(self) -> str:
+        return self.name.partition("/")[0]
+
+    @contextmanager
+    def open(self) -> Iterator[MemoryStream]:
+        with MemoryStream(self.content, self.details) as stream:
+            yield stream
+
+
+SOURCES = (
+    FakeSource("datastore", details={"datastore": "embedded-etcd", "server": "k3s-mgr", "k3s": "v1.34.4+k3s1"}),
+    FakeSource("manifests", details={"versions": {"kubernetes": "v1.34.4+k3s1"}}),
+    FakeSource("server-files/k3s-mgr", details={"node": "k3s-mgr"}),
+    FakeSource("topology", content=json.dumps(TOPOLOGY).encode()),
+    FakeSource(
+        "database/postgres/main-db/docfast",
+        ("databases",),
+        details={"instance": {"pod": "main-db-1", "role": "primary"}, "proof": {"tables": {}}},
+    ),
+    FakeSource("globals/postgres/main-db", ("databases",)),
+)
+
+
+class RestoreCli:
+    """A command runner with a backup of a cluster in which one volume is not backed up."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / "drkit.yaml"
+        self._file.write_text(CONFIG)
+        (directory / "passphrase").write_text("correct horse battery staple\n")
+        config = load_config(self._file)
+        run = BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
+        volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
+        assert run.execute(SOURCES, volumes=[volume]).descriptor.complete
+
+    def run(self, *arguments: str, expect: int = 0) -> Result:
+        """Run ``drkit restore``."""
+        result = CliRunner().invoke(app, ["restore", "--config", str(self._file), *arguments])
+        assert result.exit_code == expect, result.output
+        return result
+
+    def without(self, vault: str) -> str:
+        """Write a configuration without the given vault and return its path."""
+        reduced_config = self._file.with_name("less.yaml")
+        reduced_config.write_text(
+            "".join(line for line in CONFIG.splitlines(keepends=True) if not line.startswith(f"  {vault}: {{url"))
+        )
+        return str(reduced_config)
+
+    def plan(self, *arguments: str) -> dict[str, Any]:
+        """Return the plan that ``--plan --json`` prints."""
+        found: dict[str, Any] = json.loads(self.run("--plan", "--json", *arguments).stdout)["plan"]
+        return found
+
+
+@pytest.fixture(scope="module")
+def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
+    """Create one backup for all tests, none of which changes the vault."""
+    directory = tmp_path_factory.mktemp("owner")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(directory / "state"))
+        patch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
+        yield RestoreCli(directory)
+
+
+def test_plan_shows_sources_and_steps_and_is_deterministic(owner: RestoreCli) -> None:
+    plan = owner.plan("--to", "new-cluster")
+    assert "ssh.key: expected the key to log in" in plan["lacks"], (
+        "what a restore would be refused for is said beforehand"
+    )
+    assert plan["mode"] == "etcd"
+    ids = [step["id"] for step in plan["steps"]]
+    assert ids[0] == "network"
+    assert ids[-1] == "dns"
+    assert "load postgres/main-db/docfast" in ids
+    assert {entry["source"] for entry in plan["draws_on"]} == {source.name for source in SOURCES}
+    assert all(entry["age"] >= 0 for entry in plan["draws_on"])
+    assert plan["estimate"]["never_run"]
+    assert owner.plan("--to", "new-cluster")["steps"] == plan["steps"]
+    fresh = owner.plan("--to", "new-cluster", "--mode", "manifests")
+    assert "objects apply" in [step["id"] for step in fresh["steps"]]
+    shown = owner.run("--to", "new-cluster", "--plan").stdout
+    assert "server k3s-w1" in shown
+    assert "volume docfast/uploads has no backup" in shown
+    assert owner.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
+
+
+def test_only_plans_a_single_database_or_object(owner: RestoreCli) -> None:
+    plan = owner.plan("--to", "new-cluster", "--only", "databases/docfast")
+    assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "pod-roles", "pod-create"]
+    plan = owner.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
+    assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
+    assert plan["steps"][1]["details"]["parts"] == ["docfast/Deployment/web"]
+
+
+def test_target_without_servers_gets_a_database_plan(owner: RestoreCli) -> None:
+    plan = owner.plan("--to", "spare", "--only", "databases/docfast")
+    assert [step["action"] for step in plan["steps"]][1:] == [
+        "create",
+        "load",
+        "analyze",
+        "verify",
+        "rename-database",
+        "settings",
+    ]
+
+
+def test_volume_without_backup_requires_accepting_data_loss(owner: RestoreCli) -> None:
+    refused = owner.run("--to", "new-cluster", expect=16)
+    assert "docfast/uploads" in refused.stderr
+    assert "--accept-data-loss" in refused.stderr
+    assert journal.latest_journal("new-cluster") is None
+
+
+def test_unconfigured_vault_requires_accepting_an_incomplete_restore(owner: RestoreCli, tmp_path: Path) -> None:
+    reduced_config = owner.without("databases")
+    refused = owner.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
+    assert "only vault databases has database/postgres/main-db/docfast" in refused.stderr
+    assert "add vaults.databases again" in refused.stderr
+    owner.run("--config", reduced_config, "--into", str(tmp_path / "out"), expect=4)
+    assert not (tmp_path / "out").exists()
+    plan = owner.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
+    assert "datastore" in {entry["source"] for entry in plan["draws_on"]}
+    assert any("database/postgres/main-db/docfast is gone" in warning for warning in plan["warnings"])
+    with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
+        open_vaults(load_config(Path(reduced_config)))["databases"].archives()
+
+
+def test_failed_preflight_leaves_no_journal(owner: RestoreCli) -> None:
+    refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=4)
+    assert "clusters.new-cluster.ssh.key" in refused.stderr
+    assert journal.latest_journal("new-cluster") is None
+    owner.run("--to", "new-cluster", "--destroy", expect=16)
+
+
+@contextmanager
+def interrupted_restore(owner: RestoreCli, target: str) -> Iterator[None]:
+    """Create the journal of a restore that was killed while creating a server."""
+    restore_journal = journal.create_journal(target, "20260301t040000z-abc123", owner.plan("--to", target))
+    restore_journal.write(step="server k3s-mgr", status=journal.STARTED)
+    try:
+        yield
+    finally:
+        restore_journal.path.unlink()
+
+
+def test_interrupted_restore_blocks_a_new_one(owner: RestoreCli) -> None:
+    """A second set of servers would need the same names."""
+    with interrupted_restore(owner, "new-cluster"):
+        refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=16)
+        assert "was interrupted, and its resources still exist" in refused.stderr
+        assert "--resume" in refused.stderr
+        assert "--destroy" in refused.stderr
+        rehearsed = owner.run("--to", "new-cluster", "--rehearsal", "1h", "--mode", "manifests", expect=16)
+        assert "--destroy" in rehearsed.stderr, "only the last one that was begun can be gone on with"
+
+
+def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(owner: RestoreCli) -> None:
+    with interrupted_restore(owner, "hosts"):
+        assert "are your own" in owner.run("--to", "hosts", "--destroy", expect=16).stderr
+        newest = journal.latest_journal("hosts")
+        assert newest is not None
+        history = journal.read_journal(newest)
+        assert history is not None
+        assert not history.finished
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("--to", "new-cluster", "--mode", "copy"),
+        ("--to", "new-cluster", "--namespace", "postgres"),
+        ("--to", "new-cluster", "--namespace", "a=b", "--namespace", "a=c", "--mode", "manifests"),
+        ("--to", "new-cluster", "--namespace", "a=x", "--namespace", "b=x", "--mode", "manifests"),
+        ("--to", "new-cluster", "--namespace", "postgres=data", "--mode", "etcd"),
+        ("--to", "new-cluster", "--resume", "--mode", "etcd"),
+        ("--to", "new-cluster", "--resume", "--replace"),
+        ("--to", "new-cluster", "--destroy", "--plan"),
+        ("--to", "new-cluster", "--destroy", "--resume"),
+        ("--to", "new-cluster", "--only", "server-files"),
+        ("--to", "new-cluster", "--only", "databases", "--mode", "manifests"),
+        ("--to", "spare", "--mode", "etcd"),
+        ("--to", "spare", "--replace"),
+        ("--to", "spare", "--old-is-dead"),
+        ("--to", "hosts", "--replace"),
+        ("--into", "out", "--mode", "etcd"),
+    ],
+    ids=" ".join,
+)
+def test_conflicting_options_are_usage_errors(owner: RestoreCli, arguments: tuple[str, ...]) -> None:
+    assert owner.run(*arguments, expect=2).stderr.startswith("error: ")

@@ -1,0 +1,410 @@
+"""Traffic cutover against the Hetzner API stand-in: fencing, load balancer, DNS, health checks."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import socket
+import ssl
+import threading
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config
+from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
+from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.lab.workload.templates import generate_certificate
+from drkit.providers.desired_resources import DesiredFloatingIp, OldServer
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.provider import DnsRecordSet
+from drkit.restore import old_cluster as restore_old_cluster
+from drkit.restore import teardown
+from drkit.restore.context import RestoreContext
+from drkit.restore.engine import journal
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.nodes.node_replacement import NewNode
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
+from drkit.restore.servers.provision import ProvisionSteps
+from drkit.restore.servers.server_access import TargetMachines, server_to_result
+from drkit.restore.traffic_cutover import CutoverSteps
+from tests import old_cluster
+from tests.old_cluster import RecordingReporter, client, create_old_cluster
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+
+
+TOKEN = "a-token-for-tests"
+CONFIG = """
+cluster: {name: docfast, servers: [{name: NAME, address: 127.0.0.1}], ssh: {port: PORT}}
+vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
+clusters:
+  new: {provider: hetzner, token: {env: HCLOUD_TOKEN}, load_balancer: k3s-lb, ssh: {key: id},
+        server_type: cax11, image: debian-13, location: nbg1,
+        dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>told', sh]}]}
+"""
+
+
+@dataclass
+class Restore:
+    """A restore that is ready for cutover."""
+
+    shared: Infrastructure
+    results: dict[str, dict[str, Any]]
+    attempt: journal.Attempt
+
+    def call(self, action: str) -> StepCall:
+        """Return the call for the step with this action."""
+        step = next(candidate for candidate in self.shared.context.plan.steps if candidate.action == action)
+        return StepCall(step, self.attempt, is_retry=False, results=self.results, task=RecordingReporter())
+
+    def cutover(self) -> CutoverSteps:
+        """Return the cutover actions. Targets are healthy at once or never, so the timeout is short."""
+        return CutoverSteps(self.shared, timeout=0.2)
+
+    @property
+    def messages(self) -> list[tuple[str, Any]]:
+        """The messages that the steps have written to the journal."""
+        lines = [json.loads(line) for line in self.attempt.journal.path.read_text().splitlines()]
+        return [(entry["told"], entry["value"]) for entry in lines if "told" in entry]
+
+
+@pytest.fixture
+def machines() -> MemoryBackend:
+    return MemoryBackend()
+
+
+@pytest.fixture
+def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[HetznerStandIn]:
+    """Run the stand-in and point the environment at it."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with serve_api(machines, TOKEN) as running:
+        monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
+        monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
+        yield running
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """Yield a listening port that imitates a live old server."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        yield int(listening.getsockname()[1])
+
+
+def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
+    """Return a restore whose servers are already created."""
+    document = create_old_cluster(api)
+    (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
+    (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
+    config = load_config(tmp_path / "drkit.yaml")
+    spec = RebuildSpec(
+        "new",
+        MANIFESTS,
+        HETZNER,
+        servers=(MachineSpec("k3s-mgr", "k3s-mgr"),),
+        agents=(MachineSpec("k3s-w1", "k3s-w1"), MachineSpec("k3s-w2", "k3s-w2")),
+        balancer=True,
+        health=True,
+        dns=("docfast.dev", "shop.example.org", "www.example.org"),
+    )
+    plan = RestorePlan("new", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS)
+    clock = SystemClock()
+    context = RestoreContext(
+        plan, config, {}, {}, {}, old_is_dead=False, clock=clock, reporter=RecordingReporter(), switch_off=True
+    )
+    restore_journal = journal.create_journal("new", "restore-1", plan.as_json())
+    found = load_infrastructure(context, TargetMachines(plan, config), restore_journal.restore)
+    # Use this topology as if it came from the backup.
+    shared = Infrastructure(
+        context,
+        found.machines,
+        fast_provider(api),
+        old_cluster.requested_resources(document, restore_id=restore_journal.restore),
+        document,
+    )
+    shared.provider.ensure_shared_resources(shared.desired)
+    results = {}
+    for planned in shared.desired.servers:
+        server = shared.provider.ensure_server(shared.desired, planned.name)
+        results[f"server {planned.node_name}"] = server_to_result(
+            server, NewNode(server.name, "server", server.private, server.public)
+        )
+    return Restore(shared, results, journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic()))
+
+
+def fast_provider(api: HetznerStandIn) -> HetznerProvider:
+    """Return a provider with a short poll interval."""
+    return HetznerProvider(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+
+
+def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    """The other old servers keep serving their users."""
+    case = start_restore(api, tmp_path, port, name="elsewhere")
+    before = old_cluster.project_state(api)
+    with pytest.raises(PreflightFailed, match="elsewhere at 127") as refused:
+        case.cutover().fence(case.call("fence"))
+    assert "--old-is-dead" in refused.value.hint
+    assert old_cluster.project_state(api) == before
+    with pytest.raises(PreflightFailed, match="elsewhere at 127"):
+        ProvisionSteps(case.shared).preflight("restore-1", confirmed_dead=False)
+
+
+def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    """Otherwise its CronJobs would keep running unnoticed."""
+    case = start_restore(api, tmp_path, port)
+    found = case.cutover().fence(case.call("fence"))
+    assert {old_cluster.project_state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
+    assert found["held"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
+    assert any(kind == "warning" and "still answers" in value for kind, value in case.messages)
+    assert old_cluster.project_state(api)["balancers"]["k3s-lb"][0] == []
+
+
+@pytest.mark.parametrize("silent", [False, True])
+def test_live_cluster_is_not_powered_off_without_consent(
+    api: HetznerStandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch, *, silent: bool
+) -> None:
+    """A server counts as live if the provider reports it running, even if it does not respond."""
+    case = start_restore(api, tmp_path, port)
+    without_consent = replace(case.shared, context=replace(case.shared.context, switch_off=False))
+    if silent:
+        monkeypatch.setattr(restore_old_cluster, "probe_endpoints", lambda _: ())
+    before = old_cluster.project_state(api)
+    for work in (
+        lambda: ProvisionSteps(without_consent).preflight("restore-1", confirmed_dead=False),
+        lambda: CutoverSteps(without_consent).fence(case.call("fence")),
+    ):
+        with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
+            work()
+        assert "--rehearsal" in refused.value.hint
+        assert "--switch-off" in refused.value.hint
+    assert old_cluster.project_state(api) == before
+
+
+def test_live_cluster_with_a_managed_load_balancer_fails_preflight(
+    api: HetznerStandIn, tmp_path: Path, port: int
+) -> None:
+    """The new cloud controller would take over the load balancer before the data is restored."""
+    case = start_restore(api, tmp_path, port)
+    ProvisionSteps(case.shared).preflight("restore-1", confirmed_dead=False)
+    hcloud_client = client(api)
+    balancer = hcloud_client.load_balancers.get_by_name("k3s-lb")
+    assert balancer is not None
+    hcloud_client.load_balancers.update(balancer, labels={"hcloud-ccm/service-uid": "0b9d4c1e"})
+    managed = replace(case.shared, desired=old_cluster.requested_resources(old_cluster.topology(api)))
+    with pytest.raises(PreflightFailed, match="k3s-mgr at 127") as refused:
+        ProvisionSteps(managed).preflight("restore-1", confirmed_dead=False)
+    assert "--old-is-dead" in refused.value.hint
+    ProvisionSteps(managed).preflight("restore-1", confirmed_dead=True)
+
+
+def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(
+    api: HetznerStandIn, tmp_path: Path, port: int
+) -> None:
+    """Hetzner reuses freed addresses, so ``--resume`` may find a new server at an old address."""
+    case = start_restore(api, tmp_path, port)
+    assert {server.host for server in case.shared.probe_old_cluster({}).responding} == {"127.0.0.1"}
+    case.results["server k3s-w1"]["address"] = "127.0.0.1"
+    assert case.shared.probe_old_cluster(case.results).responding == ()
+
+
+def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
+    api: HetznerStandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Drkit may have died before the step finished, but the provider knows the server's restore."""
+    case = start_restore(api, tmp_path, port)
+    assert case.shared.provider.server_addresses(case.shared.desired) >= case.shared.machines.addresses(case.results)
+    monkeypatch.setattr(type(case.shared.provider), "server_addresses", lambda *_: frozenset({"127.0.0.1"}))
+    assert case.shared.probe_old_cluster({}).responding == ()
+
+
+def test_consent_to_power_off_carries_over_to_a_resumed_restore(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    case = start_restore(api, tmp_path, port)
+    without_consent = replace(case.shared, context=replace(case.shared.context, switch_off=False))
+    assert not without_consent.may_switch_off
+    steps = [
+        replace(step, details={**step.details, "switch_off": True}) if step.action == "fence" else step
+        for step in without_consent.context.plan.steps
+    ]
+    plan = replace(without_consent.context.plan, steps=tuple(steps))
+    assert replace(without_consent, context=replace(without_consent.context, plan=plan)).may_switch_off
+
+
+def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    """Without Hetzner data in the backup, an old server must match by both name and address."""
+    case = start_restore(api, tmp_path, port)
+    provider, desired = case.shared.provider, case.shared.desired
+    (address, *_) = next(
+        server.addresses for server in provider.old_server_statuses(desired) if server.name == "k3s-w1"
+    )
+    named = [OldServer("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
+    matching, unrelated = (provider.old_server_statuses(replace(desired, old_servers=(server,)))[0] for server in named)
+    assert (matching.exists, unrelated.exists, unrelated.off) == (True, False, False)
+
+
+def test_recreated_network_warns_about_the_cloud_controller_secret(
+    api: HetznerStandIn, tmp_path: Path, port: int
+) -> None:
+    """The Secret still names the lost network. Clusters without a cloud controller get no warning."""
+    case = start_restore(api, tmp_path, port)
+    with_controller = replace(case.shared, topology={"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]})
+    ProvisionSteps(with_controller).network(case.call("network"))
+    old_cluster.delete_resources(api, "servers", "load_balancers", "networks")
+    ProvisionSteps(case.shared).network(case.call("network"))
+    assert not [value for _, value in case.messages if "kube-system/hcloud" in value]
+    ProvisionSteps(with_controller).network(case.call("network"))
+    assert [kind for kind, value in case.messages if "kube-system/hcloud" in value] == ["warning"]
+
+
+def test_old_is_dead_skips_fencing(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    case = start_restore(api, tmp_path, port, name="elsewhere")
+    confirmed = RestoreContext(**{**vars(case.shared.context), "old_is_dead": True})
+    shared = Infrastructure(confirmed, case.shared.machines, case.shared.provider, case.shared.desired, {})
+    before = old_cluster.project_state(api)
+    assert CutoverSteps(shared).fence(case.call("fence")) == {"vouched": True}
+    assert old_cluster.project_state(api) == before
+
+
+def test_the_load_balancer_waits_for_health(
+    api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
+) -> None:
+    """The step fails if no target is healthy, and warns if only some are."""
+    case = start_restore(api, tmp_path, port)
+    machines.healthy = False
+    with pytest.raises(RestoreFailed, match=r"no healthy target .*k3s-w1-r\w+ port 80 unhealthy"):
+        case.cutover().balancer(case.call("balancer"))
+    machines.healthy = True
+    second = case.results["server k3s-w2"]["provider_name"]
+    server = client(api).servers.get_by_name(second)
+    assert server is not None
+    machines.running.discard(server.id)
+    found = case.cutover().balancer(case.call("balancer"))
+    assert found["became"] == "adopted"
+    assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
+
+
+def test_floating_ip_is_moved_without_a_load_balancer(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    case = start_restore(api, tmp_path, port)
+    hcloud_client = client(api)
+    hcloud_client.floating_ips.create("ipv4", name="entry", server=hcloud_client.servers.get_by_name("k3s-w1"))
+    server_name = case.results["server k3s-w1"]["provider_name"]
+    desired = replace(case.shared.desired, balancer=None, floating_ips=(DesiredFloatingIp("entry", server_name),))
+    assert CutoverSteps(replace(case.shared, desired=desired)).balancer(case.call("balancer")) == {}
+    entry = hcloud_client.floating_ips.get_by_name("entry")
+    assert entry is not None
+    assert entry.server is not None
+    assert entry.server.name == server_name
+    assert any(kind == "warning" and f"entry now points to {server_name}" in value for kind, value in case.messages)
+
+
+def test_dns_records_are_journaled_before_they_are_changed(
+    api: HetznerStandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Records are changed through the provider, by a command, or listed for the user to change."""
+    monkeypatch.chdir(tmp_path)
+    case = start_restore(api, tmp_path, port)
+    old = old_cluster.project_state(api)["records"]["@.docfast.dev A"]
+    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
+    first = case.cutover().dns(case.call("dns"))
+    assert first["records"] == {
+        "docfast.dev A": "changed",
+        "shop.example.org A": "by hand",
+        "www.example.org A": "by command",
+    }
+    assert case.messages[0] == ("old-record", {"name": "docfast.dev", "type": "A", "values": old})
+    assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.messages
+    assert (tmp_path / "told").read_text() == "www.example.org A 203.0.113.9\n"
+    assert old_cluster.project_state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
+    assert case.cutover().dns(case.call("dns")) == first
+
+
+def test_aaaa_record_that_still_points_to_the_old_cluster_is_reported(
+    api: HetznerStandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    case = start_restore(api, tmp_path, port)
+    case.shared.provider.set_dns_record("earlier", DnsRecordSet("docfast.dev", "AAAA", ("2001:db8::1",)))
+    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
+    case.cutover().dns(case.call("dns"))
+    warnings = [value for kind, value in case.messages if kind == "warning"]
+    assert [warning.partition(":")[0] for warning in warnings] == ["docfast.dev AAAA still points to 2001"]
+
+
+def test_destroy_is_idempotent_and_finishes_the_journal(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
+    case = start_restore(api, tmp_path, port)
+    restore_journal = case.attempt.journal
+    config = case.shared.context.config
+    names = {
+        resource.name for resource in teardown.destroy_restore(config, restore_journal, "new", RecordingReporter())
+    }
+    assert {result["provider_name"] for result in case.results.values()} <= names
+    assert teardown.destroy_restore(config, restore_journal, "new", RecordingReporter()) == ()
+    history = journal.read_journal(restore_journal)
+    assert history is not None
+    assert history.finished
+
+
+@contextmanager
+def site(status: int, pem: Path | None = None) -> Iterator[int]:
+    """Serve a health endpoint on loopback, with TLS if ``pem`` is given, and yield its port."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            good = self.path == "/health?deep=1" and self.headers["Host"].startswith("shop.example.org")
+            self.send_response(status if good else 404)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name of the overridden parameter
+            """Suppress the request log."""
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        if pem is not None:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(pem)
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
+        thread.start()
+        yield int(server.server_address[1])
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.parametrize(("status", "well"), [(200, True), (302, True), (503, False)])
+def test_health_check_connects_to_the_new_address(status: int, well: bool) -> None:
+    """The request keeps the URL's host name. Statuses 2xx and 3xx count as healthy."""
+    with site(status) as port:
+        problem = restore_old_cluster.check_health_url(f"http://shop.example.org:{port}/health?deep=1", "127.0.0.1")
+    assert (problem == "") is well
+    assert well or "answers 503" in problem
+
+
+def test_health_check_verifies_the_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pem = tmp_path / "site.pem"
+    pem.write_text("".join(generate_certificate(["shop.example.org"])))
+    with site(200, pem) as port:
+        url = f"https://shop.example.org:{port}/health?deep=1"
+        assert "certificate verify failed" in restore_old_cluster.check_health_url(url, "127.0.0.1")
+        monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+        assert restore_old_cluster.check_health_url(url, "127.0.0.1") == ""
+        assert "certificate verify failed" in restore_old_cluster.check_health_url(
+            url.replace("shop.", "www."), "127.0.0.1"
+        )
+
+
+def test_health_check_reports_a_closed_port() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    assert f"127.0.0.1: {'ConnectionRefused'}" in restore_old_cluster.check_health_url(
+        f"http://a.example:{port}/", "127.0.0.1"
+    )

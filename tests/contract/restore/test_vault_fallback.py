@@ -1,0 +1,293 @@
+"""Every kind of source falls back to its second copy, in every reader. Databases: ``tests/security``."""
+
+from __future__ import annotations
+
+import io
+import json
+import shutil
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.audit.from_recovery_point import snapshot_from_point
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.backup.sources.server_files import ServerFilesSource
+from drkit.backup.sources.topology import TopologySource
+from drkit.cli.common import CommandSetup
+from drkit.cli.main import app
+from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.connect import LocalNode
+from drkit.common import state
+from drkit.common.clock import SystemClock
+from drkit.common.errors import ConnectionCut, DrkitError, RestoreFailed, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.points.archive_reader import read_globals
+from drkit.points.descriptor import PARTIAL
+from drkit.points.selection import select_newest
+from drkit.points.signing import load_verifier
+from drkit.restore.engine import journal
+from drkit.restore.engine.attempt import execute_plan
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.report_output import save_report
+from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.nodes.node_steps import NodeSetups
+from drkit.restore.nodes.restore_datastore import DatastoreArchive, _upload
+from drkit.restore.objects.object_steps import BackedUpObjects
+from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
+from drkit.restore.plan.planner import RestorePlanner
+from drkit.restore.vault_fallback import VaultFallback
+from drkit.restore.volume_steps import VolumeSteps
+from tests.contract.api_server import memory_api
+from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
+from tests.contract.memory_vault import MemoryVault
+from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
+from tests.unit import builders
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+    from drkit.points.point import SourceCopies
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.vault.vault import VaultReader
+
+
+NODE = LocalNode("k3s-w1")
+VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
+SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
+_OF_VOLUME = {"claim": "docfast/uploads", "source": VOLUME, "node": "old-w1"}
+STEPS = (
+    Step("files", FILES, "", (), {"name": "w1", "node": "k3s-w1", "source": SERVER_FILES}),
+    Step("datastore", DATASTORE, "", (), {"source": "datastore"}),
+    Step("load-volume", LOAD_VOLUME, "", (), _OF_VOLUME),
+    Step("roles", "roles", "", ("files", "datastore", "load-volume")),
+    Step("verify", VERIFY_VOLUME, "", ("roles",), _OF_VOLUME),
+)
+PLAN = RestorePlan("spare", STEPS, ())
+
+
+class FailingVault(MemoryVault):
+    """A vault that fails halfway through an archive, as Borg does at a damaged chunk."""
+
+    error: type[DrkitError] | None = None
+    descriptors_too = False
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[VaultReader]:
+        content = self._repository()[name].content
+        half, error = io.BytesIO(content[: len(content) // 2]), self.error
+
+        def read(size: int) -> bytes:
+            if (block := half.read(size)) or error is None:
+                return block
+            raise error(f"vault {self.name} failed")
+
+        intact = error is None or (name.endswith(".point") and not self.descriptors_too)
+        yield io.BytesIO(content) if intact else SimpleNamespace(read=read)
+
+
+@dataclass
+class Scene:
+    """A small cluster that is backed up to two vaults."""
+
+    directory: Path
+    cluster: Cluster
+    vaults: Vaults
+    first: FailingVault = field(default_factory=lambda: FailingVault("cluster"))
+    second: FailingVault = field(default_factory=lambda: FailingVault("offsite"))
+
+    def backup(self, *more: Source) -> None:
+        """Back up. The volume changes between its two copies."""
+        api, claim = connect(self.cluster.api.access), self.cluster.source(NODE)
+
+        def open_volume() -> Any:
+            with (self.cluster.path / "log").open("a") as log:
+                log.write("line\n")
+            return claim.open()
+
+        files = ServerFilesSource(NODE, (str(self.directory / "config"),))
+        real: list[Any] = [claim, ManifestsSource(api), TopologySource(api, (), None), files]
+        sources: list[Any] = [
+            SimpleNamespace(
+                name=source.name, kind=source.kind, file_name=source.file_name, vaults=BOTH, open=source.open
+            )
+            for source in real
+        ]
+        sources[0].open = open_volume
+        assert (
+            BackupRun(self.vaults.config, self.vaults, SystemClock(), PlainReporter())
+            .execute([*sources, *more])
+            .complete
+        )
+
+    def run(self, *arguments: str, expect: int = 0) -> Any:
+        """Run a command and return its JSON."""
+        result = CliRunner().invoke(app, [*arguments, "--json"])
+        assert result.exit_code == expect, result.output
+        return json.loads(result.stdout)
+
+    def restore(self, *, stop: bool = False, from_vault: str = "") -> RestoreReport:
+        """Execute or resume the plan; with ``stop``, fail between filling the volume and verifying it."""
+        config, points = self.vaults.config, self.vaults.points()
+        points = points.from_vault(from_vault) if from_vault else points
+        planning = RestorePlanner(config, self.vaults, load_verifier(config), points, SystemClock().now())
+        chosen = select_newest(points.points).chosen
+        copies = planning.load_details(chosen)
+        work = VaultFallback(Readers(self, copies, stop=stop), copies, planning.all_copies(chosen), PlainReporter())
+        return execute_plan(PLAN, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
+
+
+@dataclass
+class Readers:
+    """The parts of a cluster's restore that read archives, without the parts that need k3s."""
+
+    scene: Scene
+    sources: SourceCopies
+    stop: bool
+
+    @contextmanager
+    def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:  # noqa: ARG002 - protocol
+        """Read the small archives, and yield the actions that read the others."""
+        vaults, machines = self.scene.vaults, cast("Any", Machines(NODE))
+        context: Any = SimpleNamespace(vaults=vaults, sources=self.sources)
+        new: Any = SimpleNamespace(api=lambda _: connect(self.scene.cluster.api.access))
+        with ExitStack() as stack:
+            assert NodeSetups(PLAN, vaults, self.sources, machines).old_nodes()["w1"].files
+            assert BackedUpObjects(vaults, self.sources, {}, stack).load().entries
+            actions = {
+                FILES: StepAction(lambda _: None),
+                DATASTORE: StepAction(self._datastore),
+                "roles": StepAction(self._roles),
+            }
+            yield actions | VolumeSteps(context, machines, new).actions()
+
+    def _datastore(self, _: StepCall) -> None:
+        source = self.sources["datastore"]
+        archive = DatastoreArchive(self.scene.vaults[source.vault], source)
+        _upload(NODE, str(self.scene.directory / "state.db"), archive)
+
+    def _roles(self, _: StepCall) -> None:
+        if self.stop:
+            raise RestoreFailed("stopped")
+        source = self.sources["globals/shop"]
+        assert read_globals(self.scene.vaults[source.vault], source).startswith("globals/shop")
+
+
+@pytest.fixture
+def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+    """Yield the scene before its first backup."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    (tmp_path / "config").write_text("content")
+    with memory_api() as api:
+        scene = Scene(tmp_path, Cluster(api, tmp_path), Vaults(tmp_path))
+        scene.cluster.bind()
+        scene.vaults.update(cluster=scene.first, offsite=scene.second)
+        config, vaults = scene.vaults.config, cast("Any", scene.vaults)
+        for command in ("restore", "verify", "points"):
+            monkeypatch.setattr(
+                f"drkit.cli.{command}.set_up", lambda _: CommandSetup(config, vaults, load_verifier(config), tmp_path)
+            )
+        yield scene
+
+
+@pytest.fixture
+def scene(empty: Scene) -> Scene:
+    """Return the scene after the volume's content and the first vault's archives were lost."""
+    empty.backup(Source("datastore", kind="datastore"), Source("globals/shop", kind="globals"))
+    (empty.cluster.path / "log").unlink()
+    empty.first.error = VerificationFailed
+    return empty
+
+
+def fallback_sources(warnings: list[str]) -> tuple[str, ...]:
+    """Return the sources that the warnings report as read from the second vault."""
+    middle = " from vault cluster, using the copy in vault offsite"
+    return tuple(sorted(warning.partition(middle)[0].removeprefix("cannot read ") for warning in warnings))
+
+
+@pytest.mark.parametrize("error", [VerificationFailed, ConnectionCut])
+def test_preflight_and_steps_fall_back(scene: Scene, error: type[DrkitError]) -> None:
+    """The restore ends with a verified volume, and its report names each source."""
+    scene.first.error = error
+    assert fallback_sources(list(scene.restore().warnings)) == SOURCES
+    assert (scene.directory / "state.db").read_text().startswith("datastore ")
+
+
+@pytest.mark.parametrize("from_vault", ["", "cluster"])
+def test_resume_verifies_against_the_copy_that_was_loaded(scene: Scene, from_vault: str) -> None:
+    """The first vault works again, but its fingerprint is not that of the restored files."""
+    with pytest.raises(RestoreFailed, match="stopped"):
+        scene.restore(stop=True)
+    scene.first.error = None
+    assert scene.restore(from_vault=from_vault).as_json()["proofs_equal"] is True
+
+
+def test_into_falls_back_for_every_kind_and_the_descriptor(scene: Scene) -> None:
+    """All sources are written, and nothing is left of the failed attempts."""
+    shutil.rmtree(state.cache_dir())
+    scene.first.descriptors_too = True
+    written = scene.run("restore", "--into", str(scene.directory / "out"))
+    descriptor = f"the descriptor of {scene.vaults.points().points[0].id}"
+    assert set(fallback_sources(written["warnings"])) == {*SOURCES, descriptor}
+    assert sorted(map(str, (scene.directory / "out").iterdir())) == sorted(written["files"])
+
+
+def test_failure_of_all_copies_names_each_vault(scene: Scene) -> None:
+    """The error is transient if one of its causes is."""
+    scene.first.error, scene.second.error = ConnectionCut, VerificationFailed
+    error = scene.run("restore", "--into", str(scene.directory / "out"), expect=13)["error"]
+    assert (error["message"], error["passes"]) == ("vault cluster failed\nvault offsite failed", True)
+    assert not list((scene.directory / "out").iterdir())
+
+
+@pytest.mark.parametrize("options", [(), ("latest",), ("--deep",), ("latest", "--deep")], ids=" ".join)
+def test_verify_continues_with_the_second_vault(empty: Scene, options: tuple[str, ...]) -> None:
+    """Each copy gets its own result, and ``--from-vault`` restricts the run to one vault."""
+    empty.backup()
+    empty.first.error = VerificationFailed
+    found = empty.run("verify", *options, expect=13)["looked_at"]
+    for name in SOURCES[2:]:
+        results = [(item["what"].split()[-1], not item["wrong"]) for item in found if item["what"].startswith(name)]
+        assert results == [("cluster", False), ("offsite", True)]
+    empty.run("verify", *options, "--from-vault", "offsite")
+    empty.run("verify", *options, "--from-vault", "cluster", expect=13)
+    empty.run("verify", *options, "--from-vault", "typo", expect=2)
+    empty.first.error = ConnectionCut
+    assert CliRunner().invoke(app, ["verify", *options]).exit_code == 10
+
+
+def test_from_vault_reports_sources_that_it_does_not_hold(empty: Scene) -> None:
+    """They are restored from their own vault, not left out."""
+    empty.backup(Source("globals/shop", vaults=("cluster",), kind="globals"))
+    written = empty.run("restore", "--into", str(empty.directory / "out"), "--from-vault", "offsite")
+    assert written["warnings"] == ["not backed up to vault offsite, so read from other vaults: globals/shop"]
+
+
+def test_diff_and_audit_fall_back(scene: Scene) -> None:
+    """Commands that only look into archives use the second copy as well."""
+    scene.cluster.api.add(NODES, {"metadata": {"name": "k3s-w2"}, "spec": {}})
+    scene.backup()
+    assert "k3s-w2" in str(scene.run("points", "diff")["changes"])
+    assert (
+        len(
+            snapshot_from_point(
+                scene.vaults.points().points[0], scene.vaults, load_verifier(scene.vaults.config)
+            ).topology["nodes"]
+        )
+        == 2
+    )
+
+
+def test_a_partial_copy_does_not_replace_a_complete_one() -> None:
+    """A fallback never restores less than the user was promised."""
+    complete = builders.source("manifests")
+    copies = [complete, replace(complete, vault="offsite", status=PARTIAL)]
+    assert builders.point(builders.NOON, copies).usable(copies) == [complete]

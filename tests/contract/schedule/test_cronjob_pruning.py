@@ -1,0 +1,162 @@
+"""Backup and prune CronJobs over many nights, each pod with its own state."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+
+from drkit.backup import merge_runs
+from drkit.backup.backup_run import BackupRun
+from drkit.backup.prune import PruneRun
+from drkit.common.config.model import Config
+from drkit.common.config.sections import source_names
+from drkit.common.errors import VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import MemoryStream
+from drkit.points import archive_names, catalog, signing
+from drkit.schedule.cronjobs.kustomize import render_tree
+from drkit.schedule.cronjobs.pod_config import SECRETS_DIR
+from tests.contract.memory_vault import MemoryVault
+from tests.unit.clocks import ManualClock
+from tests.unit.schedule.cronjobs_tree import config
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+BEGAN = datetime(2026, 3, 1, tzinfo=UTC)
+EVERYTHING, PRUNE = "everything-drkit", "prune-drkit"
+
+
+@dataclass(frozen=True)
+class SmallSource:
+    """A source of a few bytes."""
+
+    name: str
+    vaults: tuple[str, ...]
+    file_name: str = "content"
+
+    @property
+    def kind(self) -> str:
+        return self.name.partition("/")[0]
+
+    @contextmanager
+    def open(self) -> Iterator[MemoryStream]:
+        with MemoryStream(self.name.encode()) as stream:
+            yield stream
+
+
+class Pods:
+    """The rendered jobs of a cluster. Each pod has its own configuration, state and vault names."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:
+        self.configs: dict[str, list[Config]] = {}
+        """The configurations of each job's pods, by pod index."""
+        for path, text in sorted(render_tree(config(**more), "x", {}, {}).files.items()):
+            place, _, name = path.removeprefix("overlays/x/").partition("/")
+            if name.startswith("drkit"):
+                document = yaml.safe_load(text.replace(SECRETS_DIR, str(directory)))
+                self.configs.setdefault(place, []).append(Config.model_validate(document))
+        self.clock = ManualClock(BEGAN)
+        self._directory = directory
+        self._monkeypatch = monkeypatch
+        self._box: dict[str, MemoryVault] = {}
+        key = signing.load_or_create_signer(self.configs[EVERYTHING][0], may_create=True)
+        (directory / "databases-signing.key").write_text(key.delegate())
+
+    def _pod(self, job: str, index: int = 0) -> tuple[Config, dict[str, MemoryVault]]:
+        """Switch to a new pod's environment, and return its configuration and vaults."""
+        self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / f"{job}-{index}"))
+        self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{index}-{self.clock.now():%d-%H}"))
+        settings, found = self.configs[job][index], {}
+        for name, vault in settings.vaults.items():
+            found[name] = self._box.setdefault(vault.url, MemoryVault(vault.url.rpartition("/")[2]))
+            found[name].name = name
+        return settings, found
+
+    def back_up(self, job: str) -> str:
+        """Run a backup job and return the recovery point ID."""
+        *shares, last = range(len(self.configs[job]))
+        if not shares:
+            return self._store(job, last)
+        point = archive_names.shared_point_id(self.clock.now(), job)
+        for index in shares:
+            self._store(job, index, point)
+        settings, vaults = self._pod(job, last)
+        expected = [name for database in settings.databases for name in source_names(database)]
+        del vaults["databases"]  # as in the command: this vault only provides the job's schedule
+        return merge_runs.seal_merged_point(settings, vaults, point, expected, PlainReporter()).descriptor.id
+
+    def _store(self, job: str, index: int, part_of: str = "") -> str:
+        settings, vaults = self._pod(job, index)
+        found = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
+        for database in settings.databases:
+            found += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
+        return BackupRun(settings, vaults, self.clock, PlainReporter(), part_of=part_of).execute(found).descriptor.id
+
+    def prune(self, *accepted: str) -> set[str]:
+        """Run the prune job and return the IDs of the pruned points."""
+        settings, vaults = self._pod(PRUNE)
+        work = PruneRun(settings, vaults, signing.load_verifier(settings), self.clock, PlainReporter())
+        return {point for result in work.execute(carry_out=True, accepted=accepted) for point in result.removed}
+
+    def steal(self, point: str) -> None:
+        """Delete all archives of a point, as an attacker with the backup key could."""
+        for vault in self._box.values():
+            vault.delete([archive.name for archive in vault.archives() if f".{point}." in archive.name])
+
+    def points(self) -> dict[str, bool]:
+        """Return whether each point is complete, as seen by the prune job."""
+        settings, vaults = self._pod(PRUNE)
+        found = catalog.read_catalog(settings.cluster.name, vaults, signing.load_verifier(settings))
+        assert found.problems == ()
+        return {point.id: point.complete for point in found.points}
+
+
+@pytest.mark.parametrize(("clusters", "shares"), [(["a/x"], 1), (["a/x", "b/y"], 1), (["a/x"], 2)])
+def test_nightly_backup_and_prune_raise_no_false_alarm(
+    clusters: list[str], shares: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    databases = [{"cnpg": cluster, "databases": ["blog", "shop"]} for cluster in clusters]
+    pods = Pods(tmp_path, monkeypatch, databases=databases, cronjobs={"shares": shares})
+    jobs = [name for name in pods.configs if name.startswith("databases-")]
+    assert len(jobs) == len(clusters)
+    pruned: set[str] = set()
+    for night in range(12):
+        for job in [*jobs, EVERYTHING]:
+            pods.back_up(job)
+            pods.clock.advance(hours=2)
+        pods.clock.set(BEGAN + timedelta(days=night + 1))
+        pruned |= pods.prune()
+    remaining = pods.points()
+    assert all(remaining.values())
+    assert pruned
+    assert len(remaining) < 12 * (len(jobs) + 1)
+
+
+def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pods = Pods(tmp_path, monkeypatch, databases=[{"cnpg": "a/x", "databases": ["shop"]}])
+    pods.back_up(EVERYTHING)
+    pods.prune()
+    pods.clock.advance(days=1)
+    stolen = pods.back_up("databases-a")
+    pods.steal(stolen)
+    pods.clock.advance(days=1)
+    pods.back_up("databases-a")
+    for _ in range(2):
+        with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is missing"):
+            pods.prune()
+    pods.prune(stolen)
+    for _ in range(3):
+        pods.prune()
+        pods.clock.advance(hours=6)
+        pods.back_up("databases-a")
+        pods.prune()

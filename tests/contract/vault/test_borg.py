@@ -1,0 +1,180 @@
+"""Vault behavior that is specific to Borg."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.common import process
+from drkit.common.errors import VaultLocked, VerificationFailed, WrongKey
+from drkit.common.progress import PlainReporter
+from drkit.vault import borg, borg_create
+from drkit.vault.borg import BorgVault
+from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
+from tests.contract.conftest import PASSPHRASE
+from tests.contract.streams import NAME, ContentStream, read, stream
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def _fill(vault: BorgVault, content: bytes) -> None:
+    with stream(content) as source_stream:
+        vault.store(NAME, source_stream, file_name="database.dump")
+
+
+def test_wrong_passphrase_is_detected_by_every_operation(borg_vault: BorgVault) -> None:
+    wrong = BorgVault("databases", borg_vault.repository, PASSPHRASE + "!")
+    with pytest.raises(WrongKey):
+        wrong.archives()
+    with pytest.raises(WrongKey):
+        _fill(wrong, b"content")
+    with pytest.raises(WrongKey):
+        read(wrong, NAME)
+
+
+def test_damaged_segment_fails_check_and_read(borg_vault: BorgVault) -> None:
+    _fill(borg_vault, os.urandom(300_000))
+    segments = Path(borg_vault.repository.url).glob("data/*/*")
+    largest = max(segments, key=lambda segment: segment.stat().st_size)
+    content = bytearray(largest.read_bytes())
+    content[len(content) // 2] ^= 1
+    largest.write_bytes(content)
+    with pytest.raises(VerificationFailed):
+        borg_vault.check()
+    with pytest.raises(VerificationFailed):
+        read(borg_vault, NAME)
+
+
+@pytest.mark.parametrize("holding", [False, True], ids=["reads", "writes"])
+def test_the_lock_of_a_dead_pod_is_cleared(
+    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch, holding: bool
+) -> None:
+    """The PID may have been reused. Readers clear the lock too, unless the vault is in use."""
+    monkeypatch.setenv("BORG_HOST_ID", "this-pod")
+    _fill(borg_vault, b"content")
+    _lock_cache(borg_vault, "dead-pod")
+    with pytest.raises(VaultLocked):
+        borg_vault.archives()
+    if holding:
+        with acquire_vault_lock(borg_vault, "a test", 0, PlainReporter()):
+            borg_vault.delete([NAME])
+        assert not borg_vault.archives()
+    else:
+        with acquire_vault_lock(borg_vault, "a test", 0, PlainReporter()):
+            _lock_cache(borg_vault, "pod-that-holds-it")
+            clear_stale_locks(borg_vault)
+            with pytest.raises(VaultLocked):
+                borg_vault.archives()
+        clear_stale_locks(borg_vault)
+        assert borg_vault.archives()
+
+
+def test_lock_of_a_live_process_is_not_cleared(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BORG_HOST_ID", "this-pod")
+    _fill(borg_vault, b"content")
+    _lock_cache(borg_vault, "this-pod")
+    clear_stale_locks(borg_vault)
+    with pytest.raises(VaultLocked):
+        borg_vault.archives()
+
+
+def _lock_cache(vault: BorgVault, host: str) -> None:
+    """Lock Borg's cache in the name of ``host``, with a PID that is alive on this machine."""
+    [cache] = [path.parent for path in borg_cache_dir(vault.identity).glob("*/config")]
+    (cache / "lock.exclusive").mkdir()
+    (cache / "lock.exclusive" / f"{host}.{os.getpid()}-0").touch()
+    (cache / "lock.roster").write_text(json.dumps({"exclusive": [[host, os.getpid(), 0]]}))
+
+
+def test_lock_wait_extends_the_call_timeout(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
+    monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
+    timer = _lock_repository(borg_vault, 3)
+    assert waiting_vault.archives() == ()
+    timer.join()
+
+
+def test_lock_wait_extends_the_stall_timeout(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
+    for module in (borg, borg_create):
+        monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
+    timer = _lock_repository(borg_vault, 8)
+    _fill(waiting_vault, b"content")
+    timer.join()
+    timer = _lock_repository(borg_vault, 8)
+    assert read(waiting_vault, NAME) == b"content"
+    timer.join()
+
+
+def _lock_repository(vault: BorgVault, seconds: float) -> threading.Timer:
+    """Lock the repository in the name of another host for ``seconds``."""
+    lock = Path(vault.repository.url) / "lock.exclusive"
+    lock.mkdir()
+    (lock / "elsewhere.1-0").touch()
+    timer = threading.Timer(seconds, shutil.rmtree, [lock])
+    timer.start()
+    return timer
+
+
+def _descendants(parent: int) -> Iterator[int]:
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit():
+            try:
+                fields = (entry / "stat").read_text().rpartition(")")[2].split()
+            except OSError:
+                continue
+            if int(fields[1]) == parent:
+                yield int(entry.name)
+                yield from _descendants(int(entry.name))
+
+
+def test_passphrase_is_not_in_process_arguments_or_environment(borg_vault: BorgVault) -> None:
+    reading, writing = os.pipe()
+    moving = threading.Event()
+    seen: dict[int, bytes] = {}
+    with os.fdopen(reading, "rb") as source, os.fdopen(writing, "wb") as sink:
+        storing = threading.Thread(
+            target=lambda: borg_vault.store(
+                NAME,
+                ContentStream(source, complete=True),
+                file_name="database.dump",
+                progress=lambda _: moving.set(),
+            )
+        )
+        storing.start()
+        assert moving.wait(30)
+        for program in _descendants(os.getpid()):
+            for file in ("cmdline", "environ"):
+                seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
+        sink.close()
+        storing.join(60)
+    assert any(b"--content-from-command" in text for text in seen.values())
+    assert not any(PASSPHRASE.encode() in text or b"BORG_PASSPHRASE=" in text for text in seen.values())
+    assert [archive.name for archive in borg_vault.archives()] == [NAME]
+
+
+def test_borg_does_not_inherit_secrets_from_the_environment(
+    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BILLING_DSN", "postgresql://u:secret@h/d")
+    assert "BILLING_DSN" not in process.clean_environment()
+    assert borg_vault.archives() == ()
+
+
+@pytest.mark.parametrize("directory", ["a:b quote'\" Größe", "-dash"])
+def test_a_local_path_may_have_any_characters(tmp_path: Path, directory: str, borg_vault: BorgVault) -> None:
+    from tests.contract.conftest import local_repository  # noqa: PLC0415 - fixtures have no module of their own
+
+    vault = BorgVault("databases", local_repository(tmp_path / directory), PASSPHRASE)
+    vault.create()
+    _fill(vault, b"content")
+    assert read(vault, NAME) == b"content"
+    assert (tmp_path / directory / "data").is_dir()

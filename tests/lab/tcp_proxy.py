@@ -1,0 +1,73 @@
+"""A loopback TCP proxy that drops connections mid-transfer."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+_BLOCK = 65536
+
+
+class CuttingProxy:
+    """A proxy to port ``target`` that drops connections after ``limit`` bytes in total in one direction.
+
+    Changing ``target`` affects only new connections.
+    """
+
+    def __init__(self, target: int) -> None:
+        self.target = target
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
+        self.limit: int | None = None
+        self._forwarded = 0
+        self._counts_upstream = True
+        self.cuts = 0
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def cut_after(self, limit: int, *, downstream: bool = False) -> None:
+        """Drop connections after ``limit`` more bytes upstream, or downstream if requested."""
+        self._forwarded = 0
+        self._counts_upstream = not downstream
+        self.limit = limit
+
+    def heal(self) -> None:
+        self.limit = None
+
+    def close(self) -> None:
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                server = socket.create_connection(("127.0.0.1", self.target))
+                threading.Thread(target=self._forward, args=(client, server, True), daemon=True).start()
+                threading.Thread(target=self._forward, args=(server, client, False), daemon=True).start()
+
+    def _forward(self, source: socket.socket, destination: socket.socket, upstream: bool) -> None:
+        with suppress(OSError):
+            while block := source.recv(_BLOCK):
+                if upstream is self._counts_upstream:
+                    self._forwarded += len(block)
+                    if self.limit is not None and self._forwarded > self.limit:
+                        self.cuts += 1
+                        break
+                destination.sendall(block)
+        for end in (source, destination):
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+
+@contextmanager
+def cutting_proxy(target: int) -> Iterator[CuttingProxy]:
+    proxy = CuttingProxy(target)
+    try:
+        yield proxy
+    finally:
+        proxy.close()

@@ -1,0 +1,327 @@
+"""The API steps of a cluster restore: apply, suspend, patch, resume and verify objects.
+
+These tests use real API servers without nodes. See ``tests.lab.test_restore_cluster`` for restores with nodes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from importlib import resources
+from threading import Timer
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster import lease
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes.connect import LocalNode
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.patch_section import ObjectPatch
+from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.points.descriptor import OK, SourceEntry
+from drkit.restore.context import RestoreContext
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
+from drkit.restore.nodes.node_steps import NodeSteps
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
+from drkit.restore.objects.suspend_workloads import suspend
+from tests.lab import sample_objects
+from tests.lab.planes import Plane, plane
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object
+    from drkit.restore.engine.executor import StepAction
+    from drkit.restore.nodes.node_steps import NodeSetups
+    from drkit.restore.servers.server_access import TargetMachines
+    from drkit.vault.vault import Vault
+    from tests.manifest_export import Exported
+
+
+# Building the control plane needs the same tools as the lab.
+pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("control-plane")]
+
+RESTORE = "20260301t120000z-abc123"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
+CRON = "/apis/batch/v1/namespaces/shop/cronjobs/nightly"
+CLUSTERS = "/apis/postgresql.cnpg.io/v1/clusters"
+POOLERS = "/apis/postgresql.cnpg.io/v1/poolers"
+
+
+def deployment(name: str, replicas: int, url: str = "") -> Object:
+    """Return a Deployment whose pods get ``url`` as their database address."""
+    labels = {"app": name}
+    env = [{"name": "DATABASE_URL", "value": url}] if url else []
+    spec = {"containers": [{"name": "app", "image": "example.com/app:1", "env": env}]}
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": name, "namespace": "shop"},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": spec},
+        },
+    }
+
+
+def objects() -> list[Object]:
+    """Return applications with and without a database, a CronJob, and a PostgreSQL cluster with a pooler."""
+    job = {"restartPolicy": "Never", "containers": [{"name": "job", "image": "example.com/job:1"}]}
+    cron = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": {"spec": job}}}}
+    in_shop = {"namespace": "shop"}
+    pooler = {"cluster": {"name": "db"}, "instances": 1, "type": "rw", "pgbouncer": {"poolMode": "session"}}
+    return [
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}},
+        deployment("web", 3, "postgres://app@db-rw/app"),
+        deployment("static", 2),
+        {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "nightly", **in_shop}, "spec": cron},
+        {
+            "apiVersion": "postgresql.cnpg.io/v1",
+            "kind": "Cluster",
+            "metadata": {"name": "db", **in_shop},
+            "spec": {"instances": 1, "imageName": "example.com/postgresql:17", "storage": {"size": "1Gi"}},
+        },
+        {
+            "apiVersion": "postgresql.cnpg.io/v1",
+            "kind": "Pooler",
+            "metadata": {"name": "db-pooler", **in_shop},
+            "spec": pooler,
+        },
+    ]
+
+
+@pytest.fixture(scope="module")
+def sealed() -> Iterator[Exported]:
+    """Export a cluster that contains the sample objects."""
+    with plane() as old:
+        definitions = (resources.files("drkit.lab.cnpg") / "crds.yaml").read_text(encoding="utf-8")
+        old.kubectl("apply", "--server-side", "-f", "-", stdin=definitions)
+        for plural in ("clusters", "poolers"):
+            old.kubectl("wait", "--for=condition=Established", f"crd/{plural}.postgresql.cnpg.io")
+        old.make(objects())
+        yield old.export()
+
+
+@pytest.fixture
+def new() -> Iterator[Plane]:
+    with plane() as cluster:
+        yield cluster
+
+
+@dataclass
+class FakeJournal:
+    """An in-memory record of what actions report."""
+
+    records: list[dict[str, Any]]
+
+    @property
+    def journal(self) -> Any:
+        return SimpleNamespace(restore=RESTORE)
+
+    def write(self, **record: Any) -> None:
+        self.records.append(record)
+
+    def texts(self, kind: str) -> list[str]:
+        return [record["value"] for record in self.records if record["told"] == kind]
+
+
+@dataclass
+class ActionRunner:
+    """A runner for individual restore actions."""
+
+    actions: dict[str, StepAction]
+    journal: FakeJournal
+
+    def run(self, action: str, **details: Any) -> dict[str, Any]:
+        with PlainReporter().task(action) as task:
+            step = Step(action, action, "", details=details)
+            call = StepCall(step, cast("Any", self.journal), is_retry=False, results={}, task=task)
+            return dict(self.actions[action].run(call) or {})
+
+
+@dataclass(frozen=True)
+class FakeVault:
+    """A read-only vault with one archive."""
+
+    content: bytes
+
+    @contextmanager
+    def open(self, _: str) -> Iterator[io.BytesIO]:
+        yield io.BytesIO(self.content)
+
+
+@contextmanager
+def action_runner(exported: Exported, cluster: Plane, **details: Any) -> Iterator[ActionRunner]:
+    """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
+    digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
+    entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", size=size, sha256=digest)
+    entry.details.update(exported.details)
+    config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
+    plan = RestorePlan("new", (), (), mode="manifests")
+    vaults: dict[str, Vault] = {"cluster": cast("Vault", FakeVault(exported.archive))}
+    sources = {"manifests": entry}
+    context = RestoreContext(
+        plan, config, vaults, sources, {}, old_is_dead=True, clock=SystemClock(), reporter=PlainReporter()
+    )
+    machines = cast("TargetMachines", SimpleNamespace(steps={}))
+    api = cast("AdminApi", SimpleNamespace(api=lambda _: cluster.api))
+    with ExitStack() as stack:
+        sealed = BackedUpObjects(vaults, sources, details, stack)
+        startup = NodeSteps(context, machines, cast("NodeSetups", None), api)
+        yield ActionRunner(
+            {**startup.actions(), **ObjectSteps(context, machines, sealed, api).actions()}, FakeJournal([])
+        )
+
+
+def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
+    """Return the desired replica count of each Deployment."""
+    listing = cluster.objects(DEPLOYMENTS.replace("shop", namespace))
+    return {obj["metadata"]["name"]: obj["spec"]["replicas"] for obj in listing}
+
+
+def test_database_clients_stay_suspended_until_released(sealed: Exported, new: Plane) -> None:
+    with action_runner(sealed, new) as runner:
+        first = runner.run("apply")
+        assert replicas(new) == {"web": 0, "static": 2}
+        assert new.api.get(CRON)["spec"]["suspend"] is True
+        assert new.objects(CLUSTERS) == new.objects(POOLERS) == []
+        assert first["left_out"] == 2
+        assert new.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {"restore": RESTORE}
+        assert runner.run("apply")["applied"] == 0
+        # The step that recreates the PostgreSQL cluster normally does this.
+        new.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
+        assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [0]
+        released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
+        assert sorted(runner.run("resume-workloads")["released"]) == released
+        assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [1]
+        assert replicas(new) == {"web": 3, "static": 2}
+        assert runner.run("resume-workloads")["released"] == []
+        compared = runner.run("objects")
+        assert compared["objects"]["apps/deployments"] == 2
+        assert runner.journal.texts("warning") == []
+
+
+def test_missing_object_fails_and_changed_object_warns(
+    sealed: Exported, new: Plane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
+    with action_runner(sealed, new) as runner:
+        runner.run("apply")
+        runner.run("resume-workloads")
+        with pytest.raises(VerificationFailed, match=r"postgresql\.cnpg\.io/poolers shop/db-pooler"):
+            runner.run("objects")
+        new.make([obj for obj in objects() if obj["kind"] == "Pooler"])
+        new.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
+        runner.run("objects")
+        assert runner.journal.texts("warning") == ["objects differ from the backup: apps/deployments shop/static"]
+
+
+def operator() -> list[Object]:
+    """Return a Deployment that counts as an operator because of its cluster-wide permissions."""
+    definition, rbac = sample_objects.definition("late"), "rbac.authorization.k8s.io"
+    rules = [{"apiGroups": [definition["spec"]["group"]], "resources": ["*"], "verbs": ["*"]}]
+    subjects = [{"kind": "ServiceAccount", "name": "default", "namespace": "shop"}]
+    role = {"apiGroup": rbac, "kind": "ClusterRole", "name": "late"}
+    header = {"apiVersion": f"{rbac}/v1", "metadata": {"name": "late"}}
+    return [
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}},
+        definition,
+        {**header, "kind": "ClusterRole", "rules": rules},
+        {**header, "kind": "ClusterRoleBinding", "roleRef": role, "subjects": subjects},
+        deployment("operator", 1),
+    ]
+
+
+def test_operators_are_awaited_and_reported_if_not_ready(new: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+    with plane() as old:
+        old.make(operator())
+        exported = old.export()
+    monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 2.0)
+    with action_runner(exported, new) as runner:
+        runner.run("apply")
+        runner.run("resume-workloads")
+        assert runner.run("objects")["operators"] == []
+        (warning,) = runner.journal.texts("warning")
+        assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
+        assert warning.endswith(", after 2 s of waiting")
+        monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 60.0)
+        # Without nodes, a Deployment only becomes ready by scaling to zero.
+        scaled = Timer(2.0, new.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
+        scaled.start()
+        assert runner.run("objects")["operators"] == ["Deployment shop/operator"]
+        scaled.join()
+
+
+def test_cluster_of_another_restore_is_refused(sealed: Exported, new: Plane) -> None:
+    record = {"metadata": {"name": "drkit-restore", "namespace": "kube-system"}, "data": {"restore": "another"}}
+    new.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
+    with action_runner(sealed, new) as runner, pytest.raises(TargetNotEmpty, match="of the restore another"):
+        runner.run("apply")
+    assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}
+
+
+def test_namespace_is_restored_under_another_name(sealed: Exported, new: Plane) -> None:
+    with action_runner(sealed, new, namespaces={"shop": "store"}) as runner:
+        runner.run("apply")
+        assert replicas(new, "store") == {"web": 0, "static": 2}
+        assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}
+        runner.run("resume-workloads")
+        assert replicas(new, "store") == {"web": 3, "static": 2}
+
+
+def test_declared_patches_are_idempotent_and_errors_name_their_index(sealed: Exported, new: Plane) -> None:
+    with action_runner(sealed, new) as runner:
+        runner.run("apply")
+    patch = {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"namespace": "shop", "name": "static"},
+        "spec": {"replicas": 7},
+    }
+    declared = ObjectPatch.model_validate(patch)
+    for _ in range(2):
+        assert reapply_patches(new.api, [declared]) == ["Deployment shop/static"]
+    assert replicas(new)["static"] == 7
+    assert new.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"][0]["image"]
+    absent = ObjectPatch.model_validate({**patch, "metadata": {"namespace": "shop", "name": "absent"}})
+    with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment shop/absent: object not found"):
+        reapply_patches(new.api, [declared, absent])
+    with pytest.raises(ConfigurationError, match=r"patches\[0\]"):
+        reapply_patches(new.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
+
+
+def test_unreachable_api_port_is_tunneled_through_the_server(new: Plane) -> None:
+    node = LocalNode("server-1")
+    with ExitStack() as stack:
+        route = ApiHost(node, "127.0.0.2", str(new.running.kubeconfig), direct=True)  # nothing listens there
+        closed = AdminApi(lambda _: route, stack, needs_lease=False)
+        assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
+        assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
+
+
+def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new: Plane) -> None:
+    route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new.running.kubeconfig))
+    api, notes = connect(new.running.access, FAIL_FAST_LIMITS), list[str]()
+    call = cast("Any", SimpleNamespace(restore="20260301T040000Z-abcdef", note=notes.append))
+    with ExitStack() as stack, lease.acquire_lease(api, "drill worker-down"):
+        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        with pytest.raises(ClusterBusy, match="drill worker-down"):
+            live_cluster.api(call)
+        assert "drill worker-down" in notes[0]
+    with ExitStack() as stack:
+        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        assert live_cluster.api(call) is live_cluster.api(call)
+        holder = lease.read_holder(api)
+        assert holder is not None
+        assert holder.operation == "restore 20260301T040000Z-abcdef"
+    assert lease.read_holder(api) is None

@@ -1,0 +1,155 @@
+"""Status output, status page, metrics and notifications, end to end with a real vault."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import tarfile
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+import pyrage
+import pytest
+import urllib3
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests import html_checks
+from tests.http_sink import Sink, sink
+from tests.lab.site import PASSPHRASE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.lab.site import Site
+
+
+IDENTITY = pyrage.x25519.Identity.generate()
+ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}'
+NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
+
+
+NO_ESCROW = "if this machine is lost, the vaults cannot be decrypted"
+
+
+@pytest.fixture
+def people() -> Iterator[Sink]:
+    """Run a receiver for notifications."""
+    with sink() as server:
+        yield server
+
+
+def _drain_messages(receiver: Sink) -> list[tuple[str, str]]:
+    messages = [json.loads(request.body) for request in receiver.sent]
+    receiver.sent.clear()
+    return [(message["type"], f"{message['title']}\n{message['message']}") for message in messages]
+
+
+def _sample_value(text: str, name: str, **labels: str) -> float:
+    [value] = [
+        sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.name == name and labels.items() <= sample.labels.items()
+    ]
+    return value
+
+
+def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, small: str, people: Sink) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{people.address}/"
+    site.write({"shop": small}, more=NOTIFY)
+    page = site.path / "status.html"
+
+    assert "repository" in site.run("status", "--html", str(page), expect=10).err
+    assert "Would be lost" in "".join(html_checks.self_contained(page.read_text()).texts)
+    site.run("notify")
+    assert [kind for kind, _ in _drain_messages(people)] == ["failure"]
+
+    site.run("backup")
+    first = site.run("status").out.splitlines()[0]
+    assert first.endswith("AT RISK: no backup has been verified by a restore (and 1 more)")
+    site.run("notify")
+    [(kind, message)] = _drain_messages(people)
+    assert kind == "failure"
+    assert "next: drkit verify --deep" in message
+    assert "resolved after" in message
+
+    site.run("verify", "--deep")
+    assert site.run("status").out.splitlines()[0].endswith("AT RISK: there is no escrow bundle: " + NO_ESCROW)
+    site.run("keys", "export", "--to", "b.age")
+    assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
+    status = site.run("status", "--json").json()
+    assert (status["verdict"], status["why"]) == ("safe", [])
+    assert "Safe:" in "".join(html_checks.self_contained(page.read_text()).texts)
+    site.run("notify")
+    site.run("notify")
+    assert [kind for kind, _ in _drain_messages(people)] == ["success"]
+
+    file = site.path / "drkit.prom"
+    site.run("metrics", "--textfile", str(file))
+    text = file.read_text()
+    assert _sample_value(text, "drkit_standing", verdict="safe") == 1
+    assert _sample_value(text, "drkit_source_size_bytes", source="database/shop") > 1000
+    assert _sample_value(text, "drkit_source_duration_seconds", source="database/shop") >= 0
+    assert _sample_value(text, "drkit_verification_timestamp_seconds", level="restored") > 1e9
+
+    site.vault.rename(site.path / "elsewhere")
+    assert _sample_value(site.run("metrics").out, "drkit_standing", verdict="would be lost") == 1
+    site.run("notify")
+    [(kind, message)] = _drain_messages(people)
+    assert kind == "failure"
+    assert PASSPHRASE not in message + text + page.read_text()
+
+
+def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small: str, people: Sink) -> None:
+    site.write({"shop": small}, more=ESCROW)
+    site.run("backup")
+    site.run("verify", "--deep")
+    site.run("keys", "export", "--to", "b.age")
+    site.environment["NOTIFY_URL"] = f"json://{people.address}/"
+    site.write({"shop": small}, more=f"{ESCROW}\nschedule: {{prune: null}}")
+    assert site.run("status", "--json").json()["verdict"] == "safe"
+    site.write({"shop": small}, more=NOTIFY)
+    site.run("keys", "rotate", "signing-key")
+    [reason] = site.run("status", "--json").json()["why"]
+    assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
+    site.run("keys", "export", "--to", "b.age")
+    assert site.run("status", "--json").json()["verdict"] == "safe"
+    with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "b.age").read_bytes(), [IDENTITY]))) as bundle:
+        file = bundle.extractfile("keys/notify.urls.0")
+        assert file is not None
+        assert file.read().decode() == f"json://{people.address}/\n"
+
+
+def test_rejected_test_notification_fails_without_leaking_the_url(site: Site, small: str, people: Sink) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{people.address}/token-0123456789abcdef"
+    site.write({"shop": small}, more=NOTIFY)
+    people.status = 403
+    refused = site.run("notify", "--test", expect=1)
+    assert "notify.urls.0" in refused.err
+    assert "0123456789abcdef" not in refused.out + refused.err
+    people.status = 200
+    site.run("notify", "--test")
+    assert "a test notification" in _drain_messages(people)[-1][1]
+
+
+def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small: str) -> None:
+    site.write({"shop": small})
+    site.run("backup")
+    with site.start("metrics", "--serve", "0", "--every", "1") as served:
+        assert served.stderr is not None
+        listening = re.search(r"port (\d+)", served.stderr.readline())
+        assert listening is not None
+        address = f"http://127.0.0.1:{listening[1]}/metrics"
+        assert _sample_value(_scrape(address), "drkit_points") == 1
+        site.run("backup")
+        while _sample_value(_scrape(address), "drkit_points") != 2:  # bounded by the test's timeout
+            pass
+        served.send_signal(signal.SIGTERM)
+        assert served.wait(30) == 130
+    with pytest.raises(urllib3.exceptions.HTTPError):
+        _scrape(address)
+
+
+def _scrape(address: str) -> str:
+    return urllib3.request("GET", address, retries=False, timeout=30).data.decode()

@@ -1,0 +1,50 @@
+"""Manifest exports for tests, produced by the real backup source."""
+
+from __future__ import annotations
+
+import io
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.cluster.manifests import read_export
+from drkit.common.tar import read_tar
+
+if TYPE_CHECKING:
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+
+
+@dataclass(frozen=True)
+class Exported:
+    """The archive and descriptor details of an export."""
+
+    archive: bytes
+    details: dict[str, Any]
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The content of each file, by path."""
+        return {entry.name: content.read_all(entry.size) for entry, content in read_tar(io.BytesIO(self.archive))}
+
+    @property
+    def raw(self) -> list[Object]:
+        """All objects as they were read back."""
+        return [obj for _, obj in read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details)]
+
+    @property
+    def restorable(self) -> list[tuple[Resource, Object]]:
+        """The objects that a restore applies."""
+        return list(
+            read_export.restorable_objects(read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details))
+        )
+
+
+def export(api: KubeApi) -> Exported:
+    """Export all objects of a cluster."""
+    with ManifestsSource(api).open() as stream:
+        out = io.BytesIO()
+        while block := os.read(stream.fileno(), 65536):
+            out.write(block)
+        stream.finish()
+        return Exported(out.getvalue(), stream.details())

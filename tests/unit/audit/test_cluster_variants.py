@@ -1,0 +1,246 @@
+"""Clusters that differ from the reference cluster get no false findings and no harmful fixes."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.audit import k3s_servers
+from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
+from drkit.audit.from_live_cluster import summarize_backups
+from drkit.common.config.model import Config
+from drkit.common.config.sections import ClusterConfig
+from drkit.points.catalog import Catalog
+from tests.certificates import Authority
+from tests.unit.audit.cluster_changes import (
+    add_objects,
+    balancer_targets,
+    combine,
+    config_map,
+    deployment,
+    dns_record,
+    open_port,
+    pod_spec,
+    scale,
+    single_replica,
+    update_servers,
+)
+from tests.unit.audit.reference_cluster import NOW, hardened, pods, service, workload
+from tests.unit.audit.test_fixes import rule_findings
+from tests.unit.builders import NOON, point, source
+
+if TYPE_CHECKING:
+    from drkit.audit.audit_snapshot import BackupState
+    from drkit.cluster.nodes.inventory import ClusterMember
+    from drkit.points.point import Point
+    from tests.unit.audit.cluster_changes import Project
+    from tests.unit.audit.reference_cluster import Objects
+
+
+def with_api_balancer(project: Project) -> None:
+    """Add a load balancer for the Kubernetes API and enable PROXY protocol on the ingress one."""
+    (ingress,) = project["load_balancers"]
+    for listener in ingress["services"]:
+        listener["proxyprotocol"] = True
+    api = {
+        "id": 32,
+        "name": "k3s-api",
+        "public_net": {"ipv4": {"ip": "203.0.113.8"}},
+        "targets": [{"type": "server", "server": {"id": 2}}],
+        "services": [{**ingress["services"][0], "listen_port": 6443, "destination_port": 6443, "proxyprotocol": False}],
+    }
+    project["load_balancers"].insert(0, api)
+
+
+def test_ingress_rules_ignore_the_api_load_balancer() -> None:
+    cluster = hardened(
+        add_objects("configmaps", config_map("nginx", **{"use-proxy-protocol": "true"})), with_api_balancer
+    )
+    for rule in ("balancer-one-target", "balancer-targets", "proxy-protocol"):
+        assert rule_findings(cluster, rule) == ()
+
+
+def test_dns_fix_points_to_the_ingress_load_balancer() -> None:
+
+    def bypass_balancer(project: Project) -> None:
+        with_api_balancer(project)
+        dns_record(records=[{"value": "192.0.2.3"}])(project)
+
+    (finding,) = rule_findings(hardened(change_project=bypass_balancer), "dns-past-the-balancer")
+    (line,) = finding.fix.commands
+    assert "--record 203.0.113.9 " in line
+
+
+def test_dns_may_point_to_nodes_without_an_ingress_load_balancer() -> None:
+
+    def by_nodes(project: Project) -> None:
+        with_api_balancer(project)
+        del project["load_balancers"][1]
+        dns_record(records=[{"value": "192.0.2.3"}])(project)
+
+    assert rule_findings(hardened(change_project=by_nodes), "dns-past-the-balancer") == ()
+
+
+@pytest.mark.parametrize(("policy", "rules"), [("Cluster", 0), ("Local", 1)])
+def test_target_that_forwards_node_port_traffic_is_not_removed(policy: str, rules: int) -> None:
+    """Every node serves a NodePort unless ``externalTrafficPolicy`` is Local."""
+    ports = [{"port": port, "nodePort": 30000 + port, "protocol": "TCP"} for port in (80, 443)]
+    entry = service("kube-system", "traefik", {"app": "traefik"}, type="NodePort", ports=ports)
+    entry["spec"]["externalTrafficPolicy"] = policy
+
+    def on_node_ports(project: Project) -> None:
+        balancer_targets(2, 3, 4)(project)
+        for listener in project["load_balancers"][0]["services"]:
+            listener["destination_port"] = 30000 + listener["listen_port"]
+
+    assert len(rule_findings(hardened(add_objects("services", entry), on_node_ports), "balancer-targets")) == rules
+
+
+@pytest.mark.parametrize(("taints", "rules"), [([{"key": "server", "effect": "NoSchedule"}], 0), ([], 1)])
+def test_tainted_server_need_not_be_a_load_balancer_target(taints: list[dict[str, str]], rules: int) -> None:
+    """The k3s ingress tolerates the taint and runs on the server too."""
+
+    def everywhere(listed: Objects) -> None:
+        listed["nodes"][0]["spec"]["taints"] = taints
+        listed["pods"] += pods(workload("DaemonSet", "kube-system", "traefik"), "k3s-mgr")
+
+    assert len(rule_findings(hardened(everywhere), "balancer-targets")) == rules
+
+
+def test_stateful_workload_gets_no_replica_patch() -> None:
+    """Two pods would write to the same files, or split users between a full and an empty volume."""
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "uploads"}}]
+    claiming = hardened(combine(single_replica("docfast", "docfast"), pod_spec("docfast", volumes=volumes)))
+    store = workload("StatefulSet", "docfast", "store", 1)
+    store["spec"]["volumeClaimTemplates"] = [{"metadata": {"name": "data"}}]
+    for cluster in (claiming, hardened(add_objects("statefulsets.apps", store))):
+        (finding,) = rule_findings(cluster, "workload-one-replica")
+        assert not finding.fix.patch
+        assert "whether it can run twice" in finding.fix.how
+
+
+def test_servers_in_different_locations_need_no_placement_group() -> None:
+    assert (
+        rule_findings(hardened(change_project=update_servers(placement_group=None)), "servers-may-share-a-host") == ()
+    )
+
+
+def test_placement_fix_powers_server_on_again_if_kubectl_fails() -> None:
+    """The kubeconfig may point to the server that is off. No other server must be shut down then."""
+    same_location = update_servers(placement_group=None, location={"name": "nbg1"})
+    (finding,) = rule_findings(hardened(change_project=same_location), "servers-may-share-a-host")
+    (line,) = finding.fix.commands
+    stubs = 'hcloud() { echo "$2 ${*: -1}"; }; kubectl() { return 1; }; '
+    result = subprocess.run(["bash", "-c", stubs + line], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 1
+    calls = result.stdout.splitlines()
+    assert [call for call in calls if call.startswith("shutdown")] == ["shutdown k3s-mgr"]
+    assert "poweron k3s-mgr" in calls
+
+
+def test_server_may_run_workloads_if_there_is_only_one_agent() -> None:
+
+    def small(listed: Objects) -> None:
+        listed["nodes"] = [node for node in listed["nodes"] if node["metadata"]["name"] != "k3s-w2"]
+        listed["nodes"][0]["spec"]["taints"] = []
+
+    assert rule_findings(hardened(small), "server-takes-workloads") == ()
+
+
+@pytest.mark.parametrize("rule", ["slow-readiness-probe", "liveness-before-readiness"])
+def test_probe_fix_patches_the_container_that_has_the_probe(rule: str) -> None:
+    """Patching the sidecar would add a probe without a handler, which the API server rejects."""
+
+    def add_sidecar(listed: Objects) -> None:
+        containers = deployment("docfast")(listed)["spec"]["template"]["spec"]["containers"]
+        containers[0] |= {"readinessProbe": {"tcpSocket": {"port": 8080}}}
+        containers[0] |= {"livenessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 1}}
+        containers.insert(0, {"name": "sidecar", "image": "registry.example/sidecar:1.0"})
+
+    (finding,) = rule_findings(hardened(add_sidecar), rule)
+    (changed,) = finding.fix.patch["spec"]["template"]["spec"]["containers"]
+    assert changed["name"] == "app"
+
+
+def test_unreachable_server_is_reported_while_others_are_audited(monkeypatch: pytest.MonkeyPatch) -> None:
+
+    def read_server(machine: ClusterMember, cluster: ClusterConfig) -> k3s_servers._ServerInspection:
+        if machine.name == "k3s-s1":
+            return k3s_servers._ServerInspection(problem="k3s-s1: connection refused")
+        certificate = CertificateInfo("k3s", f"{machine.name}: tls/client-admin.crt", NOW)
+        return k3s_servers._ServerInspection((), "embedded-etcd", EtcdUsage(machine.name, 1, 1, 2), (certificate,))
+
+    monkeypatch.setattr(k3s_servers, "_inspect_server", read_server)
+    snapshot = k3s_servers.with_servers(hardened(), ClusterConfig())
+    assert (len(snapshot.certificates), snapshot.unknown) == (2, {})
+    assert snapshot.limitations == ("k3s-s1: connection refused",)
+
+
+def backup_facts(*points: Point, schedule: str | None = None) -> BackupState:
+    """Return the audit's view of the database backups at noon."""
+    vault = {"url": "vault", "passphrase": {"env": "X"}, "schedule": schedule}
+    config = Config.model_validate({"vaults": {"databases": vault}, "databases": [{"cnpg": "postgres/main-db"}]})
+    return summarize_backups(config, Catalog(points), NOON, None)
+
+
+def test_dropped_database_is_not_reported_as_stale_backup() -> None:
+    names = ("database/postgres/main-db/shop", "database/postgres/main-db/dropped")
+    backups = backup_facts(point(NOON, [source(names[0])]), point(NOON - timedelta(days=3), map(source, names)))
+    assert [backup.source for backup in backups.sources] == [names[0]]
+
+
+@pytest.mark.parametrize(("schedule", "hours"), [("0 3 * * *", 26.4), ("0 */6 * * *", 7), (None, 26)])
+def test_backup_age_limit_follows_the_schedule(schedule: str | None, hours: float) -> None:
+    (backup,) = backup_facts(point(NOON, [source("database/postgres/main-db/shop")]), schedule=schedule).sources
+    assert backup.limit == pytest.approx(hours * 3600)
+
+
+@pytest.mark.parametrize(("ports", "protocol"), [("10000-20000", "udp"), ("8000-9000", "tcp")])
+def test_firewall_rule_opens_ports_for_its_protocol_only(ports: str, protocol: str) -> None:
+    """A UDP rule does not expose the kubelet (10250), nor a TCP rule VXLAN (8472)."""
+    assert rule_findings(hardened(change_project=open_port(ports, protocol)), "firewall-hole") == ()
+
+
+def test_new_firewall_opens_load_balancer_destination_ports() -> None:
+    """Without a private network the load balancer connects to the public interface."""
+
+    def remove_firewalls(project: Project) -> None:
+        project["firewalls"].clear()
+        project["load_balancers"][0]["services"][1]["destination_port"] = 30443
+
+    rules = json.loads(
+        shlex.split(rule_findings(hardened(change_project=remove_firewalls), "no-firewall")[0].fix.commands[0])[2]
+    )
+    assert [rule["port"] for rule in rules if "0.0.0.0/0" in rule["source_ips"]] == ["80", "443", "30443"]
+
+
+def test_rotated_ca_does_not_expire_with_the_old_root() -> None:
+    """k3s keeps the old root in the file for clients that trust nothing else yet."""
+    old, expires = Authority("old", NOW + timedelta(days=9)), NOW + timedelta(days=7000)
+    new, crossed = Authority("new", expires), Authority("new", expires, old)
+    text = Authority("k3s-server-ca", expires, new).pem + new.pem + crossed.pem + old.pem
+    (certificate,) = k3s_servers.parse_certificates("s1", {"tls/server-ca.crt": text})
+    assert (certificate.kind, certificate.expires) == ("k3s-authority", expires)
+
+
+def test_unused_legacy_certificate_may_expire() -> None:
+    """An upgraded cluster keeps a certificate under a former name, which k3s never renews."""
+    pem = Authority("k3s-client-ca", NOW).sign("cloud-controller", NOW - timedelta(days=900))
+    files = {f"tls/client-{name}cloud-controller.crt": pem for name in ("", "k3s-")}
+    assert [cert.location for cert in k3s_servers.parse_certificates("s1", files)] == [
+        "s1: tls/client-k3s-cloud-controller.crt"
+    ]
+
+
+def test_budget_of_workload_scaled_to_zero_is_kept() -> None:
+
+    def paused(listed: Objects) -> None:
+        scale("docfast", 0)(listed)
+        listed["pods"] = [pod for pod in listed["pods"] if pod["metadata"]["namespace"] != "docfast"]
+
+    assert rule_findings(hardened(paused), "disruption-budget-idle") == ()

@@ -1,0 +1,40 @@
+"""Tests for the clock skew and free space calculations of ``drkit check``."""
+
+from __future__ import annotations
+
+import pytest
+
+from drkit.cli.checks.vault_checks import DiskSpace, compute_skew, parse_df
+
+DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
+
+
+@pytest.mark.parametrize(
+    ("theirs", "bad", "said"),
+    [
+        ("100.5", False, "clock is in sync"),
+        ("103.0", False, "clock is in sync"),
+        ("110.000000000", True, "clock is 9.5 s ahead of this machine"),
+        ("40.500000000", True, "clock is 60.0 s behind this machine"),
+        ("100.%N", False, "clock is in sync"),
+        ("110.N", True, "clock is 10.0 s ahead of this machine"),
+    ],
+)
+def test_clock_skew_allows_for_request_duration(theirs: str, bad: bool, said: str) -> None:
+    found = compute_skew(100.0, f"{theirs}\n", 101.0)
+    assert found is not None
+    assert (found.excessive, str(found)) == (bad, said)
+
+
+@pytest.mark.parametrize("theirs", ["", "date: invalid", "borg 1.4.0"])
+def test_unparsable_time_gives_no_skew(theirs: str) -> None:
+    assert compute_skew(1.0, theirs, 2.0) is None
+
+
+def test_free_space_is_parsed_from_df() -> None:
+    assert parse_df(DF.format(used=900000, free=100000)) == DiskSpace(102400000, 1024000000)
+    full = parse_df(DF.format(used=990000, free=10000))
+    assert full is not None
+    assert full.is_low
+    for other in ("", "borg 1.4.0\n", "a b c\nd e f\n"):
+        assert parse_df(other) is None

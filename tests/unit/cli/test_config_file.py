@@ -1,0 +1,235 @@
+"""``drkit init`` writes a valid configuration without secrets, whatever names it discovers."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.cli.setup.config_file import make_passphrase, render_config, write_config
+from drkit.cli.setup.discover import (
+    DiscoveredCluster,
+    DiscoveredNode,
+    DiscoveredPostgres,
+    DiscoveredProject,
+    FailedLookup,
+    ProbedUrl,
+    SshLogin,
+    ingress_urls,
+    match_project,
+)
+from drkit.common.config.loader import load_config
+from drkit.common.errors import UsageError
+
+if TYPE_CHECKING:
+    from drkit.common.config.model import Config
+
+
+TRICKY_TEXT = st.one_of(
+    st.text(max_size=30),
+    st.sampled_from(
+        [
+            "no",
+            "null",
+            "~",
+            "1e5",
+            "0x1",
+            "a: b",
+            "# a",
+            "- a",
+            "'",
+            '"',
+            "a\nb: c",
+            "\x85",
+            "\u2028",
+            "{",
+            "]",
+            "\ud800",
+            "\0",
+        ]
+    ),
+)
+MACHINES = st.lists(
+    st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), trouble=TRICKY_TEXT),
+    max_size=3,
+)
+POSTGRES = st.lists(
+    st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)), max_size=2
+)
+FOUND = st.builds(
+    DiscoveredCluster,
+    name=TRICKY_TEXT,
+    kubeconfig=st.one_of(
+        st.none(), TRICKY_TEXT.map(lambda name: Path("/") / name.replace("\0", "").replace("\ud800", ""))
+    ),
+    login=st.builds(
+        SshLogin, user=TRICKY_TEXT, key=st.just(Path("/a key")), port=st.one_of(st.none(), st.integers(1, 65535))
+    ),
+    machines=st.lists(
+        st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), trouble=TRICKY_TEXT),
+        max_size=3,
+    ).map(tuple),
+    postgres=st.lists(
+        st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)),
+        max_size=2,
+    ).map(tuple),
+    pages=st.lists(st.builds(ProbedUrl, url=TRICKY_TEXT, answers=st.booleans(), said=TRICKY_TEXT), max_size=2).map(
+        tuple
+    ),
+    project=st.one_of(
+        st.none(),
+        st.builds(
+            DiscoveredProject,
+            server_type=TRICKY_TEXT,
+            location=TRICKY_TEXT,
+            image=TRICKY_TEXT,
+            load_balancer=TRICKY_TEXT,
+            balancer_address=TRICKY_TEXT,
+            network=TRICKY_TEXT,
+            zones=st.lists(TRICKY_TEXT, max_size=2).map(tuple),
+        ),
+    ),
+    vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
+    missing=st.lists(st.builds(FailedLookup, what=TRICKY_TEXT, why=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2).map(
+        tuple
+    ),
+)
+REFERENCE = DiscoveredCluster(
+    "docfast",
+    Path("/etc/drkit/kubeconfig"),
+    SshLogin(key=Path("/etc/drkit/ssh-key")),
+    (DiscoveredNode("k3s-mgr", "192.0.2.10", is_server=True), DiscoveredNode("k3s-w1", "192.0.2.11", is_server=False)),
+    (DiscoveredPostgres("postgres/main-db", ("docfast",)),),
+    (ProbedUrl("https://docfast.example/", answers=True, said="HTTP 200"),),
+    DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
+    "ssh://u1-sub1@box.example:23/./k3s",
+)
+
+
+def render_and_load(found: DiscoveredCluster) -> Config:
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "drkit.yaml"
+        file.write_text(render_config(found), encoding="utf-8")
+        return load_config(file)
+
+
+@given(FOUND)
+def test_arbitrary_names_render_a_valid_configuration(found: DiscoveredCluster) -> None:
+    config = render_and_load(found)
+    assert config.drills.allow == []
+    assert set(config.vaults) == {"cluster", "databases"}
+    servers = [machine for machine in found.machines if machine.is_server]
+    expected = [(server.name, server.address) for server in servers]
+    assert [(server.name, server.address) for server in config.cluster.servers] == [
+        (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in expected
+    ]
+    assert len(config.health) == sum(page.answers for page in found.pages)
+    assert bool(config.clusters) == (found.project is not None and bool(servers))
+
+
+def test_configuration_reflects_the_discovered_cluster() -> None:
+    config = render_and_load(REFERENCE)
+    assert config.cluster.name == "docfast"
+    assert config.cluster.kubeconfig == Path("/etc/drkit/kubeconfig")
+    assert (config.cluster.ssh.user, config.cluster.ssh.key) == ("root", Path("/etc/drkit/ssh-key"))
+    assert config.vaults["cluster"].url == "ssh://u1-sub1@box.example:23/./k3s/cluster"
+    passphrase = config.vaults["databases"].passphrase.file
+    assert passphrase is not None
+    assert passphrase.name == "databases.passphrase"
+    target = config.clusters["new-cluster"]
+    assert (target.server_type, target.location, target.network) == ("cax11", "nbg1", "k3s-net")
+    assert (target.servers, target.agents, target.load_balancer) == (["k3s-mgr"], ["k3s-w1"], "k3s-lb")
+    assert config.drills.database == "postgres/main-db"
+    assert config.drills.token is not None
+    assert config.drills.token.env == "HCLOUD_TOKEN"
+
+
+@pytest.mark.parametrize("found", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+def test_every_key_has_a_comment(found: DiscoveredCluster) -> None:
+    undocumented = [
+        line for line in render_config(found).splitlines() if line.partition("#")[0].strip() and "  # " not in line
+    ]
+    assert undocumented == []
+
+
+@pytest.mark.parametrize("found", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+def test_commented_out_keys_can_be_enabled(found: DiscoveredCluster, tmp_path: Path) -> None:
+    lines = render_config(found).splitlines()
+    block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
+    file = tmp_path / "drkit.yaml"
+    file.write_text(render_config(found))
+    before, tried = load_config(file), 0
+    for number, line in enumerate(lines[:block]):
+        key = line.removeprefix("# ").split(":")[0].strip()
+        is_pair = key in {"provider", "token"} or "…" in line
+        if not line.startswith("#   ") or line.startswith("#   -") or is_pair:
+            continue
+        file.write_text("\n".join([*lines[:number], line.removeprefix("# "), *lines[number + 1 :]]))
+        assert load_config(file) != before, line
+        tried += 1
+    assert tried > 6
+
+
+def test_example_target_can_be_uncommented(tmp_path: Path) -> None:
+    before, below = render_config(DiscoveredCluster("k3s")).split("clusters: {}")
+    file = tmp_path / "drkit.yaml"
+    file.write_text(
+        f"{before}clusters: {below}".replace("\n#   new-cluster", "\n  new-cluster").replace("\n#     ", "\n    ")
+    )
+    assert load_config(file).clusters["new-cluster"].provider == "ssh"
+
+
+def test_existing_file_is_overwritten_only_with_force(tmp_path: Path) -> None:
+    file = tmp_path / "etc/drkit.yaml"
+    write_config(file, "first", force=False)
+    with pytest.raises(UsageError, match="already exists"):
+        write_config(file, "second", force=False)
+    assert file.read_text() == "first"
+    write_config(file, "second", force=True)
+    assert file.read_text() == "second"
+    assert [path.name for path in file.parent.iterdir()] == ["drkit.yaml"]
+
+
+def test_passphrase_is_private_and_never_regenerated(tmp_path: Path) -> None:
+    """A new passphrase would lock the user out of the vault."""
+    file = tmp_path / "passphrase"
+    assert make_passphrase(file)
+    first = file.read_text()
+    assert len(first) > 40
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert not make_passphrase(file)
+    assert file.read_text() == first
+
+
+def test_project_resources_are_selected_through_the_cluster_servers() -> None:
+    machines = [
+        DiscoveredNode("k3s-mgr", "192.0.2.10", is_server=True),
+        DiscoveredNode("other-name", "192.0.2.11", is_server=False),
+    ]
+    ours = {"server_type": {"name": "cax11"}, "image": {"name": "debian-12"}, "private_net": [{"network": 5}]}
+    project = {
+        "servers": [
+            {"id": 1, "name": "k3s-mgr", "datacenter": {"location": {"name": "nbg1"}}, **ours},
+            {"id": 2, "name": "x", "public_net": {"ipv4": {"ip": "192.0.2.11"}}, "location": {"name": "nbg1"}, **ours},
+            {"id": 3, "name": "mail", "server_type": {"name": "ccx63"}},
+        ],
+        "networks": [{"id": 5, "name": "k3s-net"}, {"id": 6, "name": "office"}],
+        "load_balancers": [
+            {"name": "k3s-lb", "targets": [{"type": "label_selector", "targets": [{"server": {"id": 2}}]}]},
+            {"name": "mail-lb", "targets": [{"type": "server", "server": {"id": 3}}]},
+        ],
+        "zones": [{"id": 9, "name": "docfast.example"}, "nonsense"],
+    }
+    found = match_project(project, machines)  # type: ignore[arg-type]  # malformed API response
+    assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", ("docfast.example",))
+    assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
+
+
+def test_health_urls_are_derived_from_valid_ingress_hosts() -> None:
+    rules = [{"host": "a.example"}, {"host": "*.example"}, {"host": "b.example"}, {"host": "x/../y"}, {}, "nonsense"]
+    ingress = {"spec": {"tls": [{"hosts": ["a.example"]}], "rules": rules}}
+    assert ingress_urls([ingress]) == ("http://b.example/", "https://a.example/")

@@ -1,0 +1,93 @@
+"""Tests for ``drkit cronjobs render``."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.common.errors import ConfigurationError
+from drkit.schedule.cronjobs.kustomize import render_tree
+from tests.unit.schedule.cronjobs_tree import ROOT, config, config_document
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+REMOTE_VAULT = {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}, "schedule": "0 3 * * *"}
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"vaults": {"databases": {"url": "/srv/vault", "passphrase": {"env": "P"}, "schedule": "0 3 * * *"}}}, "url"),
+        ({"vaults": {"databases": {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}}}}, "no backup is scheduled"),
+        ({"vaults": {"databases": {**REMOTE_VAULT, "ssh": {"jump": "bastion"}}}}, "jump"),
+    ],
+)
+def test_configuration_unusable_in_pods_is_rejected(change: dict[str, Any], said: str) -> None:
+    with pytest.raises(ConfigurationError, match=said):
+        render_tree(config(**change), "x", {}, {})
+
+
+def test_jobs_that_are_not_rendered_are_reported(tmp_path: Path) -> None:
+    patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "coredns", "namespace": "kube-system"}}
+    more = {"patches": [patch], "clusters": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
+    (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(**more, databases=[])))
+    argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml")]
+    report = json.loads(CliRunner().invoke(app, [*argv, "--json"]).stdout)
+    assert list(report["left_out"]) == ["backup/databases", "harden", "reap", "rehearsal"]
+    assert "cnpg: NAMESPACE/NAME" in report["left_out"]["backup/databases"]
+    result = CliRunner().invoke(app, [*argv, "--to", str(tmp_path / "out")])
+    assert "NOT RENDERED: harden: run it on a host" in result.stdout
+
+
+def test_removed_job_causes_a_warning_to_delete_it(tmp_path: Path) -> None:
+    """Applying the new tree deletes nothing, so a removed drill would keep running."""
+    (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(schedule={"drills": "0 4 * * *"})))
+    arguments = ["cronjobs", "render", "--to", str(tmp_path / "tree"), "--overlay", "x", "--json", "--config"]
+    first = CliRunner().invoke(app, [*arguments, str(tmp_path / "drkit.yaml")])
+    assert json.loads(first.stdout)["warnings"] == []
+    (tmp_path / "drkit.yaml").write_text(json.dumps(config_document()))
+    second = CliRunner().invoke(app, [*arguments, str(tmp_path / "drkit.yaml")])
+    [warning] = json.loads(second.stdout)["warnings"]
+    assert f"kubectl delete -k {tmp_path}/tree/overlays/x/drills-drkit" in warning
+
+
+def test_rendering_again_keeps_databases_in_their_shares(tmp_path: Path) -> None:
+    names = [f"shop{number}" for number in range(6)]
+    points = tmp_path / "points.json"
+    listed = [{"name": f"database/postgres/main-db/{name}", "size": 10} for name in names]
+    points.write_text(json.dumps({"points": [{"sources": listed}]}))
+
+    def rendered(databases: list[str]) -> dict[str, int]:
+        cnpg = [{"cnpg": "postgres/main-db", "databases": databases}]
+        (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(databases=cnpg, cronjobs={"shares": 3})))
+        argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml"), "--to", str(tmp_path / "out")]
+        result = CliRunner().invoke(app, [*argv, "--overlay", "mine", "--points", str(points), "--json"])
+        assert result.exit_code == 0, result.output
+        assert json.loads(result.stdout)["secrets"][0]["name"] == "drkit-databases"
+        directory = tmp_path / "out/overlays/mine/databases-postgres"
+        return {
+            name: index
+            for index in range(3)
+            for name in yaml.safe_load((directory / f"drkit-{index}.yaml").read_text())["databases"][0]["databases"]
+        }
+
+    first = rendered(names)
+    second = rendered([*names, "another"])
+    assert {name: second[name] for name in names} == first
+    third = rendered(names[1:])
+    assert third == {name: first[name] for name in names[1:]}
+
+
+def test_files_are_printed_without_an_output_directory(tmp_path: Path) -> None:
+    argv = ["cronjobs", "render", "--config", str(ROOT / "cronjobs/reference.drkit.yaml"), "--overlay", "reference"]
+    result = CliRunner().invoke(app, argv)
+    assert result.exit_code == 0
+    assert "# --- overlays/reference/kustomization.yaml" in result.stdout
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,229 @@
+"""Tests for CloudNativePG backups: instance selection, psql sessions, and volume and source warnings."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instance, ready_instances
+from drkit.cluster.volume_claims import find_uncovered_volumes, format_volume
+from drkit.common.errors import SourceFailed
+from drkit.points.descriptor import SourceEntry
+from drkit.points.removed_sources import compare_source_names
+from drkit.postgres.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+MAIN = PostgresCluster("postgres", "main-db")
+
+
+def pod(name: str, *, ready: bool = True, deleted: bool = False, namespace: str = "postgres") -> dict[str, Any]:
+    metadata: dict[str, Any] = {"name": name, "namespace": namespace}
+    if deleted:
+        metadata["deletionTimestamp"] = "2026-03-01T00:00:00Z"
+    container = {"name": "postgres", "ready": ready, "containerID": f"containerd://{name}"}
+    other = {"name": "sidecar", "ready": True, "containerID": "containerd://other"}
+    return {"metadata": metadata, "status": {"containerStatuses": [other, container]}}
+
+
+def cluster(primary: str = "main-db-1", target: str = "main-db-1") -> dict[str, Any]:
+    names = ["main-db-1", "main-db-2", "main-db-3"]
+    return {"status": {"currentPrimary": primary, "targetPrimary": target, "instanceNames": names}}
+
+
+def test_primary_is_read_unless_a_requested_replica_is_ready() -> None:
+    pods = [pod("main-db-1"), pod("main-db-2", ready=False), pod("main-db-3"), pod("main-db-1-initdb-x")]
+    assert choose_instance(MAIN, cluster(), pods, "primary") == PostgresInstance(
+        MAIN, "main-db-1", "primary", "containerd://main-db-1"
+    )
+    assert choose_instance(MAIN, cluster(), pods, "replica") == PostgresInstance(
+        MAIN, "main-db-3", "replica", "containerd://main-db-3"
+    )
+    fallback = choose_instance(MAIN, cluster(), pods[:2], "replica")
+    assert isinstance(fallback, PostgresInstance)
+    assert fallback.role == "primary"
+
+
+def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
+    chosen = PostgresInstance(MAIN, "main-db-3", "replica", "containerd://main-db-3")
+    pods = [pod("main-db-1"), pod("main-db-2"), pod("main-db-3")]
+    assert chosen in ready_instances(MAIN, cluster(), pods)
+    assert chosen not in ready_instances(MAIN, cluster("main-db-3", "main-db-3"), pods)
+    assert chosen not in ready_instances(MAIN, cluster(), pods[:2])
+    changing = ready_instances(MAIN, cluster(target="main-db-2"), pods)
+    assert [instance.pod for instance in changing] == ["main-db-2", "main-db-3"]
+
+
+@pytest.mark.parametrize(
+    ("found", "pods", "said"),
+    [
+        ({}, [pod("main-db-1")], "no primary yet"),
+        (cluster(target="main-db-2"), [pod("main-db-1")], "changing from main-db-1 to main-db-2"),
+        (cluster(), [pod("main-db-1", ready=False)], "main-db-1 is not ready"),
+        (cluster(), [pod("main-db-1", deleted=True)], "main-db-1 is not ready"),
+        (cluster(), [{"metadata": {"name": "main-db-1"}, "status": {}}], "main-db-1 is not ready"),
+    ],
+)
+def test_no_instance_is_chosen_during_failover(found: dict[str, Any], pods: list[dict[str, Any]], said: str) -> None:
+    assert said in str(choose_instance(MAIN, found, pods, "primary"))
+
+
+def test_only_queries_are_wrapped_to_return_json() -> None:
+    assert "row_to_json(drkit_row) from (\nselect 1 -- one\n) as drkit_row" in psql_script("\nselect 1 -- one", "m")
+    assert psql_script("begin", "m").startswith("begin\n;\n")
+
+
+def test_rows_are_decoded_to_python_values() -> None:
+    line = '{"a":1,"a":2,"b":null,"c":[true,null,["x"]],"d":{"k":{"a":1,"b":[]}},"e":"\\n\\"é","f":9223372036854775807}'
+    assert parse_row(line) == (1, 2, None, [True, None, ["x"]], {"k": {"a": 1, "b": []}}, '\n"é', 9223372036854775807)
+
+
+class FakePsql:
+    """An ``Execution`` that writes scripted psql output to a pipe."""
+
+    def __init__(self, answer: Callable[[str], str], *, ends: bool = False, ending: SourceFailed | None = None) -> None:
+        self._answer, self._ends, self._ending = answer, ends, ending
+        self._reading, self._writing = os.pipe()
+
+    def fileno(self) -> int:
+        return self._reading
+
+    def write(self, data: bytes) -> None:
+        marker = re.findall(r"drkit-[0-9a-f]+", data.decode())[0]
+        os.write(self._writing, self._answer(marker).encode())
+        if self._ends:
+            self.abort()
+
+    def close_stdin(self) -> None: ...
+
+    def abort(self) -> None:
+        os.close(self._writing)
+
+    def finish(self) -> None:
+        if self._ending is not None:
+            raise self._ending
+
+
+def test_statement_error_has_server_message_and_sqlstate() -> None:
+    running = FakePsql(lambda marker: f'{marker} true 42P01\nrelation "a\nb" is not there\n{marker}\n')
+    with pytest.raises(StatementFailed, match="is not there") as failed:
+        PsqlSession(running, running.abort, running.abort).execute("select 1")
+    assert failed.value.sqlstate == "42P01"
+
+
+def test_rows_are_read_up_to_the_marker() -> None:
+    running = FakePsql(lambda marker: f'{{"a":1}}\n{{"a":2}}\n{marker} false 00000\n\n{marker}\n')
+    session = PsqlSession(running, running.abort, running.abort)
+    assert session.execute("select a").fetchall() == [(1,), (2,)]
+    assert session.execute("select a").fetchone() == (1,)
+
+
+def test_psql_exit_fails_the_statement() -> None:
+    running = FakePsql(lambda _: '{"a":1}\n', ends=True, ending=SourceFailed("psql in a/b: it ended with status 2"))
+    with pytest.raises(StatementFailed, match="status 2") as failed:
+        PsqlSession(running, running.abort, running.abort).execute("select 1")
+    assert not failed.value.lost
+
+
+@pytest.mark.parametrize("ending", [None, SourceFailed("the connection was lost", transient=True)])
+def test_unexplained_end_of_psql_counts_as_lost_connection(ending: SourceFailed | None) -> None:
+    """When a node loses power, the API reports a successful exit."""
+    running = FakePsql(lambda _: "", ends=True, ending=ending)
+    with pytest.raises(StatementFailed) as failed:
+        PsqlSession(running, running.abort, running.abort).execute("select 1")
+    assert failed.value.lost
+
+
+def claim(name: str, *, namespace: str = "app", volume: str = "pv", **labels: str) -> dict[str, Any]:
+    """Return a claim that requested 1Gi and received 2Gi."""
+    spec = {"volumeName": volume, "storageClassName": "local-path", "resources": {"requests": {"storage": "1Gi"}}}
+    metadata = {"name": name, "namespace": namespace, "labels": labels}
+    return {"metadata": metadata, "spec": spec, "status": {"capacity": {"storage": "2Gi"}}}
+
+
+def test_claims_of_backed_up_clusters_are_not_reported() -> None:
+    claims = [
+        claim("main-db-1", namespace="postgres", **{"cnpg.io/cluster": "main-db"}),
+        claim("main-db-1", namespace="elsewhere", **{"cnpg.io/cluster": "main-db"}),
+        claim("unbound", volume=""),
+    ]
+    found = find_uncovered_volumes([], claims, [], [], {MAIN})
+    assert [(volume.namespace, volume.size, volume.storage_class) for volume in found] == [
+        ("elsewhere", "2Gi", "local-path")
+    ]
+    assert find_uncovered_volumes([], claims, [], [], None) == []
+    assert find_uncovered_volumes([], claims, [], [], {MAIN}, {("elsewhere", "main-db-1")}) == []
+
+
+def test_uncovered_volume_names_its_workload() -> None:
+    owner = {"kind": "ReplicaSet", "name": "web-1", "controller": True}
+    mounting = {"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "files"}}, {"name": "e"}]}}
+    alone = {"spec": {"volumes": [{"name": "d", "ephemeral": {}}]}}
+    pods = [
+        {"metadata": {"name": "web-1-x", "namespace": "app", "ownerReferences": [owner]}, **mounting},
+        {"metadata": {"name": "alone", "namespace": "app"}, **alone},
+    ]
+    templates = {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}
+    sets = [{"metadata": {"name": "queue", "namespace": "app"}, "spec": templates}]
+    claims = [claim("files"), claim("alone-d"), claim("data-queue-0"), claim("data-queue-other"), claim("loose")]
+    found = {volume.claim: volume.used_by for volume in find_uncovered_volumes([], claims, pods, sets, ())}
+    assert found == {
+        "files": ("ReplicaSet/web-1",),
+        "alone-d": ("Pod/alone",),
+        "data-queue-0": ("StatefulSet/queue",),
+        "data-queue-other": (),
+        "loose": (),
+    }
+
+
+def test_released_volume_is_reported() -> None:
+    """A released volume still holds data."""
+    spec = {"capacity": {"storage": "5Gi"}, "storageClassName": "fast", "claimRef": {"namespace": "a", "name": "gone"}}
+    volumes = [
+        {"metadata": {"name": "pv-1"}, "spec": spec, "status": {"phase": "Released"}},
+        {"metadata": {"name": "pv-2"}, "spec": {**spec, "claimRef": None}, "status": {"phase": "Available"}},
+    ]
+    found = find_uncovered_volumes(volumes, [], [], [], ())
+    assert [format_volume({**vars(volume)}) for volume in found] == ["a/gone (5Gi, fast)"]
+
+
+def entry(name: str, *, ok: bool = True) -> SourceEntry:
+    return SourceEntry(name, name.partition("/")[0], "databases", "ok" if ok else "failed")
+
+
+def test_new_and_removed_sources_are_reported() -> None:
+    now = [entry("database/a/b/x"), entry("globals/a/b")]
+    known = frozenset({"database/a/b/x", "globals/a/b"})
+    assert compare_source_names(None, now) == ([], known)
+    assert compare_source_names(known, now) == ([], known)
+    warnings, after = compare_source_names({"database/a/b/x", "database/c/d/y"}, now)
+    assert warnings == [
+        "new since the last recovery point: globals/a/b",
+        "removed since the last recovery point: database/c/d/y",
+    ]
+    assert after == known
+
+
+def test_sources_of_a_failed_cluster_are_not_reported_as_removed() -> None:
+    before = {"database/a/b/x", "globals/a/b", "database/a/bc/z"}
+    warnings, known = compare_source_names(before, [entry("database/a/b", ok=False), entry("database/a/bc/z")])
+    assert warnings == []
+    assert known == before
+    assert compare_source_names(before, [entry("database", ok=False)]) == ([], frozenset(before))
+
+
+def test_run_without_databases_keeps_the_recorded_sources() -> None:
+    assert compare_source_names({"database/a/b/x"}, [entry("manifests")]) == ([], frozenset({"database/a/b/x"}))
+
+
+def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pod must not be able to fill drkit's memory with an endless line."""
+    monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 100)
+    running = FakePsql(lambda _: "x" * 1000, ends=True)
+    with pytest.raises(StatementFailed, match="more than 100 bytes"):
+        PsqlSession(running, running.abort, running.abort).scan([TableScan(statement="copy t to '/dev/null'")])

@@ -1,0 +1,335 @@
+"""Tests for declared patches: drift detection, applying and field ownership."""
+
+from __future__ import annotations
+
+import json
+import re
+from copy import deepcopy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+from pydantic import TypeAdapter
+
+from drkit.audit.audit_snapshot import PATCHES
+from drkit.audit.from_live_cluster import with_patches
+from drkit.cluster.kube.client import connect
+from drkit.cluster.patches.apply import (
+    APPLIED,
+    CONFLICT,
+    DRIFTED,
+    FORBIDDEN,
+    REFUSED,
+    UNCHANGED,
+    apply_declared_patches,
+    check_patches,
+    compute_drift,
+    revert_warning,
+    select_drifted,
+)
+from drkit.common.config import loader
+from drkit.common.config.patch_section import Patch
+from drkit.common.errors import ConfigurationError, RestoreFailed
+from drkit.restore.objects.object_steps import reapply_patches
+from tests.contract.api_field_ownership import FieldOwnership
+from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
+from tests.unit.audit.reference_cluster import hardened
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object, Resource
+    from drkit.cluster.kube.client import HttpApi
+
+
+BUDGETS = resource("poddisruptionbudgets", "PodDisruptionBudget", "policy")
+CHART_CONFIGS = resource("helmchartconfigs", "HelmChartConfig", "helm.cattle.io")
+POOLERS = resource("poolers", "Pooler", "postgresql.cnpg.io")
+HEAD = "vaults:\n  databases: {url: vault, passphrase: {env: BORG}}\npatches:\n"
+GOOD = (
+    "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b},"
+    " spec: {replicas: 0x3, paused: null}}\n"
+)
+README = Path(__file__).parents[3] / "README.md"
+
+
+def deployment(namespace: str, name: str, **spec: Any) -> Object:
+    template = {"spec": {"containers": [{"name": name, "image": f"{name}:1"}]}}
+    metadata = {
+        "namespace": namespace,
+        "name": name,
+        "uid": name,
+        "generation": 3,
+        "managedFields": [{"manager": "k3s"}],
+    }
+    status = {"replicas": 1}
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": metadata,
+        "spec": {"replicas": 1, "template": template, **spec},
+        "status": status,
+    }
+
+
+def patches(*declared: dict[str, Any]) -> list[Any]:
+    """Parse patches as the configuration does."""
+    return TypeAdapter(list[Patch]).validate_python(declared)
+
+
+def replicas_patch(replicas: int = 3, name: str = "coredns", **own: Any) -> dict[str, Any]:
+    """Return a patch that sets the replicas of a Deployment."""
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"namespace": "kube-system", "name": name},
+        "spec": {"replicas": replicas},
+        **own,
+    }
+
+
+BUDGET = {
+    "apiVersion": "policy/v1",
+    "kind": "PodDisruptionBudget",
+    "metadata": {"namespace": "kube-system", "name": "coredns"},
+    "spec": {"maxUnavailable": 1, "selector": {"matchLabels": {"k8s-app": "kube-dns"}}},
+}
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryApi]:
+    """Yield an API server that has CoreDNS and tracks field ownership."""
+    with memory_api() as server:
+        server.resources += [BUDGETS, CHART_CONFIGS, POOLERS]
+        server.fields = FieldOwnership()
+        for kind in (BUDGETS, CHART_CONFIGS, POOLERS):
+            server.objects[kind.path] = []
+        server.add(DEPLOYMENTS, deployment("kube-system", "coredns"))
+        yield server
+
+
+@pytest.fixture
+def api(memory: MemoryApi) -> HttpApi:
+    return connect(memory.access)
+
+
+def live_object(memory: MemoryApi, kind: Resource, name: str) -> Object:
+    return next(obj for obj in memory.objects[kind.path] if obj["metadata"]["name"] == name)
+
+
+def set_field_manager(memory: MemoryApi, manager: str, name: str = "coredns") -> None:
+    """Make ``manager`` the owner of all fields of a Deployment."""
+    assert memory.fields is not None
+    found = live_object(memory, DEPLOYMENTS, name)
+    memory.fields.set((DEPLOYMENTS.path, found["metadata"]["namespace"], name), manager, found)
+
+
+def test_drift_is_detected_and_fixed(memory: MemoryApi, api: HttpApi) -> None:
+    declared, before = patches(replicas_patch()), deepcopy(memory.objects)
+    (found,) = check_patches(api, declared)
+    assert (found.state, found.subject, found.fields) == (DRIFTED, "Deployment kube-system/coredns", ("spec.replicas",))
+    assert memory.objects == before
+    (done,) = apply_declared_patches(api, declared)
+    assert (done.state, done.fields) == (APPLIED, ("spec.replicas",))
+    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
+    assert (
+        live_object(memory, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"] == "coredns:1"
+    )
+    assert [result.state for result in (*check_patches(api, declared), *apply_declared_patches(api, declared))] == [
+        UNCHANGED,
+        UNCHANGED,
+    ]
+    json.dumps(done.as_json())
+
+
+def test_patches_applied_by_another_process_need_no_change(memory: MemoryApi, api: HttpApi) -> None:
+    declared = patches(replicas_patch(), {**BUDGET, "create": True})
+    check_patches(api, declared)
+    assert [result.state for result in apply_declared_patches(connect(memory.access), declared)] == [APPLIED, APPLIED]
+    assert [result.state for result in apply_declared_patches(api, declared)] == [UNCHANGED, UNCHANGED]
+
+
+def test_forced_overwrite_is_detected_as_drift(memory: MemoryApi, api: HttpApi) -> None:
+    """k3s overwrites the objects that it deploys in this way."""
+    declared = patches(replicas_patch(take_over=True))
+    apply_declared_patches(api, declared)
+    connect(memory.access).apply(
+        f"{DEPLOYMENTS.path.removesuffix('/deployments')}/namespaces/kube-system/deployments/coredns",
+        deployment("kube-system", "coredns"),
+        dry_run=False,
+        manager="deploy@k3s-mgr",
+    )
+    (found,) = check_patches(api, declared)
+    assert (found.state, found.owners) == (DRIFTED, "deploy@k3s-mgr: .spec.replicas")
+    assert apply_declared_patches(api, declared)[0].state == APPLIED
+    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
+
+
+def test_fields_of_other_managers_conflict_without_take_over(memory: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(memory, "kubectl-scale")
+    for found in (
+        *check_patches(api, patches(replicas_patch())),
+        *apply_declared_patches(api, patches(replicas_patch())),
+    ):
+        assert (found.state, found.owners) == (CONFLICT, "kubectl-scale: .spec.replicas")
+        assert found.fields == ("spec.replicas",)
+    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
+
+
+def test_fields_applied_by_a_restore_do_not_conflict(memory: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(memory, "drkit")
+    assert apply_declared_patches(api, patches(replicas_patch()))[0].state == APPLIED
+
+
+def test_restore_takes_over_fields_and_fails_on_missing_objects(memory: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(memory, "deploy@k3s-mgr")
+    assert reapply_patches(api, patches(replicas_patch())) == ["Deployment kube-system/coredns"]
+    with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment kube-system/absent: object not found"):
+        reapply_patches(api, patches(replicas_patch(), replicas_patch(name="absent")))
+
+
+def test_missing_object_is_created_only_with_create(memory: MemoryApi, api: HttpApi) -> None:
+    assert [(result.state, result.reason) for result in apply_declared_patches(api, patches(BUDGET))] == [
+        (REFUSED, "object not found")
+    ]
+    (found,) = check_patches(api, patches({**BUDGET, "create": True}))
+    assert found.state == DRIFTED
+    assert found.change is not None
+    assert found.change.change == "added"
+    assert apply_declared_patches(api, patches({**BUDGET, "create": True}))[0].state == APPLIED
+    assert "create" not in live_object(memory, BUDGETS, "coredns")
+
+
+def test_chart_values_become_a_helm_chart_config(memory: MemoryApi, api: HttpApi) -> None:
+    apply_declared_patches(api, patches({"chart": "traefik", "values": {"deployment": {"replicas": 2}}}))
+    chart_config = live_object(memory, CHART_CONFIGS, "traefik")
+    assert chart_config["metadata"]["namespace"] == "kube-system"
+    assert yaml.safe_load(chart_config["spec"]["valuesContent"]) == {"deployment": {"replicas": 2}}
+
+
+def test_chart_values_are_compared_by_field_with_secrets_hidden() -> None:
+
+    def config(text: str) -> Object:
+        return {"metadata": {"name": "traefik"}, "spec": {"valuesContent": text}}
+
+    assert compute_drift(CHART_CONFIGS, config("a: {b: 1}"), config("a:\n  b: 1\n")) is None
+    found = compute_drift(
+        CHART_CONFIGS, config("a: {b: 1, password: x}\nc: 2026-01-01"), config("a: {b: 2, password: y}")
+    )
+    assert found is not None
+    assert [(field.path, field.after) for field in found.fields] == [
+        ("spec.valuesContent.a.b", "2"),
+        ("spec.valuesContent.a.password", "(secret)"),
+        ("spec.valuesContent.c", ""),
+    ]
+    assert compute_drift(CHART_CONFIGS, config("a: ["), config("a: [[")) is not None
+
+
+def test_rejected_patch_does_not_block_others(memory: MemoryApi, api: HttpApi) -> None:
+    memory.fail("deployments/absent", status=403)
+    found = apply_declared_patches(api, patches(replicas_patch(name="absent"), replicas_patch()))
+    assert [result.state for result in found] == [REFUSED, APPLIED]
+    assert select_drifted(found) == found[:1]
+
+
+@pytest.mark.parametrize(("verb", "refused"), [("patch", "fieldManager=drkit-patches"), ("get", "/deployments/")])
+def test_read_only_account_leaves_drift_unknown(
+    memory: MemoryApi, api: HttpApi, tmp_path: Path, verb: str, refused: str
+) -> None:
+    status = {"kind": "Status", "message": f"deployments.apps is forbidden: User x cannot {verb} resource", "code": 403}
+    memory.fail(refused, times=9, status=403, body=json.dumps(status).encode())
+    assert [result.state for result in check_patches(api, patches(replicas_patch()))] == [FORBIDDEN]
+    file = tmp_path / "drkit.yaml"
+    file.write_text(f"{HEAD}{GOOD.replace('a,', 'kube-system,').replace(': b', ': coredns')}", encoding="utf-8")
+    snapshot = with_patches(hardened(), api, loader.load_config(file))
+    assert "needs the verb patch" in snapshot.unknown[PATCHES]
+    memory.faults.clear()
+    assert with_patches(hardened(), api, loader.load_config(file)).patches[0].state == DRIFTED
+
+
+def test_unknown_kind_or_missing_namespace_stops_all_patches(memory: MemoryApi, api: HttpApi) -> None:
+    odd = {**replicas_patch(), "kind": "Unheard"}
+    with pytest.raises(ConfigurationError, match=r"patches\[1\]: the cluster does not serve Unheard in apps/v1"):
+        apply_declared_patches(api, patches(replicas_patch(), odd))
+    with pytest.raises(ConfigurationError, match=r"patches\[0\]: Deployment x: expected metadata.namespace"):
+        apply_declared_patches(api, patches({**replicas_patch(), "metadata": {"name": "x"}}))
+    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
+
+
+def test_server_managed_fields_are_not_drift() -> None:
+    live = deployment("shop", "x")
+    after = {**deepcopy(live), "status": {"replicas": 9}}
+    after["metadata"] |= {"generation": 4, "managedFields": [], "resourceVersion": "7"}
+    assert compute_drift(DEPLOYMENTS, live, after) is None
+    after["spec"]["replicas"] = 2
+    found = compute_drift(DEPLOYMENTS, live, after)
+    assert found is not None
+    assert [(field.path, field.before, field.after) for field in found.fields] == [("spec.replicas", "1", "2")]
+
+
+def test_controller_that_would_revert_a_patch_is_named() -> None:
+    owned = {"metadata": {"ownerReferences": [{"kind": "Pooler", "name": "main-db-pooler", "controller": True}]}}
+    assert revert_warning(owned).startswith("Pooler main-db-pooler controls this object")
+    charted = {"metadata": {"annotations": {"meta.helm.sh/release-name": "traefik"}}}
+    assert "{chart: traefik}" in revert_warning(charted)
+    assert revert_warning(deployment("shop", "x")) == ""
+
+
+def test_patch_errors_name_line_and_column(tmp_path: Path) -> None:
+    file = tmp_path / "drkit.yaml"
+    file.write_text(f"{HEAD}{GOOD}", encoding="utf-8")
+    (patch,) = loader.load_config(file).patches
+    assert patch.desired_object == {  # type: ignore[union-attr]
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"namespace": "a", "name": "b"},
+        "spec": {"replicas": 3, "paused": None},
+    }
+    wrong = "- kind: Deployment\n  metadata: {}\n  take_over: 7\n- chart: traefik\n  value: {}\n"
+    file.write_text(f"{HEAD}{GOOD}{wrong}", encoding="utf-8")
+    with pytest.raises(ConfigurationError) as refused:
+        loader.load_config(file)
+    message = refused.value.message
+    assert f"{file}:9:3: patches.2.value: unknown key" in message
+    assert f"{file}:5:3: patches.1.apiVersion: missing" in message
+    assert f"{file}:6:3: patches.1.metadata.name: missing" in message
+    assert f"{file}:7:3: patches.1.take_over: expected" in message
+    file.write_text(f"{HEAD}{GOOD}{GOOD.replace('v1,', 'v1beta1,')}", encoding="utf-8")
+    with pytest.raises(ConfigurationError, match=f"{file}:3:1: patches: expected one patch for each object; 0 and 1"):
+        loader.load_config(file)
+
+
+def load_readme_patches(directory: Path) -> list[Any]:
+    """Load the README's example patches through a configuration file in ``directory``."""
+    text = README.read_text(encoding="utf-8")
+    (block,) = [
+        example for example in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if example.startswith("patches:\n- ")
+    ]
+    file = directory / "drkit.yaml"
+    file.write_text(f"{HEAD.partition('patches')[0]}{block}", encoding="utf-8")
+    return loader.load_config(file).patches
+
+
+def test_readme_patches_apply_cleanly(memory: MemoryApi, api: HttpApi, tmp_path: Path) -> None:
+    declared = load_readme_patches(tmp_path)
+    memory.add(DEPLOYMENTS, deployment("cnpg-system", "cnpg-controller-manager"), deployment("docfast", "docfast"))
+    pooler = {"namespace": "postgres", "name": "main-db-pooler"}
+    memory.add(POOLERS, {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Pooler", "metadata": pooler, "spec": {}})
+    for name in ("coredns", "cnpg-controller-manager"):
+        set_field_manager(memory, "deploy@k3s-mgr", name)
+    assert {result.state for result in check_patches(api, declared)} == {DRIFTED}
+    assert {result.state for result in apply_declared_patches(api, declared)} == {APPLIED}
+    assert {result.state for result in check_patches(api, declared)} == {UNCHANGED}
+    pod = live_object(memory, DEPLOYMENTS, "docfast")["spec"]["template"]["spec"]
+    assert pod["containers"][0]["image"] == "docfast:1"
+    assert pod["containers"][0]["readinessProbe"] == {"periodSeconds": 5, "failureThreshold": 2}
+    assert {toleration["tolerationSeconds"] for toleration in pod["tolerations"]} == {10}
+
+
+def test_revision_annotation_is_not_drift() -> None:
+    """The Deployment controller updates the annotation right after a patch."""
+    before, counted = deployment("b", "a"), deployment("b", "a")
+    counted["metadata"]["annotations"] = {"deployment.kubernetes.io/revision": "2"}
+    assert compute_drift(DEPLOYMENTS, before, counted) is None
+    assert compute_drift(DEPLOYMENTS, counted, before) is None

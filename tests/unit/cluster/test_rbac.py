@@ -1,0 +1,92 @@
+"""The shipped RBAC files grant the permissions that drkit needs, and no dangerous ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from drkit.cli.checks import cluster_checks
+from drkit.cli.checks.cluster_checks import ApiPermission
+from drkit.cluster import lease
+from drkit.cluster.kube.client import connect
+from drkit.drill import cluster_health
+from drkit.drill.watch.watcher import WATCHED_KINDS, WatchedKind
+from tests.contract.api_permissions import covers, required_permission
+from tests.contract.api_server import memory_api
+
+PROXIES = (
+    ApiPermission("get", "", "pods/exec", "kube-system"),
+    ApiPermission("create", "", "pods/exec", "kube-system"),
+    ApiPermission("get", "", "pods/attach", "kube-system"),
+    ApiPermission("get", "", "pods/portforward", "kube-system"),
+    ApiPermission("get", "", "pods/proxy", "kube-system"),
+    ApiPermission("get", "", "services/proxy", "kube-system"),
+    ApiPermission("get", "", "nodes/proxy"),
+    ApiPermission("create", "", "serviceaccounts/token", "kube-system"),
+)
+"""Permissions that allow acting under another identity. ``get`` is enough to open a WebSocket."""
+FILES = (cluster_checks.READ_RBAC_FILE, cluster_checks.DATABASES_RBAC_FILE, cluster_checks.DRILLS_RBAC_FILE)
+DISRUPTIVE = (
+    ApiPermission("delete", "", "pods", "web"),
+    ApiPermission("create", "", "pods/eviction", "web"),
+    ApiPermission("patch", "", "nodes"),
+)
+
+
+@pytest.mark.parametrize("path", cluster_health.LIST_PATHS.values(), ids=cluster_health.LIST_PATHS.keys())
+def test_drill_role_can_list_every_snapshot_kind(path: str) -> None:
+    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), required_permission("GET", path))
+
+
+@pytest.mark.parametrize("kind", WATCHED_KINDS, ids=[kind.name for kind in WATCHED_KINDS])
+def test_drill_role_can_watch_every_recorded_kind(kind: WatchedKind) -> None:
+    path = kind.path
+    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), required_permission("GET", path))
+    assert covers(
+        cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE),
+        required_permission("GET", f"{path}?watch=true"),
+    )
+
+
+@pytest.mark.parametrize("wanted", DISRUPTIVE, ids=str)
+def test_only_the_drill_role_has_disruptive_permissions(wanted: ApiPermission) -> None:
+    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), wanted)
+    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), wanted)
+
+
+def test_drill_role_can_take_its_lease_but_not_node_leases() -> None:
+    leases = f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases"
+    granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+    assert covers(granted, required_permission("POST", leases))
+    assert covers(granted, required_permission("PATCH", f"{leases}/{lease.NAME}"))
+    assert not covers(
+        granted, required_permission("PATCH", leases.replace(lease.NAMESPACE, "kube-node-lease") + "/k3s-1")
+    )
+
+
+@pytest.mark.parametrize("wanted", PROXIES, ids=str)
+def test_read_and_drill_roles_cannot_exec_attach_or_proxy(wanted: ApiPermission) -> None:
+    assert covers(
+        cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE),
+        ApiPermission("list", "of.any", "kind", "kube-system"),
+    )
+    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), wanted)
+    assert not covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), wanted)
+
+
+@pytest.mark.parametrize("file", FILES)
+def test_no_role_can_change_role_bindings_or_secrets(file: str) -> None:
+    granted = cluster_checks.load_permissions(file)
+    assert granted
+    for verb in ("create", "update", "patch", "delete", "escalate", "bind", "impersonate"):
+        assert not covers(granted, ApiPermission(verb, "rbac.authorization.k8s.io", "clusterrolebindings"))
+        assert not covers(granted, ApiPermission(verb, "", "secrets", "kube-system"))
+
+
+def test_permission_check_reports_exactly_the_denied_permissions() -> None:
+    required = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+    with memory_api() as api:
+        assert cluster_checks.missing_permissions(connect(api.access), required) == []
+        api.granted = tuple(permission for permission in required if permission.resource != "pods/eviction")
+        missing = cluster_checks.missing_permissions(connect(api.access), required)
+    assert [str(permission) for permission in missing] == ["create pods/eviction"]
+    assert {request.split("?")[0] for request in api.requests} == {f"POST {cluster_checks.ACCESS_REVIEW_PATH}"}

@@ -1,0 +1,70 @@
+"""Tests that remote scripts clean up no matter when they are terminated."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.cluster.kube import pod_exec
+from drkit.cluster.nodes import remote_process
+from drkit.cluster.nodes.remote_process import _SEND
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+
+_RUNS = 600
+_LATEST_SECONDS = 0.003
+"""The longest delay between end of input and the signal. The shell has exited by then."""
+_SLOW_FORKS = "inject=clone,clone3,vfork:delay_exit=500000:when="
+"""An strace option that delays the parent, but not the child, by 0.5 s after the nth fork."""
+
+
+def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
+    for run in range(_RUNS):
+        sending = subprocess.Popen(
+            ["sh", "-c", _SEND, "sh", tmp_path / "file", "600", "1000", "?"],
+            stdin=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        assert sending.stdin is not None
+        until(lambda: any(tmp_path.iterdir()), every=0.0001)
+        sending.stdin.close()
+        time.sleep(_LATEST_SECONDS * run / _RUNS)
+        with suppress(ProcessLookupError):
+            os.killpg(sending.pid, signal.SIGTERM)
+        sending.wait()
+        assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.skipif(not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not there")
+@pytest.mark.parametrize("follow", [(), ("-f",)])
+@pytest.mark.parametrize("forks", [1, 2])
+@pytest.mark.parametrize("command", [remote_process.watcher_command, pod_exec.terminate_on_eof])
+def test_end_of_input_during_startup_stops_the_program(
+    command: Callable[[list[str]], list[str]], forks: int, follow: tuple[str, ...], tmp_path: Path
+) -> None:
+    slowly = ["strace", *follow, "-o", str(tmp_path / "calls"), "-e", f"{_SLOW_FORKS}{forks}"]
+    with subprocess.Popen(
+        [*slowly, *command(["sleep", "60"])],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    ) as child:
+        try:
+            child.communicate(timeout=30)  # returns once every process has closed stdout
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+    assert child.returncode != 0

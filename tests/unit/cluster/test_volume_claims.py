@@ -1,0 +1,100 @@
+"""Tests for selecting volume claims and finding their paths, workloads and target nodes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.cluster import volume_claims
+from drkit.common.config.sections import VolumeSelector
+from drkit.common.errors import RestoreFailed, SourceFailed
+from drkit.restore.objects.workload_dependencies import find_volume_users
+from drkit.restore.volume_steps import choose_node
+
+if TYPE_CHECKING:
+    from drkit.cluster.kube.api import Object
+
+
+def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:
+    return {"metadata": {"namespace": namespace, "name": name, "labels": labels}, "spec": {"volumeName": volume}}
+
+
+def volume(**spec: Any) -> Object:
+    """Return a volume that is bound to node w1 by default."""
+    expression = {"key": volume_claims.HOSTNAME_LABEL, "operator": "In", "values": ["w1"]}
+    affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}}
+    return {
+        "metadata": {"name": "pv"},
+        "spec": {"nodeAffinity": affinity, "claimRef": {"namespace": "a", "name": "one"}, **spec},
+    }
+
+
+def test_claims_are_selected_by_name_and_labels() -> None:
+    """A named claim need not exist. A claim selected twice goes to the vaults of both entries."""
+    existing = [claim("a", "one", app="web"), claim("a", "two", app="web", tier="x"), claim("b", "one", app="web")]
+    entries = [
+        VolumeSelector(namespace="a", labels={"app": "web"}),
+        VolumeSelector(claim="a/two", vaults=["offsite", "cluster"]),
+        VolumeSelector(claim="c/gone"),
+    ]
+    assert volume_claims.select_claims(entries, existing) == {
+        ("a", "one"): ("cluster",),
+        ("a", "two"): ("cluster", "offsite"),
+        ("c", "gone"): ("cluster",),
+    }
+    assert list(volume_claims.select_claims([VolumeSelector(namespace="a")], existing)) == [("a", "one"), ("a", "two")]
+
+
+@pytest.mark.parametrize("spec", [{"hostPath": {"path": "/srv/pv/"}}, {"local": {"path": "/srv/pv"}}])
+def test_host_path_and_local_volumes_are_located(spec: Object) -> None:
+    key = ("a", "one")
+    assert volume_claims.locate_volume(
+        key, {key: claim(*key, "pv")}, {"pv": volume(**spec)}
+    ) == volume_claims.VolumePath("w1", "/srv/pv")
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"nfs": {"server": "s", "path": "/srv"}},
+        {"hostPath": {"path": "/srv/pv"}, "nodeAffinity": None},
+        {"hostPath": {"path": "srv"}},
+        {"hostPath": {"path": "/srv//pv"}},
+        {"hostPath": {"path": "/srv/./pv"}},
+    ],
+)
+def test_volume_without_a_node_or_clean_local_path_is_rejected(spec: Object) -> None:
+    key = ("a", "one")
+    with pytest.raises(SourceFailed):
+        volume_claims.locate_volume(key, {key: claim(*key, "pv")}, {"pv": volume(**spec)})
+
+
+def test_workloads_that_mount_a_claim_are_found() -> None:
+
+    def workload(kind: str, name: str, namespace: str = "a", **spec: Any) -> Object:
+        return {"kind": kind, "metadata": {"namespace": namespace, "name": name}, "spec": spec}
+
+    pod = {"spec": {"volumes": [{"name": "x"}, {"name": "d", "persistentVolumeClaim": {"claimName": "files"}}]}}
+    workloads = [
+        workload("Deployment", "web", template=pod),
+        workload("Deployment", "web", "b", template=pod),
+        workload("CronJob", "clean", jobTemplate={"spec": {"template": pod}}),
+        workload("StatefulSet", "queue", volumeClaimTemplates=[{"metadata": {"name": "data"}}]),
+        workload("StatefulSet", "queue-2", volumeClaimTemplates=[{"metadata": {"name": "data"}}]),
+        workload("Deployment", "other", template={"spec": {}}),
+    ]
+    found = find_volume_users(workloads, [("a", "files"), ("a", "data-queue-0"), ("a", "data-queue-2-x")])
+    assert found == {("Deployment", "a", "web"), ("CronJob", "a", "clean"), ("StatefulSet", "a", "queue")}
+
+
+def test_volume_goes_to_the_replacement_or_first_schedulable_node() -> None:
+    nodes = [
+        {"metadata": {"name": "mgr"}, "spec": {"taints": [{"effect": "NoSchedule"}]}},
+        {"metadata": {"name": "w2"}, "spec": {"taints": [{"effect": "PreferNoSchedule"}]}},
+        {"metadata": {"name": "w1"}, "spec": {"unschedulable": True}},
+    ]
+    assert choose_node(nodes, "w1") == "w1"
+    assert choose_node(nodes, "gone") == "w2"
+    with pytest.raises(RestoreFailed, match="no schedulable node"):
+        choose_node(nodes[:1], "")

@@ -1,0 +1,51 @@
+"""An in-process fault for tests."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field
+
+from drkit.common.errors import NodeUnreachable, PreflightFailed
+from drkit.drill.faults.fault import FaultAssessment
+
+
+@dataclass
+class FakeFault:
+    """A fault that only sets a flag.
+
+    Attributes:
+        fails: the step that fails: ``arm``, ``inject`` (after taking effect) or ``undo``. With ``no-op``, injection
+            succeeds but has no effect.
+        checked: set by the first attempt to confirm the fault.
+    """
+
+    on: bool = False
+    armed: bool = False
+    fails: str = ""
+    checked: threading.Event = field(default_factory=threading.Event)
+
+    def prepare(self) -> FaultAssessment:
+        return FaultAssessment(affected_nodes=("w1",))
+
+    def arm(self, seconds: float) -> str:
+        if self.fails == "arm":
+            raise PreflightFailed("no watchdog")
+        self.armed = seconds > 0
+        return "here"
+
+    def inject(self) -> str:
+        assert self.armed
+        self.on = self.fails != "no-op"
+        if self.fails == "inject":
+            raise NodeUnreachable("gone")
+        return "done"
+
+    def confirm(self) -> str:
+        self.checked.set()
+        return "it is on" if self.on else ""
+
+    def revert(self) -> str:
+        if self.fails == "undo":
+            raise NodeUnreachable("gone")
+        self.on = self.armed = False
+        return "off"

@@ -1,0 +1,48 @@
+"""How the judge checks that declared patches survived a drill."""
+
+from __future__ import annotations
+
+import pytest
+
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.record import PATCHES_SEEN
+from drkit.drill.report import wording
+from drkit.drill.resolved_scenario import PATCHES_KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from tests.unit.drill.judge.record_edits import has_note, has_reason, page_drill
+
+LOST = "Deployment kube-system/coredns (spec.replicas)"
+
+
+@pytest.mark.parametrize(
+    ("more", "outcome", "said"),
+    [
+        ({"declared": "2", "before": "2"}, KEPT, ""),
+        ({"declared": "2", "before": "2", "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
+        ({"declared": "2", "before": "2", "said": "the API is away"}, INVALID, "the API is away"),
+        ({"declared": "two"}, KEPT, ""),
+    ],
+)
+def test_lost_patch_fails_drill_and_failed_check_invalidates_it(more: dict[str, str], outcome: str, said: str) -> None:
+    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", **more)
+    verdict = judge_record(drill.entries())
+    assert verdict.outcome == outcome
+    assert not said or has_reason(verdict, said)
+    (requirement,) = (
+        requirement for requirement in wording.list_requirements(verdict) if requirement.name == PATCHES_KEPT
+    )
+    assert requirement.met is (outcome == KEPT)
+
+
+def test_missing_patch_check_invalidates_run() -> None:
+    verdict = judge_record(page_drill().requiring(PATCHES_KEPT).entries())
+    assert verdict.outcome == INVALID
+    assert has_reason(verdict, "cannot determine whether the patches were kept")
+    assert judge_record(page_drill().entries()).patches is None
+
+
+def test_previously_missing_or_undeclared_patches_are_noted() -> None:
+    some = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", declared="3", before="1")
+    assert has_note(judge_record(some.entries()), "2 of 3 declared patches were missing before the drill")
+    none = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", declared="0", before="0")
+    assert has_note(judge_record(none.entries()), "no patches are declared")

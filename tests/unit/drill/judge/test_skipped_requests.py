@@ -1,0 +1,75 @@
+"""How the judge accounts for requests that a busy session skipped."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.record import ProbeResult, RecordEntry, SkippedRequest
+from drkit.drill.resolved_scenario import HTTP
+from drkit.drill.verdict import INVALID, KEPT, ProbeSeries, Verdict
+from tests.unit.drill.judge.record_edits import PAGE, has_note, has_reason
+from tests.unit.drill.record_builder import LATENCY, RecordBuilder
+
+
+def _busy_session_entries(latency: float = LATENCY, skipped: int = 2, delay: float = 0.0) -> list[RecordEntry]:
+    """Return a record in which a session skips ``skipped`` requests after each one that it sends."""
+
+    def _change(entry: RecordEntry) -> RecordEntry:
+        if not isinstance(entry, ProbeResult) or not entry.session:
+            return entry
+        if entry.number % (skipped + 1):
+            return SkippedRequest(entry.due + delay, entry.probe, entry.number, entry.due, entry.number - 1)
+        return replace(entry, at=entry.due + latency)
+
+    builder = RecordBuilder(lasts=20, after=10).probe(PAGE, HTTP, every=0.5, timeout=2.0, session=True)
+    return [_change(entry) for entry in builder.entries()]
+
+
+def _session(verdict: Verdict) -> ProbeSeries:
+    return next(series for series in verdict.series if series.session)
+
+
+def test_skipped_requests_are_counted_and_noted() -> None:
+    verdict = judge_record(_busy_session_entries())
+    session = _session(verdict)
+    assert verdict.outcome == KEPT
+    assert (session.sent, session.not_asked, session.failed) == (28, 56, 0)
+    assert has_note(verdict, "page (session): 56 requests skipped: session busy; requests were up to 1.5 s apart")
+    assert [series.not_asked for series in verdict.series if not series.session] == [0, 0]
+
+
+def test_waiting_for_busy_session_counts_as_latency() -> None:
+    """Ignoring the skipped requests would understate latency (coordinated omission)."""
+    session = _session(judge_record(_busy_session_entries(latency=1.2)))
+    assert session.latency_p50 == pytest.approx(1.7), "the next one's answer, half a second before it was due"
+    assert session.latency_p99 == pytest.approx(2.2)
+
+
+def test_request_neither_sent_nor_skipped_invalidates_run() -> None:
+    entries = [
+        entry for entry in _busy_session_entries() if not (isinstance(entry, SkippedRequest) and entry.number == 31)
+    ]
+    verdict = judge_record(entries)
+    assert verdict.outcome == INVALID
+    assert has_reason(verdict, "1 request of page (session) never sent, starting at number 31")
+
+
+def test_request_both_sent_and_skipped_invalidates_run() -> None:
+    verdict = judge_record([*_busy_session_entries(), SkippedRequest(15.0, PAGE, 30, 15.0, 29)])
+    assert verdict.outcome == INVALID
+    assert has_reason(verdict, "1 request of page (session) recorded twice")
+
+
+def test_late_skip_counts_as_prober_lateness() -> None:
+    verdict = judge_record(_busy_session_entries(delay=0.02))
+    assert verdict.outcome == INVALID
+    assert has_reason(verdict, "the prober was late: 1 % of the requests of page (session) were sent 20.0 ms late")
+
+
+@pytest.mark.parametrize("damage", [{"due": float("nan")}, {"due": "soon"}, {"number": 1.5}, {"at": None}], ids=str)
+def test_malformed_skip_entry_is_rejected(damage: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match=r"entry|time"):
+        judge_record([*_busy_session_entries(), replace(SkippedRequest(15.0, PAGE, 31, 15.5, 30), **damage)])  # type: ignore[arg-type]

@@ -1,0 +1,203 @@
+"""Loopback servers with switchable failure modes, and a handler for each probed protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from typing import TYPE_CHECKING, Self, cast
+
+import dns.flags
+import dns.message
+import dns.rcode
+import dns.rrset
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Awaitable, Callable
+
+    Handler = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+HEALTHY, ERROR, TRUNCATED, SILENT = "answers", "error", "half", "silent"
+"""Server modes: respond normally, return an error, close in mid-response, accept but never respond."""
+
+
+class Target:
+    """A TCP server in the test's event loop that keeps its port across restarts.
+
+    Attributes:
+        mode: one of the server modes above.
+        connections: the number of connections accepted so far.
+    """
+
+    def __init__(self, handler: Handler, context: ssl.SSLContext | None = None) -> None:
+        self.mode, self.port, self.connections = HEALTHY, 0, 0
+        self._handler, self._context = handler, context
+        self._server: asyncio.Server | None = None
+        self._open: set[asyncio.StreamWriter] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def start(self) -> None:
+        """Listen, on the same port as before."""
+        # A silent server does not answer the TLS handshake either.
+        self._server = await asyncio.start_server(
+            self._accept, "127.0.0.1", self.port, ssl=None if self.mode == SILENT else self._context
+        )
+        self.port = self._server.sockets[0].getsockname()[1]
+
+    async def stop(self) -> None:
+        """Stop listening and abort all connections."""
+        if self._server is not None:
+            self._server.close()
+        for writer in list(self._open):
+            writer.transport.abort()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def set_mode(self, mode: str) -> None:
+        """Restart in another mode, dropping all connections."""
+        await self.stop()
+        self.mode = mode
+        await self.start()
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections += 1
+        self._open.add(writer)
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        self._tasks.add(task)
+        try:
+            if self.mode == SILENT:
+                while await reader.read(1024):
+                    pass
+            await self._handler(self.mode, reader, writer)
+        except (OSError, EOFError):
+            pass  # the client or the test closed the connection
+        finally:
+            self._open.discard(writer)
+            self._tasks.discard(task)
+            writer.transport.abort()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+
+async def web(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Serve HTTP with keep-alive. The error response is 503."""
+    while True:
+        await reader.readuntil(b"\r\n\r\n")
+        status = "503 Service Unavailable" if mode == ERROR else "200 OK"
+        writer.write(f"HTTP/1.1 {status}\r\nContent-Length: 6\r\n\r\n".encode())
+        writer.write(b"hal" if mode == TRUNCATED else b"hello\n")
+        await writer.drain()
+        if mode == TRUNCATED:
+            return
+
+
+def redirect_to(location: str) -> Handler:
+    """Return a handler that redirects every request."""
+
+    async def answer(_: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(f"HTTP/1.1 301 Moved\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n".encode())
+            await writer.drain()
+
+    return answer
+
+
+async def echo(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Echo each line. The error response is a long run of other bytes without a newline."""
+    while True:
+        line = await reader.readuntil(b"\n")
+        writer.write(b"x" * 100_000 if mode == ERROR else line[:-3] if mode == TRUNCATED else line)
+        await writer.drain()
+        if mode == TRUNCATED:
+            return
+
+
+async def dns_over_tcp(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Serve DNS over TCP. The error response is SERVFAIL."""
+    while True:
+        (size,) = struct.unpack(">H", await reader.readexactly(2))
+        wire = dns_answer(mode, await reader.readexactly(size))
+        writer.write(struct.pack(">H", len(wire)) + (wire[:9] if mode == TRUNCATED else wire))
+        await writer.drain()
+        if mode == TRUNCATED:
+            return
+
+
+def dns_answer(mode: str, question: bytes) -> bytes:
+    query = dns.message.from_wire(question)
+    answer = dns.message.make_response(query)
+    if mode == ERROR:
+        answer.set_rcode(dns.rcode.SERVFAIL)
+    else:
+        answer.answer.append(dns.rrset.from_text(query.question[0].name, 10, "IN", "A", "192.0.2.7"))
+    return answer.to_wire()
+
+
+async def postgresql(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Serve a minimal PostgreSQL protocol without authentication. The error response is 25006."""
+    (size,) = struct.unpack(">I", await reader.readexactly(4))
+    await reader.readexactly(size - 4)
+    writer.write(_message(b"R", struct.pack(">I", 0)) + _message(b"Z", b"I"))
+    while True:
+        kind, size = struct.unpack(">cI", await reader.readexactly(5))
+        await reader.readexactly(size - 4)
+        if kind == b"X" or mode == TRUNCATED:
+            return
+        if mode == ERROR:
+            fields = b"SERROR\0VERROR\0C25006\0Mcannot execute in a read-only transaction\0\0"
+            writer.write(_message(b"E", fields) + _message(b"Z", b"I"))
+        else:
+            values = (b"10.42.1.5", b"0000000A")
+            columns = b"".join(struct.pack(">I", len(value)) + value for value in values)
+            row = struct.pack(">H", len(values)) + columns
+            writer.write(_message(b"D", row) + _message(b"C", b"SELECT 1\0") + _message(b"Z", b"I"))
+
+
+def _message(kind: bytes, body: bytes) -> bytes:
+    return kind + struct.pack(">I", len(body) + 4) + body
+
+
+class DnsOverUdp(asyncio.DatagramProtocol):
+    """A UDP DNS server with the same interface as ``Target``."""
+
+    def __init__(self) -> None:
+        self.mode, self.port = HEALTHY, 0
+        self._transport: asyncio.DatagramTransport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.DatagramTransport", transport)
+
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+        assert self._transport is not None
+        if self.mode == TRUNCATED:
+            self._transport.sendto(dns_answer(HEALTHY, data)[:9], addr)
+        elif self.mode != SILENT:
+            self._transport.sendto(dns_answer(self.mode, data), addr)
+
+    async def start(self) -> None:
+        """Listen, on the same port as before."""
+        loop = asyncio.get_running_loop()
+        await loop.create_datagram_endpoint(lambda: self, local_addr=("127.0.0.1", self.port))
+        assert self._transport is not None
+        self.port = self._transport.get_extra_info("sockname")[1]
+
+    async def stop(self) -> None:
+        assert self._transport is not None
+        self._transport.abort()
+        await asyncio.sleep(0)
+
+    async def set_mode(self, mode: str) -> None:
+        self.mode = mode
+        await asyncio.sleep(0)
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()

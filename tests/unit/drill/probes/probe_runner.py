@@ -1,0 +1,102 @@
+"""Runs probes in the test's own event loop and waits for their results."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
+from drkit.drill.record import ProbeResult, Recorder, read_record
+from drkit.drill.resolved_scenario import Probe
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from pathlib import Path
+
+    from drkit.drill.probes.probe_client import ProbeClient
+
+
+WAIT_SECONDS = 30.0
+TIMEOUT = 0.3
+
+
+class ProbeRun:
+    """Access to the results of running probes."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self.errors: list[BaseException] = []
+
+    def results(self, probe: str | None = None, *, session: bool | None = None) -> list[ProbeResult]:
+        """Return the recorded results, ordered by scheduled time."""
+        matching = [entry for entry in read_record(self._recorder.path) if isinstance(entry, ProbeResult)]
+        matching = [
+            result for result in matching if probe in {None, result.probe} and session in {None, result.session}
+        ]
+        return sorted(matching, key=lambda result: result.due)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + WAIT_SECONDS
+        while not condition():
+            assert not self.errors, self.errors
+            assert time.monotonic() < deadline, self.results()[-10:]
+            await asyncio.sleep(0.01)
+
+    async def wait_for_outcome(self, outcome: str, count: int = 3) -> list[ProbeResult]:
+        """Wait until every series has ``count`` new consecutive results with ``outcome``, and return them."""
+        now = self._recorder.at()
+        matching: list[ProbeResult] = []
+
+        def all_series_match() -> bool:
+            matching.clear()
+            series: dict[tuple[str, bool], list[ProbeResult]] = {}
+            for result in self.results():
+                series.setdefault((result.probe, result.session), []).append(result)
+            for results in series.values():
+                newest = results[-count:]
+                if len(newest) < count or any(result.outcome != outcome or result.due < now for result in newest):
+                    return False
+                matching.extend(newest)
+            return bool(series)
+
+        await self.until(all_series_match)
+        return matching
+
+
+@asynccontextmanager
+async def run_probes(
+    path: Path,
+    kinds: Mapping[str, ProbeClient],
+    *,
+    every: float = 0.03,
+    timeout: float = TIMEOUT,  # noqa: ASYNC109 - applies to each request
+    session: bool = True,
+) -> AsyncIterator[ProbeRun]:
+    """Run probes for the duration of the block.
+
+    Args:
+        path: the record file.
+        kinds: the probe clients, by probe name.
+        every: seconds between requests.
+        timeout: seconds before a request fails.
+        session: whether to probe over a long-lived connection too.
+    """
+    with Recorder(path, time.monotonic()) as recorder:
+        run = ProbeRun(recorder)
+        writer = RecordWriter(recorder, run.errors.append)
+        probes = {name: Probe(name, "of a test", name, every, timeout, None, session) for name in kinds}
+        specs = [(probes[name], kind.writes) for name, kind in kinds.items()]
+        series: Sequence[SeriesRunner] = [
+            SeriesRunner(timetable, kinds[timetable.probe], timeout, recorder, writer, run.errors.append, lambda: None)
+            for timetable in build_timetables(specs, recorder.at() + 0.01)
+        ]
+        for runner in series:
+            runner.start()
+        try:
+            yield run
+        finally:
+            await asyncio.gather(*(runner.stop() for runner in series))
+            writer.close()
+        assert not run.errors

@@ -1,0 +1,176 @@
+"""End-to-end failure detection without a cluster: a real prober, real servers and ``drkit drill report``."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from typing import TYPE_CHECKING, Any
+
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.drill import record
+from drkit.drill.probes.prober import EchoServer, start_prober
+from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
+from drkit.drill.probes.write_ledger import DATABASE, TABLE, LedgerInstance, read_all_instances
+from drkit.drill.record import OK, BeginEntry, EndEntry, FaultPhase, Recorder, SteadyStateCheck
+from drkit.drill.resolved_scenario import (
+    CONTROL_PROBE,
+    NOTHING_LOST,
+    ONE_PRIMARY,
+    SQL_WRITE,
+    TCP,
+    Drill,
+    Injection,
+    Probe,
+)
+from drkit.postgres.database_access import NetworkDatabase
+from tests.lab.tcp_proxy import cutting_proxy
+from tests.unit.drill.probes.standby import standby
+from tests.unit.drill.probes.test_prober import read_results, until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pytest
+
+    from drkit.lab.postgres import LabPostgres
+
+
+RUN = "20261122T024500Z-detectors"
+EXCEEDED, LOST, INVALID = 20, 21, 22
+
+
+class ManualDrill:
+    """A writer for the record entries that do not come from the prober."""
+
+    def __init__(self, recorder: Recorder, probe: Probe, *hold: str) -> None:
+        self._recorder = recorder
+        drill = Drill("detectors", "A detector", 0.1, (probe,), (Injection("cut", "w1", 0.0, 1.0),), 3, 60.0, hold=hold)
+        recorder.write(BeginEntry(0.0, RUN, "2026-11-22T02:45:00.000Z", drill.as_json(), "0", "test"))
+
+    def record_fault(self) -> None:
+        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.BEFORE, holds=True))
+        for phase in (record.ARMED, record.SENT, record.ACKNOWLEDGED, record.CONFIRMED):
+            self._recorder.write(FaultPhase(self._recorder.at(), 0, phase, "seen"))
+
+    def record_revert(self) -> None:
+        for phase in (record.UNDOING, record.UNDONE):
+            self._recorder.write(FaultPhase(self._recorder.at(), 0, phase))
+        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.AFTER, holds=True))
+
+    def end(self) -> tuple[int, dict[str, Any]]:
+        """End the record, and return the exit code and verdict of ``drkit drill report``."""
+        self._recorder.write(EndEntry(self._recorder.at(), record.DONE))
+        done = CliRunner().invoke(app, ["drill", "report", str(self._recorder.path), "--json"])
+        return done.exit_code, json.loads(done.stdout)
+
+
+def acknowledged_rows(path: Path) -> set[int]:
+    return {result.row for result in read_results(path, "w") if result.outcome == OK and result.row is not None}
+
+
+def test_writes_missing_on_promoted_replica_are_reported_as_lost(
+    probed: LabPostgres, lab_directory: Path, tmp_path: Path
+) -> None:
+    probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0)
+    config = ConfiguredProbe(probe, SqlRequest(probed.address(DATABASE), RUN))
+    path = tmp_path / f"{RUN}.jsonl"
+    with (
+        Recorder(path, time.monotonic()) as recorder,
+        standby(probed, lab_directory / "promoted") as replica,
+        replica.connect() as on_replica,
+        probed.dsn(DATABASE).connect() as on_primary,
+    ):
+        drill = ManualDrill(recorder, probe, NOTHING_LOST)
+        query = f"select number from {TABLE} where run = '{RUN}'"
+        with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]):
+            until(lambda: len(on_replica.execute(query).fetchall()) > 10)
+            drill.record_fault()
+            on_replica.execute("alter system set primary_conninfo = ''")
+            on_replica.execute("select pg_reload_conf()")
+            until(lambda: not on_replica.execute("select from pg_stat_wal_receiver").fetchall())
+            count_at_disconnect = len(acknowledged_rows(path))
+            until(lambda: len(acknowledged_rows(path)) > count_at_disconnect + 10)
+            drill.record_revert()
+        on_replica.execute("select pg_promote()")
+        replicated = {number for (number,) in on_replica.execute(query)}
+        missing = acknowledged_rows(path) - replicated
+        assert len(missing) > 10
+        assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary has them still"
+        row_sets = read_all_instances(
+            recorder, RUN, ["w"], [LedgerInstance("main-db-2", NetworkDatabase(replica, None, ()))], timeout=0
+        )
+        for row_set in row_sets:
+            recorder.write(row_set)
+        status, verdict = drill.end()
+    assert status == LOST, verdict["reasons"]
+    assert set(verdict["ledgers"][0]["lost"]) == missing
+    expected = f"{len(missing)} of {verdict['ledgers'][0]['acknowledged']} acknowledged writes of w are missing on all"
+    assert verdict["reasons"][0].startswith(expected)
+
+
+def test_split_brain_is_detected(
+    probed: LabPostgres, lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New connections reach a promoted replica while a session still writes to the old primary."""
+    # Among so few requests, one that a busy machine delays would make the drill invalid. Lateness has its own test.
+    monkeypatch.setattr("drkit.drill.judge.validity.LATE_SECONDS", 60.0)
+    probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0, session=True)
+    path = tmp_path / f"{RUN}.jsonl"
+    with (
+        Recorder(path, time.monotonic()) as recorder,
+        standby(probed, lab_directory / "second") as replica,
+        replica.connect() as on_replica,
+        cutting_proxy(probed.port) as proxy,
+    ):
+        config = ConfiguredProbe(
+            probe, SqlRequest(probed.address(DATABASE), RUN, ProbeAddress("127.0.0.1", proxy.port))
+        )
+        drill = ManualDrill(recorder, probe, ONE_PRIMARY)
+
+        def wait_for_writes(*, session: bool) -> None:
+            def count() -> int:
+                return sum(result.outcome == OK for result in read_results(path, "w") if result.session is session)
+
+            before = count()
+            until(lambda: count() > before + 5)
+
+        with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]):
+            wait_for_writes(session=True)
+            drill.record_fault()
+            on_replica.execute("select pg_promote()")
+            proxy.target = int(replica.parameters["port"])
+            wait_for_writes(session=False)
+            wait_for_writes(session=True)
+            drill.record_revert()
+        status, verdict = drill.end()
+    assert status == EXCEEDED, verdict["reasons"]
+    (reason,) = [reason for reason in verdict["reasons"] if reason.startswith("two primaries")]
+    assert "on timeline 1" in reason
+    assert "on timeline 2" in reason
+
+
+def test_stalled_prober_invalidates_run(tmp_path: Path) -> None:
+    probe = Probe("t", TCP, "a port", 0.05, 5.0, 0.5)
+    path = tmp_path / f"{RUN}.jsonl"
+    with Recorder(path, time.monotonic()) as recorder, EchoServer() as echo:
+        drill = ManualDrill(recorder, probe)
+        config = ConfiguredProbe(probe, TcpRequest(ProbeAddress(*echo.address), "a\n", "a\n"))
+        with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]) as prober:
+            until(lambda: len(read_results(path, "t")) > 5)
+            drill.record_fault()
+            os.kill(prober.pid, signal.SIGSTOP)
+            time.sleep(1.0)  # the length of the stall
+            os.kill(prober.pid, signal.SIGCONT)
+            before = len(read_results(path, "t"))
+            until(lambda: len(read_results(path, "t")) > before + 20)
+            drill.record_revert()
+            before = len(read_results(path, "t"))
+            until(lambda: len(read_results(path, "t")) > before + 10)
+        status, verdict = drill.end()
+    assert status == INVALID
+    late = ("the prober starved: a request of t was", "the prober was late")
+    assert any(reason.startswith(late) for reason in verdict["reasons"]), verdict["reasons"]

@@ -1,0 +1,204 @@
+"""Open-loop scheduling of probe requests, and the handling of broken sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING
+
+from drkit.drill.probes.network_clients import HttpProbeClient, TcpProbeClient
+from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, SqlRequest, TcpRequest
+from drkit.drill.probes.sql_clients import create_sql_write_client
+from drkit.drill.record import FAILED, OK, SkippedRequest, read_record
+from tests.unit.drill.probes import fake_servers
+from tests.unit.drill.probes.fake_servers import SILENT, Target
+from tests.unit.drill.probes.probe_runner import run_probes
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.drill.probes.probe_client import ProbeClient
+    from drkit.drill.record import ProbeResult
+
+
+NO_TUNNELS = TunnelAddresses({}, lambda _: None)
+
+
+def echo_client(target: Target) -> ProbeClient:
+    return TcpProbeClient(TcpRequest(ProbeAddress("127.0.0.1", target.port), "ping\n", "ping\n"), NO_TUNNELS, 5.0)
+
+
+def write_client(target: Target) -> ProbeClient:
+    return create_sql_write_client(
+        SqlRequest(f"postgresql://me@127.0.0.1:{target.port}/d?sslmode=disable", "run"), "p", NO_TUNNELS
+    )
+
+
+def http_client(target: Target) -> ProbeClient:
+    return HttpProbeClient(HttpRequest(f"http://127.0.0.1:{target.port}/"), NO_TUNNELS)
+
+
+def select_series(answers: list[ProbeResult], *, session: bool) -> list[ProbeResult]:
+    return [result for result in answers if result.session == session]
+
+
+def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:
+
+    async def scenario() -> list[ProbeResult]:
+        async with Target(fake_servers.echo) as good, Target(fake_servers.echo) as bad:
+            await bad.set_mode(SILENT)
+            kinds = {"good": echo_client(good), "bad": echo_client(bad)}
+            async with run_probes(tmp_path / "record", kinds, timeout=1.5) as probing:
+                await probing.until(lambda: [result for result in probing.results("bad") if result.session])
+            return probing.results()
+
+    results = asyncio.run(scenario())
+    first_end = min(result.at for result in results if result.probe == "bad")
+    before = [result for result in results if result.at < first_end]
+    assert len(before) > 30, "of two series, of about fifty each"
+    assert {result.outcome for result in before} == {OK}
+    assert {result.outcome for result in results if result.probe == "bad"} == {FAILED}
+
+
+def test_slow_target_does_not_delay_its_own_requests(tmp_path: Path) -> None:
+
+    async def slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        line = await reader.readuntil(b"\n")
+        await asyncio.sleep(0.5)
+        writer.write(line)
+        await reader.read()
+
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(slowly) as slow,
+            run_probes(tmp_path / "record", {"p": echo_client(slow)}, timeout=5.0, session=False) as probing,
+        ):
+            await probing.wait_for_outcome(OK, 20)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    assert [result.number for result in results] == list(range(len(results)))
+    assert all(result.at - result.due >= 0.5 for result in results)
+    assert len([result for result in results if result.sent < results[0].at]) >= 8, (
+        "as many as were due by then, or nearly"
+    )
+
+
+def test_stalled_loop_sends_all_overdue_requests(tmp_path: Path) -> None:
+
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(fake_servers.echo) as target,
+            run_probes(tmp_path / "record", {"p": echo_client(target)}, timeout=5.0, session=False) as probing,
+        ):
+            await probing.wait_for_outcome(OK)
+            time.sleep(0.5)  # noqa: ASYNC251 - blocks the loop on purpose
+            await probing.wait_for_outcome(OK)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    assert [result.number for result in results] == list(range(len(results)))
+    assert max(result.sent - result.due for result in results) > 0.4
+    assert all(abs(result.due - results[0].due - result.number * 0.03) < 1e-4 for result in results)
+
+
+def test_closing_idle_http_connection_fails_no_request(tmp_path: Path) -> None:
+    """Real HTTP clients reconnect silently too."""
+
+    async def once(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        await writer.drain()
+
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(once) as target,
+            run_probes(tmp_path / "record", {"p": http_client(target)}, timeout=5.0) as probing,
+        ):
+            await probing.wait_for_outcome(OK, 10)
+        return probing.results()
+
+    assert {result.outcome for result in asyncio.run(scenario())} == {OK}
+
+
+def test_connection_close_header_is_honored(tmp_path: Path) -> None:
+
+    async def announcing(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+        await reader.read()  # wait for the client to close
+
+    async def scenario() -> list[ProbeResult]:
+        async with Target(announcing) as target, run_probes(tmp_path / "record", {"p": http_client(target)}) as probing:
+            await probing.wait_for_outcome(OK, 10)
+        return probing.results()
+
+    assert {result.outcome for result in asyncio.run(scenario())} == {OK}
+
+
+def test_closing_database_session_fails_one_request(tmp_path: Path) -> None:
+
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(fake_servers.postgresql) as target,
+            run_probes(tmp_path / "record", {"p": write_client(target)}, every=0.2, timeout=5.0) as probing,
+        ):
+            await probing.wait_for_outcome(OK)
+            await target.stop()
+            await target.start()
+            await probing.wait_for_outcome(OK)
+        return probing.results(session=True)
+
+    results = asyncio.run(scenario())
+    assert [result.said for result in results if result.outcome != OK] == ["session ended"]
+
+
+def test_late_response_is_not_matched_to_next_request(tmp_path: Path) -> None:
+    slow = [True]
+
+    async def numbered(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            line = await reader.readuntil(b"\n")
+            if slow:
+                slow.clear()
+                await asyncio.sleep(0.5)
+            writer.write(line)
+
+    async def scenario() -> tuple[list[ProbeResult], int]:
+        async with Target(numbered) as target, run_probes(tmp_path / "record", {"p": echo_client(target)}) as probing:
+            await probing.wait_for_outcome(OK)
+            before = target.connections
+            slow.append(True)
+            await probing.until(lambda: not slow)
+            await probing.wait_for_outcome(OK)
+        return probing.results(), before
+
+    results, _ = asyncio.run(scenario())
+    assert {result.said for result in results} <= {"", "timeout"}
+
+
+def test_row_numbers_are_unique_and_contiguous_across_series(tmp_path: Path) -> None:
+
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(fake_servers.postgresql) as one,
+            Target(fake_servers.postgresql) as two,
+            run_probes(
+                tmp_path / "record", {"a": write_client(one), "page": echo_client(one), "b": write_client(two)}
+            ) as probing,
+        ):
+            await probing.until(lambda: len(probing.results("b")) > 20)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    rows = [result.row for result in results if result.row is not None]
+    assert len(rows) == len(set(rows))
+    assert {result.probe for result in results if result.row is None} == {"page"}
+    busy = [
+        entry
+        for entry in read_record(tmp_path / "record")
+        if isinstance(entry, SkippedRequest) and entry.probe != "page"
+    ]
+    skipped = [4 * request.number + (1 if request.probe == "a" else 3) for request in busy]
+    assert sorted([*rows, *skipped])[:40] == list(range(40))

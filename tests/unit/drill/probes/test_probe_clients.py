@@ -1,0 +1,274 @@
+"""One test suite for all probe clients, over both new and long-lived connections."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.drill.probes.network_clients import (
+    DnsProbeClient,
+    HttpProbeClient,
+    TcpProbeClient,
+    create_control_client,
+    create_kube_api_client,
+)
+from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.prober_config import (
+    DnsRequest,
+    HttpRequest,
+    KubeApiRequest,
+    ProbeAddress,
+    SqlRequest,
+    TcpRequest,
+)
+from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
+from drkit.drill.record import FAILED, OK, UNKNOWN
+from drkit.lab.workload.templates import generate_certificate
+from tests.unit.drill.probes import fake_servers
+from tests.unit.drill.probes.fake_servers import ERROR, SILENT, TRUNCATED, DnsOverUdp, Target
+from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.drill.probes.probe_client import ProbeClient
+
+
+NO_TUNNELS = TunnelAddresses({}, lambda _: None)
+NAME = "target.test"
+
+
+@pytest.fixture(scope="module")
+def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ssl.SSLContext]:
+    """Return a PEM certificate for ``NAME`` and a server context that uses it."""
+    pem, key = generate_certificate([NAME])
+    file = tmp_path_factory.mktemp("tls") / "both.pem"
+    file.write_text(pem + key)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(file)
+    return pem, context
+
+
+class ProbeClientSuite(ABC):
+    """Tests for every probe client. Subclasses define the server, the client and the expected error."""
+
+    error: str
+    truncated_outcome = FAILED
+    authority: str
+    context: ssl.SSLContext
+
+    @pytest.fixture(autouse=True)
+    def _certificate(self, certificate: tuple[str, ssl.SSLContext]) -> None:
+        self.authority, self.context = certificate
+
+    @abstractmethod
+    def target(self) -> Target | DnsOverUdp:
+        """Return the server to probe."""
+
+    @abstractmethod
+    def kind(self, port: int) -> ProbeClient:
+        """Return the probe client under test."""
+
+    def test_healthy_target_succeeds(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with self.target() as target:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                    await probing.wait_for_outcome(OK, 5)
+                for result in probing.results():
+                    assert (result.outcome, result.said) == (OK, "")
+                    assert result.due <= result.sent <= result.at
+                if isinstance(target, Target):
+                    assert target.connections == len(probing.results(session=False)) + 1, "and one that is kept"
+
+        asyncio.run(scenario())
+
+    def test_refused_connection_is_reported(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with self.target() as target:
+                kind = self.kind(target.port)
+                await target.stop()
+                async with run_probes(tmp_path / "record", {"p": kind}) as probing:
+                    assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
+                await target.start()
+
+        asyncio.run(scenario())
+
+    def test_silent_target_times_out(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with self.target() as target:
+                await target.set_mode(SILENT)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    results = await probing.wait_for_outcome(FAILED)
+                assert {result.said for result in results} == {"timeout"}
+                assert all(result.at - result.due >= TIMEOUT for result in results)
+                assert all(result.sent - result.due < TIMEOUT for result in results), "none waits for those before"
+
+        asyncio.run(scenario())
+
+    def test_truncated_response_is_not_a_success(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with self.target() as target:
+                await target.set_mode(TRUNCATED)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    results = await probing.wait_for_outcome(self.truncated_outcome)
+                assert {result.said for result in results} <= {"closed", "reset", "invalid DNS"}
+
+        asyncio.run(scenario())
+
+    def test_error_response_is_reported(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with self.target() as target:
+                await target.set_mode(ERROR)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                    assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {self.error}
+
+        asyncio.run(scenario())
+
+    def test_probe_reconnects_after_target_restarts(self, tmp_path: Path) -> None:
+
+        async def scenario() -> None:
+            async with (
+                self.target() as target,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
+            ):
+                await probing.wait_for_outcome(OK)
+                await target.stop()
+                await probing.wait_for_outcome(FAILED)
+                await target.start()
+                await probing.wait_for_outcome(OK)
+
+        asyncio.run(scenario())
+
+
+class TestHttp(ProbeClientSuite):
+    error = "503"
+
+    def target(self) -> Target:
+        return Target(fake_servers.web)
+
+    def kind(self, port: int) -> ProbeClient:
+        return HttpProbeClient(HttpRequest(f"http://127.0.0.1:{port}/health?deep=1"), NO_TUNNELS)
+
+    @pytest.mark.parametrize(
+        ("location", "outcome"), [("/login", OK), ("https://sso.example/", OK), ("https://127.0.0.1/health", FAILED)]
+    )
+    def test_redirect_to_https_fails_but_other_redirects_succeed(
+        self, tmp_path: Path, location: str, outcome: str
+    ) -> None:
+        """Traefik redirects to HTTPS even without a backend. A login redirect comes from a running app."""
+
+        async def scenario() -> None:
+            async with (
+                Target(fake_servers.redirect_to(location)) as target,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
+            ):
+                results = await probing.wait_for_outcome(outcome)
+                assert {result.said for result in results} == {"" if outcome == OK else "301 to https"}
+
+        asyncio.run(scenario())
+
+
+class TestHttps(ProbeClientSuite):
+    """HTTPS with a host name that does not resolve."""
+
+    error = "503"
+
+    def target(self) -> Target:
+        return Target(fake_servers.web, self.context)
+
+    def kind(self, port: int) -> ProbeClient:
+        return HttpProbeClient(
+            HttpRequest(f"https://{NAME}/health", ProbeAddress("127.0.0.1", port), self.authority), NO_TUNNELS
+        )
+
+
+class TestKubeApi(ProbeClientSuite):
+    error = "503"
+
+    def target(self) -> Target:
+        return Target(fake_servers.web, self.context)
+
+    def kind(self, port: int) -> ProbeClient:
+        """Connect to an address that the certificate does not name, as through a tunnel."""
+        access = ApiAccess(f"https://127.0.0.1:{port}", self.authority.encode(), NAME, KubeCredentials(token="a-token"))
+        return create_kube_api_client(KubeApiRequest(access, ProbeAddress("127.0.0.1", port)), NO_TUNNELS)
+
+
+class TestTcp(ProbeClientSuite):
+    """TCP with an expected response."""
+
+    error = "unexpected response"
+
+    def target(self) -> Target:
+        return Target(fake_servers.echo)
+
+    def kind(self, port: int) -> ProbeClient:
+        return TcpProbeClient(TcpRequest(ProbeAddress("127.0.0.1", port), "ping\n", "ping\n"), NO_TUNNELS, TIMEOUT)
+
+
+class TestControl(ProbeClientSuite):
+    """The control probe, which targets the prober's parent process."""
+
+    error = "unexpected response"
+
+    def target(self) -> Target:
+        return Target(fake_servers.echo)
+
+    def kind(self, port: int) -> ProbeClient:
+        return create_control_client(("127.0.0.1", port), NO_TUNNELS, TIMEOUT)
+
+
+class TestDnsOverTcp(ProbeClientSuite):
+    error = "SERVFAIL"
+
+    def target(self) -> Target:
+        return Target(fake_servers.dns_over_tcp)
+
+    def kind(self, port: int) -> ProbeClient:
+        return DnsProbeClient(
+            DnsRequest(ProbeAddress("127.0.0.1", port), "kubernetes.default.svc.cluster.local.", tcp=True), NO_TUNNELS
+        )
+
+
+class TestDnsOverUdp(ProbeClientSuite):
+    error = "SERVFAIL"
+
+    def target(self) -> DnsOverUdp:
+        return DnsOverUdp()
+
+    def kind(self, port: int) -> ProbeClient:
+        return DnsProbeClient(DnsRequest(ProbeAddress("127.0.0.1", port), "docfast.example"), NO_TUNNELS)
+
+
+class TestSqlRead(ProbeClientSuite):
+    error = "25006 cannot execute in a read-only transaction"
+
+    def target(self) -> Target:
+        """Return a fake server. The SQL client tests use real PostgreSQL."""
+        return Target(fake_servers.postgresql)
+
+    def kind(self, port: int) -> ProbeClient:
+        return create_sql_read_client(
+            SqlRequest(f"postgresql://me@127.0.0.1:{port}/drkit_drill?sslmode=disable", "run"), NO_TUNNELS
+        )
+
+
+class TestSqlWrite(TestSqlRead):
+    """A write that was sent but not answered may have been committed."""
+
+    truncated_outcome = UNKNOWN
+
+    def kind(self, port: int) -> ProbeClient:
+        return create_sql_write_client(
+            SqlRequest(f"postgresql://me@127.0.0.1:{port}/drkit_drill?sslmode=disable", "run"), "p", NO_TUNNELS
+        )

@@ -1,0 +1,62 @@
+"""Creation and removal of the probe database in the primary's pod."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import psycopg
+import pytest
+
+from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+from drkit.drill import probe_database
+from drkit.drill.probes.write_ledger import DATABASE, TABLE
+from tests.lab.fake_pod import LocalPod
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import KubeClient
+    from drkit.lab.postgres import LabPostgres
+
+
+MAIN = PostgresCluster("postgres", "main-db")
+
+
+def databases(server: LabPostgres) -> set[str]:
+    with server.dsn("postgres").connect() as connection:
+        return {name for (name,) in connection.execute("select datname from pg_database")}
+
+
+def test_drill_creates_and_drops_only_its_own_database(
+    postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "drkit.cluster.cnpg.wait_for_instance", lambda *_: PostgresInstance(MAIN, "main-db-1", "primary", "")
+    )
+    kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
+    before = databases(postgres)
+    old = probe_database.create_database(kube, MAIN)
+    password = probe_database.create_database(kube, MAIN)
+    assert old != password
+    assert databases(postgres) == before | {DATABASE}
+    with postgres.dsn(DATABASE, user=probe_database.ROLE, password=password).connect() as connection:
+        connection.execute(f"insert into {TABLE} (run, probe, number) values ('run', 'w', 1)")
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            connection.execute("drop database postgres")
+    probe_database.drop_database(kube, MAIN)
+    assert databases(postgres) == before
+    probe_database.drop_database(kube, MAIN)
+
+
+def test_leftover_database_and_role_are_removed_once(
+    postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = PostgresInstance(MAIN, "main-db-1", "primary", "")
+    for name, value in (("wait_for_instance", primary), ("current_primary", primary), ("list_clusters", [MAIN])):
+        monkeypatch.setattr(f"drkit.cluster.cnpg.{name}", lambda *_, value=value: value)
+    kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
+    before = databases(postgres)
+    probe_database.create_database(kube, MAIN)
+    assert probe_database.drop_leftovers(kube) == ["postgres/main-db: the drill's database and role were dropped"]
+    assert databases(postgres) == before
+    assert probe_database.drop_leftovers(kube) == []

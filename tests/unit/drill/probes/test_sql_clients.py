@@ -1,0 +1,148 @@
+"""SQL probes against a real PostgreSQL server."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from typing import TYPE_CHECKING
+
+import psycopg
+import pytest
+
+from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
+from drkit.drill.probes.sql_clients import APPLICATION_NAME, create_sql_read_client, create_sql_write_client
+from drkit.drill.probes.write_ledger import DATABASE, TABLE
+from drkit.drill.record import FAILED, OK, UNKNOWN
+from tests.unit.drill.probes.conftest import TLS_NAME
+from tests.unit.drill.probes.probe_runner import run_probes
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.drill.record import ProbeResult
+    from drkit.lab.postgres import LabPostgres
+
+
+NO_TUNNELS = TunnelAddresses({}, lambda _: None)
+PROBE = "it's a \\ probe"
+BLOCKED_BACKENDS = (
+    f"select pid from pg_stat_activity where application_name = '{APPLICATION_NAME}' and wait_event_type = 'Lock'"
+)
+
+
+def blocked_pids(connection: psycopg.Connection[tuple[int]]) -> list[int]:
+    """Return the probe backends that are waiting for a lock."""
+    return [pid for (pid,) in connection.execute(BLOCKED_BACKENDS)]
+
+
+def stored_rows(server: LabPostgres) -> list[int]:
+    with server.dsn(DATABASE).connect() as connection:
+        query = f"select number from {TABLE} where run = 'run 1' and probe = %s order by number"
+        return [number for (number,) in connection.execute(query, (PROBE,))]
+
+
+def test_acknowledged_writes_are_stored_with_server_and_timeline(probed: LabPostgres, tmp_path: Path) -> None:
+    address = SqlRequest(probed.address(DATABASE), "run 1")
+
+    async def scenario() -> list[ProbeResult]:
+        kinds = {
+            PROBE: create_sql_write_client(address, PROBE, NO_TUNNELS),
+            "read": create_sql_read_client(address, NO_TUNNELS),
+        }
+        async with run_probes(tmp_path / "record", kinds, every=0.1, timeout=20.0) as probing:
+            await probing.wait_for_outcome(OK, 10)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    assert {result.outcome for result in results} == {OK}
+    assert stored_rows(probed) == sorted(result.row for result in results if result.row is not None)
+    assert {(result.server, result.timeline) for result in results} == {("127.0.0.1", 1)}
+
+
+def test_write_interrupted_by_server_crash_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
+    kind = create_sql_write_client(SqlRequest(probed.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
+
+    async def scenario() -> list[ProbeResult]:
+        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as probing:
+            await probing.wait_for_outcome(OK)
+            with psycopg.connect(probed.address(DATABASE)) as blocker, probed.dsn(DATABASE).connect() as observer:
+                blocker.execute(f"lock table {TABLE} in exclusive mode")
+                await probing.until(lambda: len(blocked_pids(observer)) >= 3)
+                os.kill(blocked_pids(observer)[0], signal.SIGKILL)  # triggers crash recovery
+                await probing.until(lambda: [result for result in probing.results() if result.outcome == UNKNOWN])
+                blocker.close()
+            await probing.wait_for_outcome(OK)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    unknown = [result for result in results if result.outcome == UNKNOWN]
+    assert any(result.said in {"closed", "reset"} or result.said.startswith("57P02") for result in unknown)
+    assert {True, False} == {result.session for result in unknown}
+    stored = set(stored_rows(probed))
+    assert {result.row for result in results if result.outcome == OK} <= stored
+    assert stored <= {result.row for result in results if result.outcome in {OK, UNKNOWN}}
+
+
+def test_write_that_times_out_after_sending_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
+    """The commit may still complete."""
+    kind = create_sql_write_client(SqlRequest(probed.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
+
+    async def scenario() -> list[ProbeResult]:
+        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.5, timeout=2.0, session=False) as probing:
+            with psycopg.connect(probed.address(DATABASE)) as blocker:
+                blocker.execute(f"lock table {TABLE} in exclusive mode")
+                await probing.until(lambda: [result for result in probing.results() if result.outcome == UNKNOWN])
+            await probing.wait_for_outcome(OK)
+        return probing.results()
+
+    results = asyncio.run(scenario())
+    assert {result.said for result in results if result.outcome == UNKNOWN} == {"timeout"}
+    assert {result.row for result in results if result.outcome == OK} <= set(stored_rows(probed))
+
+
+def probe_errors(path: Path, config: SqlRequest) -> set[str]:
+    """Run a read probe until it fails, and return the error messages."""
+
+    async def scenario() -> list[ProbeResult]:
+        async with run_probes(
+            path, {"p": create_sql_read_client(config, NO_TUNNELS)}, every=0.2, timeout=20.0
+        ) as probing:
+            return await probing.wait_for_outcome(FAILED, 1)
+
+    return {result.said for result in asyncio.run(scenario())}
+
+
+def test_wrong_password_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
+    wrong = SqlRequest(probed.address(DATABASE, password="another"), "run")
+    assert probe_errors(tmp_path / "record", wrong) == {'28P01 password authentication failed for user "postgres"'}
+
+
+def test_missing_table_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
+    (error,) = probe_errors(tmp_path / "record", SqlRequest(probed.address("postgres"), "run"))
+    assert error.startswith("42P01 ")
+
+
+def test_server_without_required_tls_fails(postgres: LabPostgres, database: object, tmp_path: Path) -> None:
+    assert probe_errors(tmp_path / "record", SqlRequest(postgres.address("postgres") + "?sslmode=require", "run")) == {
+        "no TLS"
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"), [(TLS_NAME, set()), ("another.test", {"certificate: Hostname mismatch, certificate is not"})]
+)
+def test_server_certificate_is_verified(
+    probed: LabPostgres, tls: tuple[Path, Path], tmp_path: Path, name: str, expected: set[str]
+) -> None:
+    dsn = probed.address(DATABASE).replace("127.0.0.1", name) + f"?sslmode=verify-full&sslrootcert={tls[0]}"
+    kind = create_sql_read_client(SqlRequest(dsn, "run", ProbeAddress("127.0.0.1", probed.port)), NO_TUNNELS)
+
+    async def scenario() -> list[ProbeResult]:
+        async with run_probes(tmp_path / "record", {"p": kind}, every=0.2, timeout=20.0) as probing:
+            return await probing.wait_for_outcome(FAILED if expected else OK, 1)
+
+    results = asyncio.run(scenario())
+    for prefix in expected:
+        assert all(answer.said.startswith(prefix) for answer in results)

@@ -1,0 +1,89 @@
+"""Probe tunnels through a node, tested with a real sshd on loopback."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import signal
+import time
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import SshConfig
+from drkit.common.errors import NodeUnreachable
+from drkit.drill.probes.prober import EchoServer, TunnelPool, start_prober
+from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, TcpRequest
+from drkit.drill.record import OK, TUNNEL, Recorder
+from drkit.drill.resolved_scenario import TCP, Probe
+from tests.unit.drill.probes.test_prober import read_results, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.lab.storage_box_server import BorgServer
+
+
+USER = pwd.getpwuid(os.geteuid()).pw_name
+
+
+@pytest.fixture
+def node(box: BorgServer) -> Iterator[SshNode]:
+    """Yield a node with shell access."""
+    (box.directory / "authorized_keys").write_text(box.key.with_suffix(".pub").read_text())
+    settings = SshConfig(user=USER, key=box.key, known_hosts=box.known_hosts, port=box.port)
+    ssh_node = SshNode("w1", "127.0.0.1", settings)
+    yield ssh_node
+    ssh_node.close()
+
+
+def tunneled_probe(name: str, tunnel: str) -> ConfiguredProbe:
+    return ConfiguredProbe(
+        Probe(name, TCP, "a port", 0.1, 5.0, None, session=True),
+        TcpRequest(ProbeAddress("", 0, tunnel), "ping\n", "ping\n"),
+    )
+
+
+def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -> None:
+    with Recorder(tmp_path / "record", time.monotonic()) as recorder, EchoServer() as target, TunnelPool() as tunnels:
+        tunnels.open("db", [node], *target.address)
+        before = tunnels.addresses["db"]
+        with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
+            until(lambda: len(read_results(recorder.path, "t")) > 10)
+            assert {result.outcome for result in read_results(recorder.path, "t")} == {OK}
+            assert node._master is not None
+            os.kill(node._master.pid, signal.SIGKILL)
+            until(lambda: [result for result in read_results(recorder.path, "t") if result.said == TUNNEL])
+            broken_at = recorder.at()
+            until(
+                lambda: (
+                    {
+                        (result.session, result.outcome)
+                        for result in read_results(recorder.path, "t")
+                        if result.due > broken_at
+                    }
+                    >= {(True, OK), (False, OK)}
+                )
+            )
+        assert tunnels.addresses["db"] != before
+    errors = {result.said for result in read_results(recorder.path, "t")}
+    assert errors <= {"", TUNNEL, "reset", "closed", "session ended"}
+
+
+def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_path: Path) -> None:
+    with Recorder(tmp_path / "record", time.monotonic()) as recorder, TunnelPool() as tunnels:
+        tunnels.open("db", [node], "127.0.0.1", 1)
+        with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
+            until(lambda: len(read_results(recorder.path, "t")) > 5)
+    assert {result.said for result in read_results(recorder.path, "t")} <= {"closed", "reset"}
+
+
+def test_tunnel_uses_first_reachable_node(node: SshNode, box: BorgServer) -> None:
+    silent = SshNode("w2", "127.0.0.1", SshConfig(user=USER, key=box.key, known_hosts=box.known_hosts, port=1))
+    with EchoServer() as target, TunnelPool() as tunnels:
+        tunnels.open("db", [silent, node], *target.address)
+        assert tunnels.addresses["db"] is not None
+        with pytest.raises(NodeUnreachable, match=r"(?s)cannot open a tunnel to .*w2"):
+            tunnels.open("other", [silent], *target.address)

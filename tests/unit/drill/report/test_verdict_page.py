@@ -1,0 +1,211 @@
+"""The HTML report of a drill: content, escaping, accessibility and layout in a real browser."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from drkit.drill import record
+from drkit.drill.record import BeginEntry, ClusterEvent
+from drkit.drill.report import timeline, verdict_page
+from drkit.drill.verdict import BALANCER, DETECTION, KEPT, Verdict
+from tests import html_checks
+from tests.unit.drill.report import example
+from tests.unit.drill.report.test_verdict_text import EVIL
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.drill.record import RecordEntry
+
+
+def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
+    """Return a drill that stresses the layout with long names and many faults, events and outages."""
+    verdict = example.kept()
+    name = f"page/{EVIL}{'x' * 80}"
+    requests = [replace(request, probe=name, said=EVIL) for request in example.probe_requests(example.PAGE)]
+    first = verdict.series[0].outages[0]
+    outages = tuple(replace(first, first_failure=first.first_failure + after) for after in (0.0, 30.0, 45.0, 95.0))
+    outages = (*outages[:3], replace(outages[3], first_success=None, seconds=24.3))
+    series = replace(verdict.series[0], probe=name, where=EVIL, outages=outages, longest=24.3, beyond=9.3)
+    faults = [
+        replace(
+            verdict.faults[0], target=EVIL * 3, sent=30.0 + 40 * number, undone=60.0 + 40 * number if number else None
+        )
+        for number in range(3)
+    ]
+    faults.append(replace(faults[0], sent=None, acknowledged=None, observed=None, undone=None))
+    crowd = [ClusterEvent(34.0 + number, record.POD_DELETED, f"{EVIL}/{'y' * 60}-{number}") for number in range(100)]
+    crowd += [ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, {"to": EVIL}) for number in range(9)]
+    entries = [entry for entry in example.entries() if getattr(entry, "probe", "") != example.PAGE.name]
+    crowded = replace(
+        verdict,
+        title=EVIL,
+        cluster=EVIL,
+        notes=(EVIL,),
+        reasons=(EVIL, EVIL),
+        faults=tuple(faults),
+        series=(series, *verdict.series[1:]),
+    )
+    return crowded, [*entries, *requests, *crowd]
+
+
+def _entries_with_prediction(predicted: dict[str, Any]) -> list[RecordEntry]:
+    return [
+        replace(entry, predicted=predicted) if isinstance(entry, BeginEntry) else entry for entry in example.entries()
+    ]
+
+
+@pytest.mark.parametrize("made", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
+def test_page_is_self_contained_and_shows_all_figures(made: Verdict) -> None:
+    parsed = html_checks.self_contained(verdict_page.render_verdict_page(made, example.entries()))
+    text = " ".join(" ".join(parsed.texts).split())
+    for expected in (
+        made.outcome,
+        "14.2 ± 0.1 s",
+        "77 of 1500",
+        "17.0 ± 5.0 s",
+        "+65.0 s",
+        "main-db-2 promoted",
+        "node k3s-w2 not ready after 10.8 s; failing over after 16.1 s",
+        "1262 acknowledged, 228 failed, 10 unknown (2 of them committed)",
+        "CloudNativePG is a stand-in here",
+        "postgres/main-db-pooler-7f9c-2m4bx",
+    ):
+        assert expected in text
+
+
+def test_untrusted_text_is_escaped() -> None:
+    html = verdict_page.render_verdict_page(*_crowded_drill())
+    parsed = html_checks.self_contained(html)
+    assert "\x1b" not in html
+    assert any("<script>alert(1)</script>&" in data for data in parsed.texts)
+
+
+def test_verdict_is_rendered_without_record() -> None:
+    parsed = html_checks.self_contained(verdict_page.render_verdict_page(example.kept(), []))
+    assert "14.2 ± 0.1 s" in " ".join(parsed.texts)
+
+
+def test_drill_without_faults_or_probes_is_rendered() -> None:
+    verdict = replace(example.invalid(), faults=(), happened=(), series=(), ledgers=(), expect=(), hold=(), ended=0.0)
+    assert "invalid" in html_checks.self_contained(verdict_page.render_verdict_page(verdict, [])).texts
+
+
+def test_page_for_30000_requests_stays_below_200_kb() -> None:
+    probe = replace(example.PAGE, every=0.02)
+    requests = [
+        record.ProbeResult(number * 0.02 + 0.01, probe.name, number, number * 0.02, number * 0.02, outcome)
+        for number in range(30_000)
+        for outcome in [record.FAILED if number % 97 == 0 else record.OK]
+    ]
+    assert len(verdict_page.render_verdict_page(example.kept(), requests)) < 200_000
+
+
+def test_charts_have_accessible_titles() -> None:
+    verdict = example.kept()
+    pictures = [
+        timeline.render_timeline(verdict, example.entries()),
+        verdict_page.render_breakdowns(verdict_page.build_breakdowns(verdict, {})),
+    ]
+    for picture in (ET.fromstring(svg) for svg in pictures):  # noqa: S314 - our own SVG
+        assert picture.get("role") == "img"
+        ids = {element.get("id") for element in picture.iter() if element.get("id")}
+        assert set(str(picture.get("aria-labelledby")).split()) <= ids
+        shapes = [
+            element
+            for element in picture.iter("g")
+            if str(element.get("class")).split()[0] in {"strip", "seen", "piece"}
+        ]
+        shapes += [element for element in picture.iter("rect") if element.get("class") == "outage"]
+        assert shapes
+        assert all(element.findtext("title") for element in shapes)
+
+
+def test_outcomes_differ_in_height_as_well_as_color() -> None:
+    picture = ET.fromstring(timeline.render_timeline(example.kept(), example.entries()))  # noqa: S314 - our own SVG
+    heights = {
+        str(element.get("class")): str(element.get("d")).split("v")[1].split("h")[0]
+        for element in picture.iter("path")
+        if element.get("class") in {"ok", "unknown", "failed"}
+    }
+    assert len(set(heights.values())) == 3
+
+
+def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
+    verdict, busy = example.kept(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
+    series = [replace(series, not_asked=1) if series.session else series for series in verdict.series]
+    rendered = verdict_page.render_verdict_page(replace(verdict, series=tuple(series)), [*example.entries(), busy])
+    assert '<i class="not-asked"></i>skipped: session busy' in rendered
+    assert ", 1 skipped" in rendered
+    assert '<path class="not-asked"' in rendered
+    lines = [path.count("M") for path in re.findall(r'class="latency" d="([^"]*)"', rendered)]
+    baseline = re.findall(r'class="latency" d="([^"]*)"', verdict_page.render_verdict_page(verdict, example.entries()))
+    assert lines == [path.count("M") for path in baseline], "the line of latency has no hole for it"
+    assert "not-asked" not in verdict_page.render_verdict_page(verdict, example.entries()).partition("</style>")[2]
+
+
+def test_prediction_is_drawn_in_parts_unless_they_are_malformed() -> None:
+    prediction = {"seconds": 17.0, "error": 5.0, "parts": [[DETECTION, 3.0], [BALANCER, 14.0]]}
+    verdict = example.kept()
+    breakdown = verdict_page.build_breakdowns(verdict, {example.PAGE.name: prediction})[0]
+    assert [(part.name, part.began, part.ended) for part in breakdown.predicted] == [
+        (DETECTION, 0.0, 3.0),
+        (BALANCER, 3.0, 17.0),
+    ]
+    assert sum(part.ended - part.began for part in breakdown.measured) == pytest.approx(14.2)
+    malformed: Any
+    for malformed in ([], {"parts": 5}, {"parts": [[1]]}, {"parts": [["a", "b"]]}, None):
+        assert [
+            part.ended for part in verdict_page.build_breakdowns(verdict, {example.PAGE.name: malformed})[0].predicted
+        ] == [17.0]
+    assert 'class="piece part-2"' in verdict_page.render_verdict_page(
+        verdict, _entries_with_prediction({example.PAGE.name: prediction})
+    )
+
+
+MEASURE = """
+const box = (each) => each.getBoundingClientRect();
+const meet = (a, b) => a.left < b.right - 0.5 && b.left < a.right - 0.5 && a.top < b.bottom - 2 && b.top < a.bottom - 2;
+const found = {texts: 0, doubled: [], outside: [], unseen: []};
+for (const picture of document.querySelectorAll("svg")) {
+  const frame = box(picture), texts = [...picture.querySelectorAll("text")];
+  found.texts += texts.length;
+  texts.forEach((one, at) => texts.slice(at + 1).forEach((other) => {
+    if (meet(box(one), box(other))) found.doubled.push(one.textContent + " / " + other.textContent);
+  }));
+  for (const each of picture.querySelectorAll("text, rect, path, circle, line")) {
+    const edges = box(each);
+    if (edges.left < frame.left - 1 || edges.right > frame.right + 1 ||
+        edges.top < frame.top - 1 || edges.bottom > frame.bottom + 1) found.outside.push(each.outerHTML);
+  }
+  // What is written over a strip or a bar could not be read.
+  for (const bar of picture.querySelectorAll(".strip path, .within, .beyond, .dot circle"))
+    for (const text of texts) if (meet(box(text), box(bar)) && !bar.closest("g.piece"))
+      if (bar.getBBox().width < 600) found.doubled.push(text.textContent + " / " + bar.getAttribute("class"));
+}
+for (const each of document.querySelectorAll("svg text, td, th, p, li, dd, dt, h1, h2")) {
+  const edges = box(each), hidden = each.closest("details:not([open])") && !each.closest("summary");
+  if (each.textContent.trim() && !hidden && (edges.width < 1 || edges.height < 1)) found.unseen.push(each.outerHTML);
+}
+found.wide = document.documentElement.scrollWidth > window.innerWidth;
+found.cut = [...document.querySelectorAll("td, th, dd, p, h1")]
+  .filter((each) => each.scrollWidth > each.clientWidth + 1).map((each) => each.outerHTML);
+return found;
+"""
+
+
+@html_checks.browser_needed
+@pytest.mark.parametrize("width", [1280, 820])
+@pytest.mark.parametrize("case", ["kept", "crowded"])
+def test_layout_has_no_overlap_or_overflow_in_browser(tmp_path: Path, width: int, case: str) -> None:
+    verdict, entries = (example.kept(), example.entries()) if case == KEPT else _crowded_drill()
+    layout = html_checks.evaluate_in_browser(
+        verdict_page.render_verdict_page(verdict, entries), MEASURE, width, tmp_path
+    )
+    assert layout.pop("texts") > 30
+    assert layout == {"doubled": [], "outside": [], "unseen": [], "wide": False, "cut": []}

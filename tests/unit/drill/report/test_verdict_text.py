@@ -1,0 +1,120 @@
+"""The terminal report of a drill or a suite."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.drill.report import verdict_text, wording
+from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
+from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
+from tests.unit.drill.report import example
+
+if TYPE_CHECKING:
+    from drkit.drill.verdict import Verdict
+
+
+_NO_LOSS = "none of 1262 acknowledged writes lost"
+EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
+
+
+@pytest.mark.parametrize(
+    ("made", "first"),
+    [
+        (
+            example.kept(),
+            f"kept: every window, closest page/docfast.example, down for 14.2 ± 0.1 s of 15 s; {_NO_LOSS}",
+        ),
+        (
+            example.exceeded(),
+            f"exceeded: page/docfast.example was down for 14.2 ± 0.1 s, 4.2 s more than its window of 10 s; {_NO_LOSS}",
+        ),
+        (example.lost(), "lost: 3 of 1262 acknowledged writes of sql-write/main-db (rows 120–122)"),
+        (
+            example.invalid(),
+            "invalid: power-off of k3s-w2 could not be confirmed, and 1 more reason",
+        ),
+    ],
+)
+def test_first_line_summarizes_verdict(made: Verdict, first: str) -> None:
+    assert verdict_text.render_verdict(made)[0] == first
+
+
+def test_report_shows_all_figures() -> None:
+    lines = verdict_text.render_verdict(example.kept())
+    squeezed = [" ".join(line.split()) for line in lines]
+    assert "page/docfast.example 15 s 14.2 ± 0.1 s kept by 0.8 s 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in squeezed
+    assert "control – no outage not judged 0 of 750 17 ms 23 ms –" in squeezed
+    assert "power-off k3s-w2 +0.0 s +0.4 s +1.2 s +65.0 s" in squeezed
+    assert "main-db-2 promoted 17.9 s after the fault" in squeezed
+    assert "sql-write/main-db promotion +16.1 s 1.8 s main-db-2 promoted" in squeezed
+    assert (
+        "writes of sql-write/main-db: 1262 acknowledged, 228 failed, 10 unknown (2 of them committed); none lost"
+        in squeezed
+    )
+    assert any(line.startswith("note: CloudNativePG is a stand-in") for line in lines)
+
+
+def test_unmet_expectation_is_reported() -> None:
+    verdict = replace(example.kept(), happened=(), outcome=EXCEEDED, reasons=("nobody was promoted.",))
+    lines = verdict_text.render_verdict(verdict)
+    assert lines[0] == "exceeded: nobody was promoted"
+    assert "not met: promoted: not observed" in lines
+
+
+def test_unchecked_writes_are_not_reported_as_safe() -> None:
+    verdict = example.kept()
+    ledger = replace(verdict.ledgers[0], unchecked=("main-db-1",))
+    assert "none of" not in wording.verdict_headline(replace(verdict, ledgers=(ledger,)))
+
+
+def test_control_characters_are_escaped() -> None:
+    verdict = example.kept()
+    series = (replace(verdict.series[0], probe=EVIL, where=EVIL), *verdict.series[1:])
+    faults = (replace(verdict.faults[0], target=EVIL, said=EVIL),)
+    happened = (replace(verdict.happened[0], who=EVIL),)
+    evil = replace(verdict, title=EVIL, series=series, faults=faults, happened=happened, notes=(EVIL,), cluster=EVIL)
+    total = SuiteResult(EVIL, (evil,), (SkippedScenario(EVIL, EVIL),))
+    for line in (*verdict_text.render_verdict(evil), *verdict_text.render_suite(total)):
+        assert line.isprintable()
+
+
+@given(st.sets(st.integers(0, 200)))
+def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
+    summary = wording.format_rows(sorted(rows))
+    listed, _, remainder = summary.partition(" and ")
+    count = 0
+    for span in filter(None, listed.split(", ")):
+        first, _, last = span.partition("–")
+        count += int(last or first) - int(first) + 1
+    assert count + int(remainder.removesuffix(" more") or 0) == len(rows)
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "worst"),
+    [
+        ((KEPT, KEPT), KEPT),
+        ((KEPT, EXCEEDED), EXCEEDED),
+        ((INVALID, EXCEEDED), INVALID),
+        ((LOST, INVALID, KEPT), LOST),
+        ((), INVALID),
+    ],
+)
+def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: str) -> None:
+    total = SuiteResult("nightly", tuple(replace(example.kept(), outcome=outcome) for outcome in outcomes))
+    assert total.outcome == worst
+    assert verdict_text.render_suite(total)[0].startswith(f"{worst}: suite nightly, {len(outcomes)} drills")
+
+
+def test_scenario_that_did_not_run_invalidates_suite() -> None:
+    total = SuiteResult("nightly", (example.kept(),), (SkippedScenario("disk-full", "no verified backup"),))
+    assert (total.outcome, total.exit_code) == (INVALID, 22)
+    assert total.as_json()["unrun"] == [{"scenario": "disk-full", "why": "no verified backup"}]
+    assert any(
+        line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"]
+        for line in verdict_text.render_suite(total)
+    )

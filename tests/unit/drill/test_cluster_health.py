@@ -1,0 +1,251 @@
+"""The cluster health check that runs before and after a fault."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.cli.checks import cluster_checks
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.common.clock import format_timestamp
+from drkit.common.errors import KubeRefused, ProviderFailed
+from drkit.drill import cluster_health
+from drkit.drill.cluster_health import (
+    HEALTH_KINDS,
+    HEALTHY,
+    NODE,
+    HealthBaseline,
+    HealthProblem,
+    find_problems,
+    new_problems,
+)
+from drkit.drill.snapshot import take_snapshot
+from drkit.providers.provider import HEALTHY as WELL
+from drkit.providers.provider import UNHEALTHY, TargetHealth
+from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.cluster.kube.api import Object
+
+
+NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
+NODES = resource("nodes", "Node", namespaced=False)
+PODS = resource("pods", "Pod")
+
+
+def node(name: str = "w1", **spec: Any) -> Object:
+    """Return a ready node."""
+    conditions = [{"type": "Ready", "status": "True"}, *spec.pop("conditions", [])]
+    return {"metadata": {"name": name}, "spec": spec, "status": {"conditions": conditions}}
+
+
+def workload(ready: int = 2, replicas: int | None = 2, **status: Any) -> Object:
+    """Return a Deployment or StatefulSet."""
+    return {
+        "metadata": {"namespace": "a", "name": "web", "generation": 3},
+        "spec": {} if replicas is None else {"replicas": replicas},
+        "status": {"readyReplicas": ready, "updatedReplicas": ready, "observedGeneration": 3, **status},
+    }
+
+
+def cluster(**status: Any) -> Object:
+    """Return a CloudNativePG cluster, healthy by default."""
+    healthy = {"phase": HEALTHY, "readyInstances": 2, "currentPrimary": "db-1", "targetPrimary": "db-1"}
+    return {"metadata": {"namespace": "p", "name": "db"}, "spec": {"instances": 2}, "status": healthy | status}
+
+
+def pod(**metadata: Any) -> Object:
+    return {"metadata": {"namespace": "a", "name": "web-1", **metadata}}
+
+
+def daemon_set(ready: int, desired: int) -> Object:
+    return {
+        "metadata": {"namespace": "a", "name": "agent"},
+        "status": {"numberReady": ready, "desiredNumberScheduled": desired},
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "thing"),
+    [
+        ("Node", node()),
+        ("Node", node(conditions=[{"type": "EtcdIsVoter", "status": "True"}])),
+        ("Deployment", workload()),
+        ("Deployment", workload(0, 0)),
+        ("Deployment", workload(1, None)),
+        ("StatefulSet", workload(updatedReplicas=0)),
+        ("DaemonSet", daemon_set(3, 3)),
+        ("DaemonSet", daemon_set(0, 0)),
+        ("Cluster", cluster()),
+        ("Pod", pod()),
+        ("Pod", pod(deletionTimestamp=format_timestamp(NOW + timedelta(seconds=30)))),
+        ("Pod", pod(deletionTimestamp=format_timestamp(NOW - timedelta(seconds=5)))),
+    ],
+)
+def test_healthy_object_is_not_reported(kind: str, thing: Object) -> None:
+    assert find_problems({kind: [thing]}, NOW) == ()
+
+
+@pytest.mark.parametrize(
+    ("kind", "thing", "said"),
+    [
+        ("Node", {"metadata": {"name": "w1"}}, "node w1 is not ready"),
+        ("Node", node(unschedulable=True), "node w1 is cordoned"),
+        (
+            "Node",
+            node(conditions=[{"type": "EtcdIsVoter", "status": "False"}]),
+            "node w1 is not a voting member of etcd",
+        ),
+        ("Deployment", workload(1), "Deployment a/web has 1 of 2 pods ready"),
+        ("Deployment", workload(0, None), "Deployment a/web has 0 of 1 pods ready"),
+        ("Deployment", workload(updatedReplicas=1), "Deployment a/web is being rolled out: 1 of 2 pods are new"),
+        (
+            "StatefulSet",
+            workload(observedGeneration=2),
+            "StatefulSet a/web has a change that its controller has not observed yet",
+        ),
+        ("DaemonSet", daemon_set(2, 3), "DaemonSet a/agent has 2 of 3 pods ready"),
+        ("Cluster", cluster(readyInstances=1), f"PostgreSQL cluster p/db is not healthy: {HEALTHY}, 1 of 2 ready"),
+        (
+            "Cluster",
+            cluster(phase="Failing over"),
+            "PostgreSQL cluster p/db is not healthy: Failing over, 2 of 2 ready",
+        ),
+        (
+            "Cluster",
+            cluster(targetPrimary="db-2"),
+            "PostgreSQL cluster p/db is switching its primary from db-1 to db-2",
+        ),
+        ("Cluster", {"metadata": {}}, "PostgreSQL cluster  is not healthy: unknown, 0 of 1 ready"),
+        (
+            "Pod",
+            pod(deletionTimestamp="2026-03-01T11:59:00Z"),
+            "pod a/web-1 should have terminated at 2026-03-01T11:59:00Z",
+        ),
+        ("Pod", pod(deletionTimestamp="never"), "pod a/web-1 should have terminated at never"),
+    ],
+)
+def test_unhealthy_object_is_reported(kind: str, thing: Object, said: str) -> None:
+    assert [str(problem) for problem in find_problems({kind: [thing]}, NOW)] == [said]
+
+
+def test_missing_objects_are_reported_except_pods() -> None:
+    before = {"Node": [node("w1"), node("w2")], "Deployment": [workload()], "Pod": [pod()]}
+    reported = find_problems({"Node": [node("w2")]}, NOW, expected=before)
+    assert [str(problem) for problem in reported] == ["Deployment a/web no longer exists", "node w1 no longer exists"]
+
+
+def test_unhealthy_load_balancer_target_is_reported() -> None:
+    targets = [TargetHealth("w1", 443, WELL), TargetHealth("w2", 443, UNHEALTHY)]
+    assert [str(problem) for problem in find_problems({}, NOW, targets=targets)] == [
+        "the load balancer's target w2:443 is unhealthy"
+    ]
+
+
+PROBLEMS = st.lists(st.builds(HealthProblem, st.sampled_from("abc"), st.sampled_from("xy")))
+
+
+@given(before=PROBLEMS, after=PROBLEMS)
+def test_previously_unhealthy_objects_are_not_blamed_on_drill(
+    before: list[HealthProblem], after: list[HealthProblem]
+) -> None:
+    reported = new_problems(after, before)
+    preexisting = {problem.subject for problem in before}
+    assert set(reported) | {problem for problem in after if problem.subject in preexisting} == set(after)
+    assert not preexisting & {problem.subject for problem in reported}
+
+
+@given(
+    thing=st.dictionaries(
+        st.sampled_from(["metadata", "spec", "status"]),
+        st.none() | st.integers() | st.dictionaries(st.sampled_from(["replicas", "conditions", "name"]), st.text()),
+    )
+)
+def test_malformed_objects_are_tolerated(thing: Object) -> None:
+    assert all(str(problem) for problem in find_problems({kind: [thing] for kind in HEALTH_KINDS}, NOW))
+
+
+class FrozenClock:
+    def now(self) -> datetime:
+        return NOW
+
+    def monotonic(self) -> float:
+        return 0.0
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryApi]:
+    """Serve a cluster with a node and a workload. Grant only the permissions for drills."""
+    with memory_api() as server:
+        server.resources = [NODES, PODS, DEPLOYMENTS]
+        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+        server.add(NODES, node())
+        server.add(DEPLOYMENTS, workload())
+        yield server
+
+
+def test_health_is_compared_with_initial_state(memory: MemoryApi) -> None:
+    memory.put(NODES, node("w2", unschedulable=True))
+    health = HealthBaseline(connect(memory.access, FAIL_FAST_LIMITS), FrozenClock())
+    assert [str(problem) for problem in health.capture(cluster_health.list_objects(connect(memory.access)))] == [
+        "node w2 is cordoned"
+    ]
+    assert health.problems() == []
+    memory.put(DEPLOYMENTS, workload(1))
+    memory.remove(NODES, node())
+    assert health.problems() == ["Deployment a/web has 1 of 2 pods ready", "node w1 no longer exists"]
+    memory.put(DEPLOYMENTS, workload())
+    memory.put(NODES, node())
+    assert health.problems() == []
+
+
+def _unreachable_balancer() -> list[TargetHealth]:
+    raise ProviderFailed("the load balancer does not answer")
+
+
+@pytest.mark.parametrize(("targets", "said"), [(None, "503"), (_unreachable_balancer, "load balancer")])
+def test_unreachable_api_or_load_balancer_is_reported_as_problem(
+    memory: MemoryApi, targets: Callable[[], list[TargetHealth]] | None, said: str
+) -> None:
+    health = HealthBaseline(connect(memory.access, FAIL_FAST_LIMITS), FrozenClock(), targets)
+    if targets is None:
+        memory.fail("nodes", times=100, status=503)
+    assert said in health.problems()[0]
+
+
+def test_snapshot_is_taken_from_live_cluster(memory: MemoryApi) -> None:
+    snapshot = take_snapshot(
+        cluster_health.list_objects(connect(memory.access)),
+        targets=[TargetHealth("w1", 443, WELL), TargetHealth("w1", 80, WELL)],
+        health=["https://docfast.example"],
+        servers=[memory.url],
+    )
+    assert [node.name for node in snapshot.nodes] == ["w1"]
+    assert (snapshot.targets, snapshot.health, snapshot.servers) == (
+        ("w1",),
+        ("https://docfast.example",),
+        (memory.url,),
+    )
+    assert snapshot.postgres == ()
+    assert take_snapshot(cluster_health.list_objects(connect(memory.access))).targets is None
+
+
+def test_api_behind_ssh_is_probed_at_its_internal_address() -> None:
+    """A server's own kubeconfig names 127.0.0.1, which is wrong on any other machine."""
+    address = {"type": "InternalIP", "address": "10.0.0.2"}
+    labels = {"node-role.kubernetes.io/control-plane": "true"}
+    server = {"metadata": {"name": "mgr", "labels": labels}, "status": {"addresses": [address]}}
+    assert take_snapshot({NODE: [server]}).servers == ("https://10.0.0.2:6443",)
+
+
+def test_forbidden_node_listing_raises(memory: MemoryApi) -> None:
+    memory.fail("nodes", status=403)
+    with pytest.raises(KubeRefused):
+        cluster_health.list_objects(connect(memory.access))

@@ -1,0 +1,220 @@
+"""The phases of a drill, tested with a fake fault and a thread as the prober."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.common import process
+from drkit.common.errors import Interrupted, SourceFailed
+from drkit.common.progress import PlainReporter
+from drkit.drill.judge import record_file
+from drkit.drill.phases import DrillComponents, run_phases
+from drkit.drill.record import (
+    AFTER,
+    BEFORE,
+    FAILED,
+    OK,
+    BeginEntry,
+    EndEntry,
+    FaultPhase,
+    InstanceRows,
+    ProbeResult,
+    Recorder,
+    SteadyStateCheck,
+    read_record,
+)
+from drkit.drill.resolved_scenario import Drill, Injection, Probe
+from tests.unit.drill.fake_fault import FakeFault
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.drill.record import RecordEntry
+
+
+EVERY = 0.02
+DRILL = Drill(
+    "switch",
+    "Something is turned off",
+    steady_seconds=0.2,
+    probes=(Probe("page", "http", "http://127.0.0.1/", EVERY, 0.1, 1.0),),
+    injections=(Injection("switch", "w1", 0.0, 0.3),),
+    needed=3,
+    settle_seconds=0.5,
+)
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the steady-state timeout, and tolerate stale results on a busy test host."""
+    monkeypatch.setattr("drkit.drill.phases._STEADY_EXTRA_SECONDS", 0.5)
+    monkeypatch.setattr("drkit.drill.phases._STALE_SECONDS", 20.0)
+    monkeypatch.setattr("drkit.drill.inject_faults._RETRY_SECONDS", 0.1)
+
+
+@dataclass
+class FakeCluster:
+    """A fake cluster and prober, with a page that responds while the fault is inactive."""
+
+    fault: FakeFault = field(default_factory=FakeFault)
+    broken: bool = False
+    prober_dead: bool = False
+    problems: Sequence[str] = ()
+    on_health_check: Callable[[], object] = lambda: None
+
+    def check_alive(self) -> None:
+        """Raise if the prober has died."""
+        if self.prober_dead:
+            raise SourceFailed("the prober has died")
+
+    def check_health(self) -> Sequence[str]:
+        self.on_health_check()
+        return self.problems
+
+    @contextmanager
+    def measuring(self, recorder: Recorder) -> Iterator[FakeCluster]:
+        """Probe the page from a thread for the duration of the block."""
+        stop = threading.Event()
+
+        def probe_loop() -> None:
+            start, number = recorder.at(), 0
+            while not stop.wait(EVERY):
+                due = start + number * EVERY
+                outcome = FAILED if self.broken or self.fault.on else OK
+                recorder.write(ProbeResult(recorder.at(), "page", number, due, recorder.at(), outcome))
+                number += 1
+
+        thread = threading.Thread(target=probe_loop)
+        thread.start()
+        try:
+            yield self
+        finally:
+            stop.set()
+            thread.join()
+
+    def parts(self) -> DrillComponents:
+        return DrillComponents(
+            [self.fault],
+            self.measuring,
+            self.check_health,
+            list,
+            lambda recorder: [InstanceRows(recorder.at(), "write", "main-db-1", "primary", ((0, 3),))],
+            lambda _: nullcontext(),
+        )
+
+
+def run_and_read(path: Path, cluster: FakeCluster, drill: Drill = DRILL) -> list[RecordEntry]:
+    """Run the drill and return the entries of its record."""
+    run_phases(
+        path,
+        lambda at: BeginEntry(at, "run", "", drill.as_json(), "0", "test"),
+        drill,
+        cluster.parts(),
+        PlainReporter(),
+    )
+    return list(read_record(path))
+
+
+def entry_labels(kind: type, entries: list[RecordEntry]) -> list[str]:
+    """Return the identifying field of each entry of one type, in order."""
+    names = {FaultPhase: "phase", EndEntry: "how", SteadyStateCheck: "when"}
+    return [str(getattr(entry, names[kind])) for entry in entries if isinstance(entry, kind)]
+
+
+def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
+    cluster = FakeCluster()
+    entries = run_and_read(tmp_path / "record", cluster)
+    assert isinstance(entries[0], BeginEntry)
+    assert entry_labels(SteadyStateCheck, entries) == [BEFORE, AFTER]
+    assert all(entry.holds for entry in entries if isinstance(entry, SteadyStateCheck))
+    assert entry_labels(FaultPhase, entries) == ["armed", "sent", "acknowledged", "confirmed", "undoing", "undone"]
+    assert isinstance(entries[-2], InstanceRows)
+    assert entry_labels(EndEntry, entries) == ["done"]
+    requests = [entry for entry in entries if isinstance(entry, ProbeResult)]
+    assert {OK, FAILED} == {entry.outcome for entry in requests}
+
+
+@pytest.mark.parametrize("fails", ["no-op", ""])
+def test_ineffective_fault_invalidates_drill(tmp_path: Path, fails: str) -> None:
+    path = tmp_path / "record"
+    run_and_read(path, FakeCluster(FakeFault(fails=fails)))
+    verdict = record_file.judge_file(path)
+    assert verdict.exit_code == 22, "nobody asked the control probe, either"
+    assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(fails)
+
+
+def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
+    entries = run_and_read(tmp_path / "record", FakeCluster(broken=True))
+    assert entry_labels(FaultPhase, entries) == []
+    assert [(entry.when, entry.holds) for entry in entries if isinstance(entry, SteadyStateCheck)] == [(BEFORE, False)]
+    assert entry_labels(EndEntry, entries) == ["done"]
+
+
+def test_no_fault_is_injected_into_unhealthy_cluster(tmp_path: Path) -> None:
+    entries = run_and_read(tmp_path / "record", FakeCluster(problems=["node w2 is not ready"]))
+    assert entry_labels(FaultPhase, entries) == []
+    assert [entry.said for entry in entries if isinstance(entry, SteadyStateCheck)] == ["node w2 is not ready"]
+
+
+def test_probes_are_rechecked_after_slow_health_check(tmp_path: Path) -> None:
+    cluster = FakeCluster()
+
+    def broken_meanwhile() -> None:
+        cluster.broken = True
+        time.sleep(5 * EVERY)
+
+    cluster.on_health_check = broken_meanwhile
+    assert entry_labels(FaultPhase, run_and_read(tmp_path / "record", cluster)) == []
+
+
+def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
+    cluster = FakeCluster()
+
+    class Breaks(FakeFault):
+        def revert(self) -> str:
+            cluster.problems = ["node w1 is not ready"]
+            return super().revert()
+
+    cluster.fault = Breaks()
+    entries = run_and_read(tmp_path / "record", cluster)
+    after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
+    assert (after.when, after.holds, after.said) == (AFTER, False, "node w1 is not ready")
+
+
+@pytest.mark.usefixtures("own_programs")
+@pytest.mark.parametrize(("fails", "says"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
+def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, fails: str, says: str) -> None:
+    cluster = FakeCluster(FakeFault(fails=fails))
+    drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
+
+    def interrupt() -> None:
+        assert cluster.fault.checked.wait(20)
+        process.note_interrupt()
+
+    threading.Thread(target=interrupt).start()
+    with pytest.raises(Interrupted, match=says):
+        run_and_read(tmp_path / "record", cluster, drill)
+    assert cluster.fault.on == bool(fails)
+    assert entry_labels(EndEntry, list(read_record(tmp_path / "record"))) == ["interrupted"]
+
+
+def test_prober_death_ends_drill_and_reverts_fault(tmp_path: Path) -> None:
+    cluster = FakeCluster()
+    drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
+
+    def die() -> None:
+        assert cluster.fault.checked.wait(20)
+        cluster.prober_dead = True
+
+    threading.Thread(target=die).start()
+    with pytest.raises(SourceFailed, match="died"):
+        run_and_read(tmp_path / "record", cluster, drill)
+    assert not cluster.fault.on
+    assert entry_labels(EndEntry, list(read_record(tmp_path / "record"))) == ["failed"]

@@ -1,0 +1,172 @@
+"""``drkit drill report`` and ``run``: exit codes, report files, trends and usage errors."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from xml.etree import ElementTree as ET
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.drill import history
+from drkit.drill.record import BeginEntry, EndEntry, to_line
+from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
+from tests.unit.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from drkit.drill.record import RecordEntry
+
+
+RUN = "20261122T024500Z-worker-down"
+
+
+pytestmark = pytest.mark.usefixtures("elsewhere")
+
+
+def _run_command(*args: str) -> tuple[int, str]:
+    """Run a ``drkit drill`` subcommand and return its exit code and output."""
+    done = CliRunner().invoke(app, ["drill", *args])
+    assert done.exception is None or isinstance(done.exception, SystemExit), done.exception
+    return done.exit_code, done.output
+
+
+def _sample_drill(outage_seconds: float = 1.0) -> RecordBuilder:
+    builder = RecordBuilder(steady=2, fault_at=3, lasts=6, after=4).probe(
+        "page", HTTP, window=2.0, outages=[(0.0, outage_seconds)]
+    )
+    return builder.probe("write", SQL_WRITE, window=5.0).requiring(NOTHING_LOST)
+
+
+def _lose_writes(builder: RecordBuilder) -> RecordBuilder:
+    missing = builder.acknowledged("write")[4:7]
+    return builder.instance(OLD_PRIMARY, "primary", missing=missing).instance(NEW_PRIMARY, "replica", missing=missing)
+
+
+def _remove_end_entry(path: Path) -> None:
+    lines = path.read_bytes().splitlines(keepends=True)
+    path.write_bytes(b"".join(line for line in lines if b'"entry":"end"' not in line))
+
+
+@pytest.mark.parametrize(
+    ("make", "damage", "status", "says"),
+    [
+        (_sample_drill, lambda _: None, 0, "kept: every window"),
+        (lambda: _sample_drill(3.0), lambda _: None, 20, "exceeded: page was down for 3.0 ± 0.5 s, 1.0 s more"),
+        (lambda: _lose_writes(_sample_drill()), lambda _: None, 21, "lost: 3 of "),
+        (lambda: _lose_writes(_sample_drill(3.0)), _remove_end_entry, 21, "lost: 3 of "),
+        (lambda: _sample_drill(3.0), _remove_end_entry, 22, "invalid: the record was truncated"),
+    ],
+    ids=["kept", "exceeded", "lost", "lost and invalid", "invalid"],
+)
+def test_exit_code_and_reports_match_verdict(
+    tmp_path: Path, make: Callable[[], RecordBuilder], damage: Callable[[Path], None], status: int, says: str
+) -> None:
+    path = make().write(tmp_path / f"{RUN}.jsonl")
+    damage(path)
+    code, output = _run_command("report", str(path))
+    assert (code, says in output.splitlines()[0]) == (status, True), output
+    json_code, document = _run_command("report", str(path), "--json")
+    parsed = json.loads(document)
+    assert (json_code, parsed["exit_code"]) == (status, status)
+    assert parsed == {**json.loads((tmp_path / f"{RUN}.verdict.json").read_text()), "files": parsed["files"]}
+    assert ET.parse(parsed["files"]["junit"]).getroot().get("errors") == ("1" if "invalid" in says else "0")  # noqa: S314 - made just now
+    assert "<!doctype html>" in (tmp_path / f"{RUN}.html").read_text().lower()
+
+
+def test_unwritable_report_is_a_usage_error(tmp_path: Path) -> None:
+    path = _sample_drill().write(tmp_path / f"{RUN}.jsonl")
+    (tmp_path / f"{RUN}.verdict.json").mkdir()
+    code, output = _run_command("report", str(path))
+    assert (code, "cannot write the reports: Is a directory" in output) == (2, True), output
+
+
+def test_newest_record_is_reported_by_default() -> None:
+    code, output = _run_command("report")
+    assert (code, "no drill was run on this machine" in output) == (2, True)
+    _sample_drill().write(history.drills_dir() / "20261121T024500Z-worker-down.jsonl")
+    _sample_drill(3.0).write(history.drills_dir() / f"{RUN}.jsonl")
+    assert _run_command("report")[0] == 20
+
+
+def _add_past_run(day: int, outage_seconds: float, cluster: str = "docfast", *, valid: bool = True) -> None:
+    path = history.drills_dir() / f"202611{day:02}T024500Z-worker-down.jsonl"
+    entries: list[RecordEntry] = []
+    for entry in _sample_drill(outage_seconds).entries():
+        if isinstance(entry, BeginEntry):
+            started = f"2026-11-{day:02}T02:45:00.000Z"
+            entries.append(replace(entry, run=path.stem, started=started, cluster=cluster))
+        elif valid or not isinstance(entry, EndEntry):
+            entries.append(entry)
+    path.write_bytes(b"".join(to_line(entry) for entry in entries))
+    _run_command("report", str(path))
+
+
+def _trend(*args: str) -> dict[str, Any]:
+    code, output = _run_command("report", "--trend", "worker-down", "--json", *args)
+    assert code == 0, output
+    trend: dict[str, Any] = json.loads(output)
+    return trend
+
+
+def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> None:
+    for day, outage_seconds in ((1, 1.0), (2, 1.5), (3, 3.0)):
+        _add_past_run(day, outage_seconds)
+    _add_past_run(4, 6.0, valid=False)
+    (history.drills_dir() / "20261105T024500Z-worker-down.verdict.json").write_text("{}")
+    trend = _trend()
+    assert [run["outcome"] for run in trend["runs"]] == ["kept", "kept", "exceeded", "invalid"]
+    line = next(line for line in trend["lines"] if line["probe"] == "page")
+    assert (line["median"], line["worst"], line["of"]) == (1.5, 3.0, 3)
+    assert len(trend["unreadable"]) == 1
+    assert "20261105T024500Z-worker-down" in trend["unreadable"][0]
+    code, output = _run_command("report", "--trend", "worker-down")
+    assert (code, "4 runs: 2 kept, 1 exceeded, 1 invalid" in output) == (0, True)
+    assert "skipped: 20261105T024500Z-worker-down" in output
+    assert (tmp_path / "home/drkit/drills/worker-down.trend.html").is_file()
+
+
+def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
+    _add_past_run(1, 6.0, "docfast-lab")
+    _add_past_run(2, 1.0)
+    _add_past_run(3, 1.5)
+    trend = _trend()
+    line = next(line for line in trend["lines"] if line["probe"] == "page")
+    assert (trend["cluster"], trend["elsewhere"], len(trend["runs"])) == ("docfast", ["docfast-lab"], 2)
+    assert (line["worst"], line["of"]) == (1.5, 2)
+    assert "excluded: runs on docfast-lab" in _run_command("report", "--trend", "worker-down")[1]
+    assert "excluded: runs on docfast-lab" in (tmp_path / "home/drkit/drills/worker-down.trend.html").read_text()
+
+
+@pytest.mark.parametrize(
+    "words", [("report", "x.jsonl", "--trend", "worker-down"), ("run",), ("run", "a", "--suite", "b")]
+)
+def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...]) -> None:
+    code, output = _run_command(*words)
+    assert (code, "expected either " in output) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "says"),
+    [
+        (("run", "worker-dwon"), 2, "there is no scenario worker-dwon"),
+        (("run", "--suite", "nihgtly"), 2, "there is no suite nihgtly"),
+        (("run", "worker-down", "--plan", "--force", "luck"), 2, "--force luck: luck is not a known check"),
+        (("undo", "--config", "none.yaml"), 4, "none.yaml"),
+        (("report", "--trend", "../worker-dwon"), 2, "no run of ../worker-dwon has a verdict on this machine"),
+    ],
+    ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
+)
+def test_unknown_names_are_rejected_before_any_action(
+    tmp_path: Path, words: tuple[str, ...], status: int, says: str
+) -> None:
+    (tmp_path / "drkit.yaml").write_text(
+        "cluster: {name: c, kubeconfig: k}\nvaults: {a: {url: /v}}\n", encoding="utf-8"
+    )
+    code, output = _run_command(*words)
+    assert (code, says in output) == (status, True), output

@@ -1,0 +1,182 @@
+"""Tests for the objects and reconciliation decisions of the CloudNativePG stand-in."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cryptography import x509
+
+from drkit.lab.cnpg.standin import cluster_objects, cluster_spec, instance, pooler
+from drkit.lab.cnpg.standin.cluster_spec import ClusterSpec, owner_reference, parse_cluster
+from drkit.lab.cnpg.standin.next_actions import (
+    UNRECOVERABLE,
+    ObservedInstances,
+    ReconcileActions,
+    build_status,
+    plan_actions,
+)
+
+OPERATOR = "lab/cnpg-stand-in:1"
+IMAGE = "lab/postgresql:17-x"
+
+
+def cluster(**more: Any) -> ClusterSpec:
+    """Return a cluster with two instances by default."""
+    spec = {"instances": 2, "imageName": IMAGE, "storage": {"size": "1Gi"}, **more}
+    return parse_cluster({"metadata": {"name": "main-db", "namespace": "postgres", "uid": "u1"}, "spec": spec})
+
+
+def pod(role: str | None, *, ready: bool = True, image: str = IMAGE, leaving: bool = False) -> dict[str, Any]:
+    labels = {} if role is None else {"cnpg.io/instanceRole": role}
+    return {
+        "metadata": {"labels": labels, **({"deletionTimestamp": "now"} if leaving else {})},
+        "spec": {"initContainers": [{"image": OPERATOR}], "containers": [{"image": image}]},
+        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]},
+    }
+
+
+CLAIM: dict[str, Any] = {"metadata": {}}
+BOTH = {"main-db-1": CLAIM, "main-db-2": CLAIM}
+
+
+def next_actions(state: ObservedInstances, **more: Any) -> ReconcileActions:
+    return plan_actions(cluster(**more), state, OPERATOR)
+
+
+def test_new_cluster_starts_with_one_instance() -> None:
+    assert next_actions(ObservedInstances()).new_pods == (1,)
+    waiting = ObservedInstances({"main-db-1": pod(None)}, {"main-db-1": CLAIM}, None, 1)
+    assert next_actions(waiting) == ReconcileActions()
+
+
+def test_cluster_that_lost_its_claims_gets_no_empty_instance() -> None:
+    lost = ObservedInstances({}, {}, "main-db-1", 2)
+    assert next_actions(lost) == ReconcileActions()
+    assert build_status(cluster(), lost, {"currentPrimary": "main-db-1"})["phase"] == UNRECOVERABLE
+
+
+def test_encoding_and_locale_follow_initdb() -> None:
+    """CloudNativePG's defaults are UTF8 and C."""
+    bootstrap = {"initdb": {"encoding": "LATIN1", "localeCollate": "POSIX"}}
+    for spec, expected in ((cluster(), "UTF8 C C C"), (cluster(bootstrap=bootstrap), "LATIN1 C POSIX C")):
+        options = cluster_spec.patroni_config(spec)["bootstrap"]["initdb"]
+        assert " ".join(value for option in options for value in option.values()) == expected
+
+
+def test_replica_joins_when_the_primary_is_ready() -> None:
+    state = ObservedInstances({"main-db-1": pod("primary")}, {"main-db-1": CLAIM}, "main-db-1", 1)
+    assert next_actions(state).new_claims == next_actions(state).new_pods == (2,)
+
+
+def test_missing_pod_is_recreated_on_its_claim() -> None:
+    state = ObservedInstances({"main-db-2": pod("primary")}, BOTH, "main-db-2", 2)
+    assert next_actions(state) == ReconcileActions(new_pods=(1,))
+
+
+def test_primary_pod_is_recreated_after_failover() -> None:
+    """Without a ready replica, the pod is recreated at once."""
+    running = ObservedInstances({"main-db-2": pod("replica")}, BOTH, "main-db-1", 2)
+    assert next_actions(running) == ReconcileActions()
+    assert next_actions(ObservedInstances({}, BOTH, "main-db-1", 2)).new_pods == (1, 2)
+    succeeded = ObservedInstances({"main-db-2": pod("primary")}, BOTH, "main-db-2", 2)
+    assert next_actions(succeeded) == ReconcileActions(new_pods=(1,))
+
+
+def test_pod_on_a_lost_node_is_relabeled_and_not_replaced() -> None:
+    state = ObservedInstances(
+        {"main-db-1": pod("primary", leaving=True), "main-db-2": pod("primary")}, BOTH, "main-db-2", 2
+    )
+    assert next_actions(state) == ReconcileActions(to_relabel=("main-db-1",))
+
+
+def test_instance_numbers_are_not_reused() -> None:
+    """The data of the old instance may reappear."""
+    state = ObservedInstances({"main-db-2": pod("primary")}, {"main-db-2": CLAIM}, "main-db-2", 2)
+    assert next_actions(state).new_claims == (3,)
+
+
+def test_primary_is_removed_or_replaced_last() -> None:
+    state = ObservedInstances({"main-db-1": pod("replica"), "main-db-2": pod("primary")}, BOTH, "main-db-2", 2)
+    assert next_actions(state, instances=1).to_remove == ("main-db-1",)
+    assert next_actions(state, imageName="lab/postgresql:17-y").to_replace == ("main-db-1",)
+
+
+def test_status_keeps_the_old_primary_during_failover() -> None:
+    state = ObservedInstances({"main-db-1": pod("primary", ready=False), "main-db-2": pod("replica")}, BOTH, None, 2)
+    status = build_status(cluster(), state, {"currentPrimary": "main-db-1"})
+    assert (status["currentPrimary"], status["phase"], status["readyInstances"]) == ("main-db-1", "Failing over", 1)
+
+
+def test_healthy_phase_matches_cloudnativepg() -> None:
+    state = ObservedInstances({"main-db-1": pod("primary"), "main-db-2": pod("replica")}, BOTH, "main-db-1", 2)
+    assert build_status(cluster(), state, {})["phase"] == "Cluster in healthy state"
+
+
+def test_data_durability_maps_to_patroni_synchronous_mode() -> None:
+    for durability, strict in (("preferred", False), ("required", True)):
+        spec = cluster(postgresql={"synchronous": {"method": "any", "number": 1, "dataDurability": durability}})
+        dcs = cluster_spec.patroni_config(spec)["bootstrap"]["dcs"]
+        assert (dcs["synchronous_mode"], dcs["synchronous_mode_strict"]) == (True, strict)
+    assert cluster_spec.patroni_config(cluster())["bootstrap"]["dcs"]["synchronous_mode"] is False
+
+
+def test_pods_follow_the_affinity_settings() -> None:
+    tolerations = [{"key": "a", "tolerationSeconds": 10}]
+    affinity = {"tolerations": tolerations, "podAntiAffinityType": "required"}
+    spec = cluster_objects.build_pod(cluster(affinity=affinity), 1, OPERATOR)["spec"]
+    assert spec["tolerations"] == tolerations
+    assert "requiredDuringSchedulingIgnoredDuringExecution" in spec["affinity"]["podAntiAffinity"]
+    assert (
+        "affinity"
+        not in cluster_objects.build_pod(cluster(affinity={"enablePodAntiAffinity": False}), 1, OPERATOR)["spec"]
+    )
+
+
+def test_pooler_keeps_the_users_template() -> None:
+    resource = {
+        "metadata": {"name": "p", "namespace": "n", "uid": "u"},
+        "spec": {
+            "cluster": {"name": "main-db"},
+            "pgbouncer": {"poolMode": "transaction", "parameters": {"default_pool_size": "7"}},
+            "template": {"spec": {"tolerations": [1], "containers": [{"name": "pgbouncer", "image": "mine"}]}},
+        },
+    }
+    created = pooler.build_pooler_objects(resource, OPERATOR, {})
+    template = created["/apis/apps/v1/namespaces/n/deployments/p"]["spec"]["template"]["spec"]
+    assert template["tolerations"] == [1]
+    assert [container["image"] for container in template["containers"]] == ["mine"]
+    config = pooler.render_pgbouncer_config(resource)
+    assert "pool_mode = transaction" in config
+    assert "default_pool_size = 7" in config
+    assert "* = host=main-db-rw port=5432" in config
+
+
+def test_password_is_checked_against_its_scram_verifier() -> None:
+    verifier = (
+        "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$"
+        "WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU="
+    )
+    # RFC 7677's own example: the password "pencil".
+    assert instance.verifier_matches(verifier, "pencil")
+    assert not instance.verifier_matches(verifier, "pen")
+    assert not instance.verifier_matches("md5abc", "pencil")
+
+
+def test_client_certificate_names_the_role_and_is_signed_by_the_ca() -> None:
+    """PostgreSQL's ``cert`` authentication takes the common name as the role."""
+    ca = cluster_objects.generate_ca_secret(cluster())
+    secret = cluster_objects.generate_tls_secret(cluster(), "main-db-replication", ca, "streaming_replica")
+    leaf = x509.load_pem_x509_certificate(cluster_objects.decode_secret(secret)["tls.crt"].encode())
+    leaf.verify_directly_issued_by(x509.load_pem_x509_certificate(cluster_objects.decode_secret(ca)["ca.crt"].encode()))
+    assert leaf.subject.rfc4514_string() == "CN=streaming_replica"
+    assert not leaf.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+
+
+def test_pooler_is_integrated_only_if_its_secret_is_missing_or_the_clusters() -> None:
+    """Any other Secret of that name is the user's."""
+    poolers, reference = [{"spec": {"cluster": {"name": "main-db"}}}], owner_reference(cluster())
+    assert pooler.is_integrated("main-db", poolers, None)
+    assert not pooler.is_integrated("other", poolers, None)
+    assert pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": [reference]}})
+    for references in ([], [{**reference, "controller": False}], [{**reference, "name": "other"}]):
+        assert not pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": references}})

@@ -1,0 +1,253 @@
+"""Tests for metrics and their delivery by text file, Pushgateway and HTTP endpoint."""
+
+from __future__ import annotations
+
+import stat
+import subprocess
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import urllib3
+from hypothesis import given
+from hypothesis import strategies as st
+from prometheus_client.parser import text_string_to_metric_families
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.common.config.job_sections import MetricsScope
+from drkit.common.errors import NotDelivered, UsageError
+from drkit.monitor import metric_export
+from drkit.monitor.metric_samples import CARDINALITY_LIMITS, FAMILIES, build_samples
+from drkit.monitor.status.assess import StatusAssessment, assess_status
+from drkit.monitor.status.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from tests.http_sink import Sink, sink
+from tests.prometheus import program
+from tests.unit.builders import NOON, failed, point, source
+from tests.unit.drill.report.example import kept
+from tests.unit.monitor.test_status_assessment import EVIL, HOUR, make_facts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.cli.common import CommandSetup
+
+
+BEGAN = "2026-03-01T12:00:00Z"
+Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
+
+
+def sample_status(**overrides: Any) -> StatusAssessment:
+    """Return a status with data of every kind and a failed database in the newest point."""
+    sizes: dict[str, Any] = {
+        "size": 5000,
+        "added": 70,
+        "started": "2026-03-01T12:00:00Z",
+        "ended": "2026-03-01T12:00:09Z",
+    }
+    points = (
+        point(NOON, [source(**sizes), failed("database/other")]),
+        point(NOON - 7 * HOUR, [source(), source("database/other")], verified="restored"),
+    )
+    jobs = (
+        JobFacts("backup/databases", "backup", failing=True, exit_code=3, began=BEGAN, ended="2026-03-01T12:01:00Z"),
+    )
+    restores = (RestoreFacts("spare", "r", "2026-03-01T02:00:00Z", "etcd", 96.2, 19800.0, finished=True),)
+    fields = {"jobs": jobs, "restores": restores, "drills": (kept(),), "escrow": EscrowFacts(None)}
+    return assess_status(make_facts(*points, **{**fields, **overrides}))
+
+
+def parse_metrics(text: str, cluster: str = "docfast") -> Values:
+    """Parse metrics with the Prometheus client, keyed by name and all labels except ``cluster``."""
+    found: Values = {}
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            labels = dict(sample.labels)
+            assert labels.pop("cluster") == cluster
+            found[sample.name, tuple(sorted(labels.items()))] = sample.value
+    return found
+
+
+def metric_key(name: str, **labels: str) -> tuple[str, tuple[tuple[str, str], ...]]:
+    return name, tuple(sorted(labels.items()))
+
+
+def test_status_is_exported_as_metrics() -> None:
+    metrics = parse_metrics(metric_export.render_metrics(sample_status()))
+    billing = {"source": "database/billing", "kind": "database", "vault": "databases"}
+    other = {**billing, "source": "database/other"}
+    expected = {
+        metric_key("drkit_source_last_success_timestamp_seconds", **billing): NOON.timestamp(),
+        metric_key("drkit_source_last_success_timestamp_seconds", **other): (NOON - 7 * HOUR).timestamp(),
+        metric_key("drkit_source_age_limit_seconds", **billing): 7 * 3600.0,
+        metric_key("drkit_source_size_bytes", **billing): 5000.0,
+        metric_key("drkit_source_added_bytes", **billing): 70.0,
+        metric_key("drkit_source_duration_seconds", **billing): 9.0,
+        metric_key("drkit_source_result", **billing, result="ok"): 1.0,
+        metric_key("drkit_source_result", **other, result="ok"): 0.0,
+        metric_key("drkit_source_result", **other, result="failed"): 1.0,
+        metric_key("drkit_verification_timestamp_seconds", level="restored"): (NOON - 7 * HOUR).timestamp(),
+        metric_key("drkit_point_verified_timestamp_seconds", level="restored"): (NOON - 7 * HOUR).timestamp(),
+        metric_key("drkit_restore_rto_seconds", target="spare"): 96.2,
+        metric_key("drkit_restore_rpo_seconds", target="spare"): 19800.0,
+        metric_key("drkit_drill_outcome", scenario=kept().scenario, outcome=kept().outcome): 1.0,
+        metric_key("drkit_job_failing", job_name="backup/databases", kind="backup"): 1.0,
+        metric_key("drkit_job_last_exit_code", job_name="backup/databases", kind="backup"): 3.0,
+        metric_key("drkit_standing", verdict="at risk"): 1.0,
+        metric_key("drkit_standing", verdict="safe"): 0.0,
+        metric_key("drkit_escrow_timestamp_seconds"): 0.0,
+    }
+    assert {key: metrics.get(key) for key in expected} == expected
+    windows = {name for name, _ in metrics if name.startswith("drkit_drill_")}
+    assert {"drkit_drill_window_seconds", "drkit_drill_outage_seconds", "drkit_drill_lost_writes"} <= windows
+
+
+def test_every_family_is_emitted_and_has_help_text() -> None:
+    emitted = {sample.name for sample in build_samples(sample_status())} | {
+        sample.name
+        for sample in build_samples(
+            sample_status(jobs=(JobFacts("b", "backup", failing=False, due="2026-03-01T18:00:00Z"),))
+        )
+    }
+    assert emitted == FAMILIES.keys()
+    for family in FAMILIES.values():
+        assert family.help.endswith((".", "; always 1."))
+        assert not family.name.endswith("_total")
+
+
+def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Jobs may wait an hour for a vault, but publishing metrics has only three minutes."""
+    monkeypatch.setenv("BORG", "correct horse battery staple")
+    file = tmp_path / "drkit.yaml"
+    file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
+    setups: list[CommandSetup] = []
+
+    def fake_status(setup: CommandSetup) -> tuple[StatusAssessment, None]:
+        setups.append(setup)
+        return sample_status(), None
+
+    monkeypatch.setattr("drkit.cli.metrics.read_cluster_status", fake_status)
+    assert "drkit_standing" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
+    assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
+
+
+def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
+    metrics = parse_metrics(
+        metric_export.render_metrics(
+            assess_status(make_facts(vaults=(VaultFacts("databases", answers=False, error="down"),)))
+        )
+    )
+    assert metrics[metric_key("drkit_vault_up", vault="databases")] == 0.0
+    assert metric_key("drkit_points") not in metrics
+    assert not [name for name, _ in metrics if name.startswith("drkit_source_")]
+    assert metrics[metric_key("drkit_standing", verdict="would be lost")] == 1.0
+
+
+def test_cardinality_is_bounded() -> None:
+    count = CARDINALITY_LIMITS["sources"] + 7
+    many = [source(f"database/{number:05}") for number in range(count)]
+    long = ["database/" + "x" * 500 + str(number) for number in range(2)]
+    metrics = parse_metrics(
+        metric_export.render_metrics(assess_status(make_facts(point(NOON, [*many, *(source(name) for name in long)]))))
+    )
+    exported = [key for key in metrics if key[0] == "drkit_source_copies"]
+    assert len(exported) == CARDINALITY_LIMITS["sources"]
+    assert metrics[metric_key("drkit_left_out", what="sources")] == 7 + 2 + 1  # the configured one, which has no backup
+    parse_metrics(metric_export.render_metrics(assess_status(make_facts(point(NOON, [source(name) for name in long])))))
+
+
+@given(st.text(min_size=1, max_size=30))
+def test_any_name_is_escaped_as_a_label(name: str) -> None:
+    for database in (name, EVIL):
+        text = metric_export.render_metrics(
+            assess_status(make_facts(point(NOON, [source(f"database/{database}")]), names=()))
+        )
+        assert len([key for key in parse_metrics(text) if key[0] == "drkit_source_copies"]) == 1
+        assert all(line.startswith(("drkit_", "# HELP drkit_", "# TYPE drkit_")) for line in text.split("\n") if line)
+
+
+def test_metrics_pass_promtool() -> None:
+    argv = [program("promtool"), "check", "metrics"]
+    text = metric_export.render_metrics(sample_status())
+    linted = subprocess.run(argv, input=text, capture_output=True, text=True, timeout=60, check=False)
+    assert (linted.returncode, linted.stdout + linted.stderr) == (0, "")
+
+
+def test_text_file_is_replaced_atomically_and_world_readable(tmp_path: Path) -> None:
+    """node_exporter runs as another user."""
+    file = tmp_path / "drkit.prom"
+    for _ in range(2):
+        metric_export.write_textfile(sample_status(), file)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o644
+    assert parse_metrics(file.read_text()) == parse_metrics(metric_export.render_metrics(sample_status()))
+    assert list(tmp_path.iterdir()) == [file]
+    for wrong in (tmp_path / "drkit.txt", tmp_path / "nowhere" / "drkit.prom"):
+        with pytest.raises(UsageError):
+            metric_export.write_textfile(sample_status(), wrong)
+    (tmp_path / "taken.prom").mkdir()
+    with pytest.raises(NotDelivered, match="cannot be written"):
+        metric_export.write_textfile(sample_status(), tmp_path / "taken.prom")
+
+
+@pytest.fixture
+def gateway() -> Iterator[Sink]:
+    with sink() as server:
+        yield server
+
+
+def test_push_replaces_the_cluster_group(gateway: Sink) -> None:
+    """Otherwise a removed source would stay in the Pushgateway forever."""
+    metric_export.push_metrics(sample_status(), f"http://{gateway.address}")
+    [pushed] = gateway.sent
+    assert (pushed.method, pushed.path) == ("PUT", "/metrics/job/drkit/cluster/docfast")
+    assert parse_metrics(pushed.body) == parse_metrics(metric_export.render_metrics(sample_status()))
+
+
+def test_pod_replaces_only_its_job_and_vault_groups(gateway: Sink) -> None:
+    part = MetricsScope(name="databases-postgres", vaults=["databases"])
+    metric_export.push_metrics(sample_status(), f"http://{gateway.address}", part)
+    cluster = "/metrics/job/drkit/cluster/docfast"
+    pushed = {request.path.removeprefix(cluster): parse_metrics(request.body) for request in gateway.sent}
+    assert pushed.keys() == {"/part/databases-postgres", "/vault/databases"}
+    assert all(request.method == "PUT" for request in gateway.sent)
+    job_metrics, vault_metrics = (
+        {name for name, _ in pushed[group]} for group in ("/part/databases-postgres", "/vault/databases")
+    )
+    assert {"drkit_job_failing", "drkit_drill_outcome"} <= job_metrics
+    assert {"drkit_verification_timestamp_seconds", "drkit_proof_age_limit_seconds"} <= job_metrics, (
+        "a rule compares them"
+    )
+    assert {"drkit_vault_up", "drkit_source_copies", "drkit_collected_timestamp_seconds"} <= vault_metrics
+    assert not {"drkit_standing", "drkit_escrow_timestamp_seconds", "drkit_points"} & (job_metrics | vault_metrics)
+    vaults = {dict(labels).get("vault") for _, labels in pushed["/vault/databases"]}
+    assert vaults == {"databases", None}
+
+
+def test_failed_push_or_invalid_gateway_url_is_an_error(gateway: Sink) -> None:
+    gateway.status = 400
+    with pytest.raises(NotDelivered, match="400"):
+        metric_export.push_metrics(sample_status(), f"http://{gateway.address}")
+    with pytest.raises(NotDelivered):
+        metric_export.push_metrics(sample_status(), "http://127.0.0.1:1")
+    for wrong in ("http://user:secret@127.0.0.1", "file:///etc", "127.0.0.1:9091"):
+        with pytest.raises(UsageError) as refused:
+            metric_export.push_metrics(sample_status(), wrong)
+        assert "secret" not in refused.value.message
+
+
+def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:
+    now = sample_status()
+    with metric_export.serve_metrics(lambda: now, "127.0.0.1", 0) as port:
+        address = f"http://127.0.0.1:{port}/metrics"
+        first = urllib3.request("GET", address, retries=False)
+        now = replace(now, verdict="would be lost")
+        second = urllib3.request("GET", address, retries=False)
+        open_metrics = urllib3.request(
+            "GET", address, headers={"Accept": "application/openmetrics-text; version=1.0.0"}, retries=False
+        )
+    key = metric_key("drkit_standing", verdict="would be lost")
+    assert [parse_metrics(response.data.decode())[key] for response in (first, second)] == [0.0, 1.0]
+    assert open_metrics.data.decode().endswith("# EOF\n")
+    with pytest.raises(UsageError), metric_export.serve_metrics(lambda: now, "192.0.2.1", 0):
+        pass

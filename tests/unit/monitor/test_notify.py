@@ -1,0 +1,366 @@
+"""Tests for notifications and dead man's switch pings, sent to local HTTP servers."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.common import redaction, state
+from drkit.common.clock import format_timestamp
+from drkit.common.config.model import Config
+from drkit.common.errors import ConfigurationError, NotDelivered
+from drkit.monitor.notify.alerts import (
+    Alert,
+    NotificationKind,
+    SentAlert,
+    SentAlerts,
+    compose_notification,
+    record_sent,
+    select_changes,
+)
+from drkit.monitor.notify.job_events import JobChange, JobEvent, JobHealth, JobOutcome
+from drkit.monitor.notify.notifier import Notifier, PingClient
+from drkit.monitor.status.assess import assess_status
+from drkit.monitor.status.status_facts import JobFacts, VaultFacts
+from tests.http_sink import Sink, sink
+from tests.unit.builders import NOON, point
+from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime
+
+
+HOUR = timedelta(hours=1)
+DAY = 86400.0
+ALL: tuple[NotificationKind, ...] = ("failure", "recovery", "missed")
+BROKEN = Alert("job/backup", "failure", "the job backup failed", "drkit check")
+SECRET = "hunter2hunter2"
+OUTCOMES = {JobChange.SUCCESS: JobOutcome.DONE, JobChange.RECOVERY: JobOutcome.DONE, JobChange.MISSED: None}
+
+
+class Clock:
+    """A clock set by the test."""
+
+    def __init__(self) -> None:
+        self.at = NOON
+
+    def now(self) -> datetime:
+        return self.at
+
+    def monotonic(self) -> float:
+        return self.at.timestamp()
+
+
+class Reporter:
+    """A reporter that records notes and warnings."""
+
+    def __init__(self) -> None:
+        self.warnings: list[str] = []
+
+    def task(self, name: str) -> Any:
+        raise NotImplementedError(name)
+
+    def note(self, text: str) -> None:
+        self.warnings.append(text)
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+
+
+def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
+    """Return an event for a job that started at noon."""
+    outcome = OUTCOMES.get(change, JobOutcome.FAILED)
+    default = JobEvent(
+        cluster="docfast",
+        job=job,
+        kind="backup",
+        change=change,
+        outcome=outcome,
+        was=JobHealth.OK,
+        now=JobHealth.OK if outcome is JobOutcome.DONE else JobHealth.FAILING,
+        due=NOON,
+        started=None if change is JobChange.MISSED else NOON,
+        ended=NOON,
+        exit_code=0 if outcome is JobOutcome.DONE else 10,
+        summary="the box does not answer",
+    )
+    return replace(default, **overrides)
+
+
+@pytest.fixture
+def server() -> Iterator[Sink]:
+    with sink() as receiver:
+        yield receiver
+
+
+class NotifierHarness:
+    """The configuration, clock and reporter for notifiers that send to a test server."""
+
+    def __init__(self, server: Sink, monkeypatch: pytest.MonkeyPatch, **notify: Any) -> None:
+        monkeypatch.setenv("NOTIFY_URL", f"json://{server.address}/messages")
+        monkeypatch.setenv("PING_URL", f"http://{server.address}/ping/0123456789abcdef?rid=1")
+        self.config = Config.model_validate(
+            {
+                "cluster": {"name": "docfast"},
+                "vaults": {"databases": {"url": "vault", "passphrase": {"env": "X"}}},
+                "notify": {"urls": [{"env": "NOTIFY_URL"}], "ping": {"backup": {"env": "PING_URL"}}, **notify},
+            }
+        )
+        self.clock, self.reporter, self._server = Clock(), Reporter(), server
+
+    def new_notifier(self) -> Notifier:
+        """Return a notifier as a newly started process would create it."""
+        return Notifier(self.config, self.clock, self.reporter)
+
+    def messages(self) -> list[dict[str, str]]:
+        return [json.loads(request.body) for request in self._server.sent if request.path == "/messages"]
+
+    def pings(self) -> list[tuple[str, str]]:
+        """Return the path and body of each ping."""
+        return [(request.path, request.body) for request in self._server.sent if request.path.startswith("/ping")]
+
+
+@pytest.fixture
+def told(server: Sink, monkeypatch: pytest.MonkeyPatch) -> NotifierHarness:
+    return NotifierHarness(server, monkeypatch)
+
+
+def test_failure_is_reported_once_then_daily_until_recovery(told: NotifierHarness) -> None:
+    for hour in range(49):
+        told.clock.at = NOON + hour * HOUR
+        told.new_notifier()(event(JobChange.STILL_FAILING if hour else JobChange.FAILURE))
+    told.clock.at = NOON + 49 * HOUR
+    told.new_notifier()(event(JobChange.RECOVERY))
+    told.new_notifier()(event(JobChange.SUCCESS))
+    received = told.messages()
+    assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
+    assert "next: drkit check; then drkit backup" in received[0]["message"]
+    assert "(10: vault unreachable" in received[0]["message"]
+    assert "(for 1 d 0 h)" in received[1]["message"]
+    assert received[3]["title"].startswith("docfast: resolved:")
+    assert "resolved after 2 d 1 h" in received[3]["message"]
+
+
+def test_missed_run_is_reported_and_cleared_by_the_next_success(told: NotifierHarness) -> None:
+    told.new_notifier()(event(JobChange.MISSED, missed=3))
+    told.new_notifier()(event(JobChange.SUCCESS))
+    assert [(sent["type"], sent["title"]) for sent in told.messages()] == [
+        ("warning", "docfast: the job backup missed 3 runs"),
+        ("success", "docfast: resolved: the job backup missed 3 runs"),
+    ]
+
+
+def test_urls_are_reloaded_and_the_old_ones_used_if_that_fails(
+    told: NotifierHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A scheduler runs for months."""
+    notifier = told.new_notifier()
+    monkeypatch.delenv("NOTIFY_URL")
+    notifier(event(JobChange.FAILURE))
+    assert len(told.messages()) == 1
+    assert any("NOTIFY_URL" in warning for warning in told.reporter.warnings)
+    monkeypatch.setenv("NOTIFY_URL", "json://127.0.0.1:1/messages")
+    notifier(event(JobChange.FAILURE, job="prune", kind="prune"))
+    assert len(told.messages()) == 1
+
+
+def test_pings_signal_start_success_and_failure(told: NotifierHarness) -> None:
+    """Missed and interrupted runs send no ping: the silence raises the alarm."""
+    notifier = told.new_notifier()
+    notifier.started("backup", "backup")
+    for change in (JobChange.SUCCESS, JobChange.FAILURE, JobChange.MISSED, JobChange.INTERRUPTED):
+        notifier(event(change))
+    notifier(event(JobChange.FAILURE, job="prune", kind="prune"))
+    assert told.pings() == [
+        ("/ping/0123456789abcdef/start?rid=1", ""),
+        ("/ping/0123456789abcdef?rid=1", "the box does not answer"),
+        ("/ping/0123456789abcdef/fail?rid=1", "the box does not answer"),
+    ]
+
+
+def test_ping_is_retried_and_its_failure_is_only_a_warning(server: Sink, told: NotifierHarness) -> None:
+    server.statuses = [503, 500]
+    told.new_notifier().started("backup", "backup")
+    assert len(told.pings()) == 3
+    assert told.reporter.warnings == []
+    server.status = 404
+    told.new_notifier().started("backup", "backup")
+    assert told.reporter.warnings == ["notify.ping.backup: ping failed with HTTP 404"]
+    server.status = 302
+    assert PingClient().ping(f"http://{server.address}/x", "success") == "ping failed with HTTP 302"
+    assert "MaxRetryError" in PingClient().ping("http://127.0.0.1:1/x", "fail")
+
+
+def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink, told: NotifierHarness) -> None:
+    """Otherwise the failure of a monthly job could go unreported for a month."""
+    server.status = 502
+    told.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
+    told.new_notifier()(event(JobChange.FAILURE, job="prune", kind="prune"))
+    told.new_notifier()(event(JobChange.RECOVERY, job="prune", kind="prune"))
+    server.status = 200
+    before = len(told.messages())
+    told.new_notifier()(event(JobChange.SUCCESS))
+    told.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = told.messages()[before:]
+    assert "verify-deep failed" in received["message"]
+    assert "resolved after" in received["message"]
+    assert "the job prune failed" in received["message"]
+
+
+def test_message_is_queued_while_another_sender_holds_the_lock(
+    server: Sink, told: NotifierHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.monitor.notify.notifier._LOCK_WAIT_SECONDS", 0.0)
+    with state.exclusive_lock("notify-docfast", "the test", 0.0, lambda _: AssertionError(), lambda _: None):
+        for job in ("prune", "verify"):
+            told.new_notifier()(event(JobChange.FAILURE, job=job, kind=job))
+    before = len(told.messages())
+    told.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = told.messages()[before:]
+    assert "the job prune failed" in received["message"]
+    assert "the job verify failed" in received["message"]
+
+
+def test_status_notification_does_not_affect_queued_job_messages(server: Sink, told: NotifierHarness) -> None:
+    server.status = 502
+    told.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
+    with pytest.raises(NotDelivered):
+        told.new_notifier().notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"))))
+    server.status = 200
+    assert told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+    before = len(told.messages())
+    told.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = told.messages()[before:]
+    assert "verify-deep failed" in received["message"]
+    assert "old" not in received["message"]
+
+
+def test_transient_delivery_failure_is_retried(server: Sink, told: NotifierHarness) -> None:
+    """A pod without persistent state has no later chance to send the message."""
+    server.statuses = [502]
+    told.new_notifier()(event(JobChange.FAILURE, kind="prune", job="prune"))
+    assert (len(told.messages()), told.reporter.warnings) == (2, [])
+
+
+def test_undelivered_message_is_not_recorded_as_sent(server: Sink, told: NotifierHarness) -> None:
+    server.status = 500
+    told.new_notifier()(event(JobChange.FAILURE))
+    assert any("no service accepted the notification" in warning for warning in told.reporter.warnings)
+    server.status = 200
+    before = len(told.messages())
+    told.new_notifier()(event(JobChange.STILL_FAILING))
+    told.new_notifier()(event(JobChange.STILL_FAILING))
+    assert len(told.messages()) == before + 1
+
+
+def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = NotifierHarness(server, monkeypatch, on=["failure"])
+    for change in (JobChange.MISSED, JobChange.FAILURE, JobChange.RECOVERY, JobChange.FAILURE):
+        harness.new_notifier()(event(change))
+    assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
+
+
+def test_messages_are_masked_sanitized_and_truncated(told: NotifierHarness, capfd: pytest.CaptureFixture[str]) -> None:
+    """Masking must come first, or truncation could leave part of a secret."""
+    redaction.register_secret(SECRET)
+    summary = "x" * 290 + SECRET + "\x1b[2J\n" + "y" * 5000
+    told.new_notifier()(event(JobChange.FAILURE, summary=summary))
+    assert len(told.messages()[0]["message"]) < 700
+    output = json.dumps(told.messages()) + "".join(capfd.readouterr()) + "".join(told.reporter.warnings)
+    output += "".join(body for _, body in told.pings())
+    output += "".join(file.read_text() for file in state.state_dir().glob("notify/*.json"))
+    for secret in (SECRET, SECRET[:8], "\\u001b", "\x1b", "0123456789abcdef"):
+        assert secret not in output
+
+
+def test_status_problems_are_sent_once_and_not_cleared_by_a_vault_outage(told: NotifierHarness) -> None:
+    old = point(NOON - 30 * HOUR, verified="restored")
+    assert (first := told.new_notifier().notify_status(assess_status(make_facts(old)))) is not None
+    assert first.kind == "missed"
+    assert told.new_notifier().notify_status(assess_status(make_facts(old))) is None
+    unreachable = assess_status(
+        make_facts(old, vaults=(VaultFacts("databases", answers=False, error="no route"),), points=())
+    )
+    assert (second := told.new_notifier().notify_status(unreachable)) is not None
+    assert "no vault can be read" in second.body
+    assert "resolved" not in second.body
+    assert (third := told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT)))) is not None
+    assert (third.kind, third.title) == ("recovery", "docfast: 2 problems resolved")
+    assert told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+
+
+def test_scheduler_and_notify_command_report_a_job_only_once(told: NotifierHarness) -> None:
+    told.new_notifier()(event(JobChange.FAILURE))
+    failing = assess_status(make_facts(GOOD_POINT, jobs=(JobFacts("backup", "backup", failing=True),)))
+    assert told.new_notifier().notify_status(failing) is None
+    assert (
+        told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+    )  # a status without job data resolves nothing
+    healthy = assess_status(make_facts(GOOD_POINT, jobs=(JobFacts("backup", "backup", failing=False),)))
+    assert told.new_notifier().notify_status(healthy) is not None
+
+
+def test_invalid_url_is_rejected_at_startup_without_being_shown(
+    server: Sink, monkeypatch: pytest.MonkeyPatch, told: NotifierHarness
+) -> None:
+    for name, value in (("NOTIFY_URL", f"nonsense://{SECRET}"), ("PING_URL", f"ftp://{SECRET}")):
+        broken = NotifierHarness(server, monkeypatch)
+        monkeypatch.setenv(name, value)
+        with pytest.raises(ConfigurationError) as refused:
+            broken.new_notifier()
+        assert SECRET not in refused.value.message
+    with pytest.raises(ConfigurationError):
+        NotifierHarness(server, monkeypatch, urls=[]).new_notifier().send_test()
+
+
+def test_test_message_is_sent_and_a_failing_url_named(server: Sink, told: NotifierHarness) -> None:
+    assert told.new_notifier().send_test().title == "docfast: test notification"
+    assert told.messages()[0]["title"] == "docfast: test notification"
+    server.status = 403
+    with pytest.raises(NotDelivered, match=r"notify\.urls\.0"):
+        told.new_notifier().send_test()
+
+
+def test_corrupt_state_causes_duplicates_instead_of_silence(told: NotifierHarness) -> None:
+    file = state.state_dir() / "notify" / "docfast.json"
+    file.parent.mkdir()
+    for text in ("", "[]", '{"job/backup": 5}', '{"job/backup": {"at": "tomorrow", "since": "", "text": ""}}'):
+        file.write_text(text)
+        told.new_notifier()(event(JobChange.FAILURE))
+    assert len(told.messages()) == 4
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 40), st.sets(st.sampled_from("abc"))), max_size=30),
+)
+def test_problems_are_tracked_while_active_and_sent_at_most_daily(story: list[tuple[int, set[str]]]) -> None:
+    memory: SentAlerts = {}
+    now = NOON
+    last: dict[str, datetime] = {}
+    for hours, active in story:
+        now += hours * HOUR
+        found = [Alert(key, "failure", key, "hint") for key in active]
+        changes = select_changes(memory, found, set(memory) - active, now, ALL, DAY)
+        if changes:
+            assert compose_notification("docfast", changes, memory, now).body
+        for problem in (*changes.new, *changes.reminders):
+            assert problem.key not in last or now - last[problem.key] >= timedelta(days=1)
+            last[problem.key] = now
+        for key in changes.resolved:
+            del last[key]
+        memory = record_sent(memory, changes, now)
+        assert set(memory) == active
+
+
+def test_clock_set_back_causes_a_reminder() -> None:
+    memory = {"job/backup": SentAlert("x", format_timestamp(NOON + 50 * HOUR), format_timestamp(NOON + 50 * HOUR))}
+    changes = select_changes(memory, [BROKEN], (), NOON, ALL, DAY)
+    assert changes.reminders == (BROKEN,)
+    assert "unknown time" in compose_notification("docfast", changes, memory, NOON).body

@@ -1,0 +1,219 @@
+"""Retention rules, compared with those of ``borg prune``."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from borg.helpers import prune_split  # type: ignore[import-untyped]  # Borg has no types
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.backup.prune import future_points
+from drkit.common.config.sections import RetentionPolicy
+from drkit.points import retention
+from tests.unit.builders import NOON, failed, point, source
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.points.point import Point
+
+
+RULES = ("hourly", "daily", "weekly", "monthly", "yearly")
+_AGES = st.lists(st.integers(0, 900 * 24), min_size=1, max_size=40, unique=True)
+_KEEP = st.fixed_dictionaries({rule: st.integers(0, 6) for rule in RULES}).filter(lambda keep: any(keep.values()))
+
+
+@dataclass(frozen=True)
+class _BorgArchive:
+    """The archive fields that ``borg prune`` reads."""
+
+    id: str
+    ts: datetime
+
+
+@pytest.fixture(autouse=True)
+def _utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Set the time zone to UTC, because Borg prunes by local time."""
+    monkeypatch.setenv("TZ", "UTC")
+    time.tzset()
+    yield
+    monkeypatch.undo()
+    time.tzset()
+
+
+def _points(hours_ago: list[int]) -> list[Point]:
+    return [point(NOON - timedelta(hours=age), tail=f"{age:06x}") for age in sorted(hours_ago)]
+
+
+def _borg_keeps(points: list[Point], keep: dict[str, int]) -> dict[str, Any]:
+    """Return the rule and number by which ``borg prune`` keeps each archive."""
+    archives = [_BorgArchive(backup.id, backup.created) for backup in points]
+    reasons: dict[str, Any] = {}
+    for rule in RULES:
+        prune_split(archives, rule, keep[rule], reasons)
+    return reasons
+
+
+@given(_AGES, _KEEP)
+def test_points_that_borg_keeps_are_kept_by_the_same_rule(ages: list[int], keep: dict[str, int]) -> None:
+    points = _points(ages)
+    kept = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+    for archive, (rule, number) in _borg_keeps(points, keep).items():
+        oldest = rule.endswith("[oldest]")
+        assert kept[archive] == (f"{rule.removesuffix('[oldest]')} oldest" if oldest else f"{rule} {number}")
+
+
+@given(_AGES, _KEEP)
+def test_extra_points_are_kept_only_to_protect_the_last_good_copy(ages: list[int], keep: dict[str, int]) -> None:
+    points = _points(ages)
+    for name, reason in retention.points_to_keep(points, RetentionPolicy(**keep), "databases").items():
+        if name not in _borg_keeps(points, keep):
+            assert reason.startswith(("newest complete", "newest verified", "last copy of"))
+
+
+_RUN_OUTCOMES = st.lists(
+    st.tuples(
+        st.integers(0, 90 * 24),
+        st.dictionaries(st.sampled_from(["database/a", "database/b", "globals/a"]), st.booleans(), min_size=1),
+        st.booleans(),
+    ),
+    min_size=1,
+    max_size=20,
+    unique_by=lambda run: run[0],
+)
+
+
+@given(_RUN_OUTCOMES, _KEEP)
+def test_the_last_good_copy_survives_every_rule(
+    fates: list[tuple[int, dict[str, bool], bool]], keep: dict[str, int]
+) -> None:
+    """The newest complete point, the newest verified point and the last copy of each source are kept."""
+    points = [
+        point(
+            NOON - timedelta(hours=age),
+            [source(name) if succeeded else failed(name) for name, succeeded in sources.items()],
+            verified="restored" if verified else None,
+            tail=f"{age:06x}",
+        )
+        for age, sources, verified in sorted(fates, key=lambda run: run[0])
+    ]
+    kept = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+    for good in (
+        [backup for backup in points if backup.complete],
+        [backup for backup in points if backup.verified],
+        *([backup for backup in points if name in {one.name for one in backup.complete_sources}]
+          for name in ("database/a", "database/b", "globals/a")),
+    ):  # fmt: skip
+        assert not good or good[0].id in kept
+
+
+def test_point_counts_as_verified_only_in_vaults_it_was_fully_verified_in() -> None:
+    both = [source("database/a"), source("database/b"), source("datastore", vault="cluster")]
+    old = point(NOON - timedelta(days=3), both, verified="restored", tail="aaaaaa")
+    partly = point(NOON - timedelta(days=2), both, verified="restored", taken=(0, 2), tail="bbbbbb")
+    points = [point(NOON, both, tail="cccccc"), partly, old]
+    rules = RetentionPolicy(daily=1, weekly=0)
+    assert retention.points_to_keep(points, rules, "databases") == {points[0].id: "daily 1", old.id: "newest verified"}
+    assert retention.points_to_keep(points, rules, "cluster") == {points[0].id: "daily 1", partly.id: "newest verified"}
+
+
+def test_database_points_do_not_displace_cluster_points() -> None:
+    points = [
+        point(NOON - timedelta(days=day, hours=hours), [source(name, vault="offsite")], tail=f"{day:03x}{hours:03x}")
+        for day in range(10)
+        for hours, name in ((1, "database/billing"), (7, "database/billing"), (9, "manifests"))
+    ]
+    rules = RetentionPolicy(daily=7, weekly=0)
+    kept = [backup for backup in points if backup.id in retention.points_to_keep(points, rules, "offsite")]
+    assert [backup.summary.sources[0].kind for backup in kept] == ["database", "manifests"] * 7
+    assert list(retention.points_to_keep(points, rules, "elsewhere")) == [points[0].id]
+
+
+def _retained_days(points: list[Point], name: str, rules: RetentionPolicy) -> list[str]:
+    """Return the days for which retention keeps a complete copy of the source."""
+    kept = retention.points_to_keep(points, rules, "databases")
+    return [
+        f"{backup.created:%m-%d}"
+        for backup in points
+        if backup.id in kept and name in {s.name for s in backup.complete_sources}
+    ]
+
+
+def test_single_source_backup_does_not_displace_other_sources() -> None:
+    night = [source("datastore"), source("manifests")]
+    points = [
+        point(NOON - timedelta(days=day, hours=hours), sources, tail=f"{day:03x}{hours:03x}")
+        for day in range(9)
+        for hours, sources in ((0, [source("manifests")]), (9, night))
+    ]
+    assert len(_retained_days(points, "datastore", RetentionPolicy(daily=7, weekly=0))) == 7
+
+
+def test_daily_copy_is_kept_if_the_last_run_of_the_day_fails() -> None:
+    both = [source("database/a"), source("database/b")]
+    points = [
+        point(NOON - timedelta(days=day, hours=hours), sources, tail=f"{day:03x}{hours:03x}")
+        for day in range(9)
+        for hours, sources in ((0, [source("database/a"), failed("database/b")]), (6, both), (9, both))
+    ]
+    rules = RetentionPolicy(daily=7, weekly=0)
+    assert len(_retained_days(points, "database/b", rules)) == 7
+    assert len(retention.points_to_keep(points, rules, "databases")) == 14
+
+
+def test_last_copy_of_dropped_database_is_kept_for_half_a_year() -> None:
+    points = [
+        point(NOON - timedelta(days=day), [source("database/a"), *([source("database/old")] if day > 20 else [])],
+              tail=f"{day:06x}")
+        for day in range(40)
+    ]  # fmt: skip
+    assert len(_retained_days(points, "database/old", RetentionPolicy(daily=7, weekly=0))) == 1
+    later = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"ff{day:04x}") for day in (161, 159)]
+    assert len(_retained_days([later[1], *points], "database/old", RetentionPolicy(daily=7, weekly=0))) == 1
+    assert _retained_days([*later, *points], "database/old", RetentionPolicy(daily=7, weekly=0)) == []
+
+
+def test_cluster_source_no_longer_backed_up_keeps_its_last_copy() -> None:
+    """The user may simply have forgotten the cluster backup."""
+    old = point(NOON, [source("datastore")], tail="aaaaaa")
+    new = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"{day:06x}") for day in range(400, 0, -1)]
+    assert len(_retained_days([*new, old], "datastore", RetentionPolicy(daily=7, weekly=0))) == 1
+
+
+def test_points_dated_in_the_future_are_kept() -> None:
+    """After a run with a wrong clock, later points are dated just after it, so a month looks like a day."""
+    points = [point(NOON + timedelta(days=30, seconds=offset), tail=f"{offset:06x}") for offset in range(9, 0, -1)]
+    assert list(future_points(points, NOON)) == [backup.id for backup in points]
+    assert future_points(points, NOON + timedelta(days=31)) == {}
+
+
+def test_retention_never_removes_everything() -> None:
+    for rule in RULES:
+        assert retention.points_to_keep(
+            _points([5]), RetentionPolicy(**{**dict.fromkeys(RULES, 0), rule: 1}), "databases"
+        )
+
+
+def test_empty_vault_keeps_nothing() -> None:
+    assert retention.points_to_keep([], RetentionPolicy(), "databases") == {}
+
+
+def test_point_is_not_kept_for_its_sources_in_another_vault() -> None:
+    mixed = [source("database/a"), source("datastore", vault="cluster")]
+    old = point(NOON - timedelta(days=40), mixed, tail="aaaaaa")
+    for vault, own in (("databases", mixed[0]), ("cluster", mixed[1])):
+        newer = point(NOON, [own], tail="bbbbbb")
+        assert set(retention.points_to_keep([newer, old], RetentionPolicy(daily=1, weekly=0), vault)) == {newer.id}
+
+
+def test_seven_days_and_four_weeks_are_kept_by_default() -> None:
+    points = [point(NOON - timedelta(hours=6 * number), tail=f"{number:06x}") for number in range(4 * 60)]
+    kept = retention.points_to_keep(points, RetentionPolicy(), "databases")
+    assert list(kept.values()) == [f"daily {number}" for number in range(1, 8)] + [
+        f"weekly {number}" for number in range(1, 5)
+    ]

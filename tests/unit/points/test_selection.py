@@ -1,0 +1,249 @@
+"""Selecting the archives that a restore uses."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.cli.points import describe_state
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
+from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.points.removed_sources import ExpectedSources, expected_sources_if_any
+from drkit.points.selection import align_with_source, matches_selector, select_newest, select_point
+from tests.unit.builders import NOON, failed, point, source
+
+if TYPE_CHECKING:
+    from drkit.points.point import Point
+
+
+HOUR = timedelta(hours=1)
+A, B = "database/a", "database/b"
+
+
+def _selected_points(points: list[Point], hours_ago: int | None = None) -> dict[str, str]:
+    at = None if hours_ago is None else NOON - hours_ago * HOUR
+    return {choice.source.name: choice.point.id for choice in select_newest(points, at=at).chosen}
+
+
+def test_each_source_comes_from_its_newest_complete_copy() -> None:
+    newest, older = point(NOON, [source(A)]), point(NOON - HOUR, [source(A), source("manifests")])
+    assert _selected_points([newest, older]) == {A: newest.id, "manifests": older.id}
+
+
+def test_points_after_the_requested_time_are_excluded() -> None:
+    points = [point(NOON - number * HOUR, [source(A)]) for number in range(4)]
+    assert _selected_points(points, 2) == {A: points[2].id}
+
+
+def test_sources_read_after_the_requested_time_are_excluded() -> None:
+    """A dump reflects the time at which it started; other sources count from the time they ended."""
+    times = {"started": "2026-03-01T12:40:00Z", "ended": "2026-03-01T12:50:00Z"}
+    newest, older = point(NOON, [source(A, **times), source("manifests", **times)]), point(NOON - HOUR, [source(A)])
+
+    def selected_at(minutes: int) -> dict[str, str]:
+        found = select_newest([newest, older], at=NOON + timedelta(minutes=minutes))
+        return {choice.source.name: choice.point.id for choice in found.chosen}
+
+    assert selected_at(20) == {A: older.id}
+    assert selected_at(45) == {A: newest.id}
+    assert selected_at(55) == {A: newest.id, "manifests": newest.id}
+
+
+def test_using_an_incomplete_point_causes_a_warning() -> None:
+    chosen = select_newest([point(NOON, [source(A), failed(B)])])
+    assert any("incomplete" in warning and f"{B} failed" in warning for warning in chosen.warnings)
+
+
+def test_falling_back_to_an_older_point_causes_a_warning() -> None:
+    newest, older = point(NOON, [source(A), failed(B)]), point(NOON - HOUR, [source(A), source(B)])
+    chosen = select_newest([newest, older])
+    assert _selected_points([newest, older]) == {A: newest.id, B: older.id}
+    assert any(B in warning and older.id in warning and newest.id in warning for warning in chosen.warnings)
+
+
+def test_missing_archive_falls_back_to_an_older_point() -> None:
+    newest, older = point(NOON, [source(A), source(B)], missing=[B]), point(NOON - HOUR, [source(A), source(B)])
+    assert _selected_points([newest, older]) == {A: newest.id, B: older.id}
+    assert any("missing or changed" in warning for warning in select_newest([newest, older]).warnings)
+
+
+def test_dropped_database_is_restored_only_by_name_or_time() -> None:
+    older, newest = point(NOON - HOUR, [source(A), source(B)]), point(NOON, [source(A)])
+    selected = select_newest([newest, older], expected=ExpectedSources())
+    assert [choice.source.name for choice in selected.chosen] == [A]
+    assert any(f"{B} is skipped" in warning for warning in selected.warnings)
+    assert _selected_points([newest, older]) == {A: newest.id, B: older.id}
+    named = select_newest([newest, older], only=[B], expected=ExpectedSources())
+    assert [choice.source.name for choice in named.chosen] == [B]
+    by_kind = select_newest([newest, older], only=["databases"], expected=ExpectedSources())
+    assert [choice.source.name for choice in by_kind.chosen] == [A]
+    assert any(f"--only {B}" in warning for warning in by_kind.warnings), "whoever meant it is told how"
+    earlier = select_newest([newest, older], at=NOON - HOUR, expected=ExpectedSources())
+    assert len(earlier.chosen) == 2
+
+
+def test_roles_of_an_unreachable_server_do_not_count_as_dropped() -> None:
+    unreachable, reachable = "globals/postgres/main-db", "globals/shop/shop-db"
+    older = point(NOON - HOUR, [source(unreachable), source(reachable)])
+    newest = point(NOON, [failed("database/postgres/main-db"), source(reachable)])
+    selected = select_newest([newest, older], expected=ExpectedSources())
+    assert {choice.source.name for choice in selected.chosen} == {unreachable, reachable}
+
+
+def test_configuration_without_sources_treats_none_as_dropped() -> None:
+    """The verification pod configures only vaults, and each namespace has its own points."""
+    vault = {"databases": VaultConfig(url="/srv/vault", passphrase=Secret(env="PASSPHRASE"))}
+    assert expected_sources_if_any(Config(vaults=vault)) is None
+    assert expected_sources_if_any(Config(vaults=vault, databases=[CnpgDatabase(cnpg="postgres/main-db")])) is not None
+
+
+def test_complete_points_cause_no_warnings() -> None:
+    points = [point(NOON, [source(A)]), point(NOON - HOUR, [source(A), source("manifests")])]
+    assert select_newest(points).warnings == ()
+
+
+@pytest.mark.parametrize(("hours_ago", "says"), [(None, "yet"), (9, "by that time")])
+def test_no_matching_backup_is_an_error(hours_ago: int | None, says: str) -> None:
+    points = [] if hours_ago is None else [point(NOON, [source(A)])]
+    with pytest.raises(NoSuchPoint, match=says):
+        _selected_points(points, hours_ago)
+
+
+_POINTS = st.lists(
+    st.tuples(
+        st.integers(0, 20),
+        st.dictionaries(st.sampled_from("abcd"), st.sampled_from(["whole", "failed", "gone"]), min_size=1),
+    ),
+    min_size=1,
+    max_size=8,
+    unique_by=lambda run: run[0],
+)
+
+
+@given(_POINTS, st.integers(-1, 21))
+def test_recovery_set_has_the_newest_complete_copies_at_any_time(
+    made: list[tuple[int, dict[str, str]]], hours_ago: int
+) -> None:
+    points = [
+        point(
+            NOON - hours * HOUR,
+            [
+                failed(f"database/{name}") if status == "failed" else source(f"database/{name}")
+                for name, status in statuses.items()
+            ],
+            missing=[f"database/{name}" for name, status in statuses.items() if status == "gone"],
+        )
+        for hours, statuses in sorted(made, key=lambda run: run[0])
+    ]
+    expected: dict[str, int] = {}
+    for hours, statuses in made:
+        for name, status in statuses.items():
+            if status == "whole" and hours >= hours_ago:
+                expected[f"database/{name}"] = min(hours, expected.get(f"database/{name}", 99))
+    if not expected:
+        with pytest.raises(NoSuchPoint):
+            _selected_points(points, hours_ago)
+    else:
+        expected_times = {name: (NOON - hours * HOUR) for name, hours in expected.items()}
+        chosen = select_newest(points, at=NOON - hours_ago * HOUR).chosen
+        assert {choice.source.name: choice.point.created for choice in chosen} == expected_times
+
+
+def test_files_and_manifests_come_from_the_point_of_the_datastore() -> None:
+    """The token and object counts must match the snapshot, even if newer ones exist."""
+    files, new_files = "server-files/mgr", "server-files/new"
+    newest = point(NOON, [failed("datastore"), source(files), source(new_files), source("manifests"), source(A)])
+    older = point(NOON - HOUR, [source("datastore"), source(files), source("manifests"), source(A)])
+    chosen = align_with_source(select_newest([newest, older]), "datastore", {"server-files", "manifests"})
+    assert {choice.source.name: choice.point.id for choice in chosen.chosen} == {
+        "datastore": older.id,
+        files: older.id,
+        new_files: newest.id,
+        "manifests": older.id,
+        A: newest.id,
+    }
+    without = select_newest([newest])
+    assert align_with_source(without, "datastore", {"server-files"}) == without
+
+
+def test_explicit_point_provides_only_its_own_sources() -> None:
+    chosen = select_point(point(NOON, [source(A), source(B)]), accept_incomplete=False)
+    assert [choice.source.name for choice in chosen.chosen] == [A, B]
+    assert chosen.warnings == ()
+
+
+def test_incomplete_point_must_be_accepted_explicitly() -> None:
+    incomplete = point(NOON, [source(A), failed(B)])
+    with pytest.raises(PreflightFailed, match=f"{B} failed") as refused:
+        select_point(incomplete, accept_incomplete=False)
+    assert "--accept-incomplete" in refused.value.hint
+    chosen = select_point(incomplete, accept_incomplete=True)
+    assert [choice.source.name for choice in chosen.chosen] == [A]
+    assert len(chosen.warnings) == 1
+
+
+def test_only_requested_sources_must_be_complete() -> None:
+    incomplete = point(NOON, [source("manifests"), failed(B)])
+    assert [
+        choice.source.name for choice in select_point(incomplete, only=["manifests"], accept_incomplete=False).chosen
+    ] == ["manifests"]
+    with pytest.raises(PreflightFailed, match=f"{B} failed"):
+        select_point(incomplete, only=["database"], accept_incomplete=False)
+
+
+def test_pruned_sources_are_not_reported_as_damage() -> None:
+    sources = [source("manifests", vault="cluster"), source(A)]
+    nightly = replace(point(NOON, sources, missing=[A]), pruned_vaults=frozenset({"databases"}))
+    assert (nightly.complete, nightly.pruned_sources, describe_state(nightly)) == (False, (A,), "partly pruned")
+    with pytest.raises(PreflightFailed, match=f"{A} was removed by retention") as refused:
+        select_point(nightly, accept_incomplete=False)
+    assert "--at 2026-03-01T12:00:00Z" in refused.value.hint
+    damaged = replace(nightly, pruned_vaults=frozenset())
+    assert (damaged.pruned_sources, describe_state(damaged)) == ((), "INCOMPLETE")
+
+
+def test_only_option_lists_available_sources_if_none_match() -> None:
+    with pytest.raises(NoSuchPoint, match=f"no complete backup of database/x .*available: {A}"):
+        select_newest([point(NOON, [source(A)])], only=["database/x"])
+    with pytest.raises(NoSuchPoint, match=B):
+        select_point(point(NOON, [source(A), failed(B)]), only=[B], accept_incomplete=True)
+
+
+def test_only_option_selects_exactly_the_named_sources() -> None:
+    points = [point(NOON, [source(A), source(B), source("manifests")])]
+    chosen = select_newest(points, only=[A, "manifests"]).chosen
+    assert [choice.source.name for choice in chosen] == [A, "manifests"]
+
+
+@pytest.mark.parametrize(
+    ("name", "wanted", "meant"),
+    [
+        ("database/postgres/main-db/docfast", "database/postgres/main-db/docfast", True),
+        ("database/postgres/main-db/docfast", "database/main-db/docfast", True),
+        ("database/postgres/main-db/docfast", "database/docfast", True),
+        ("database/postgres/main-db/docfast", "databases/docfast", True),
+        ("database/postgres/main-db/docfast", "database", True),
+        ("database/postgres/main-db/docfast", "databases", True),
+        ("database/postgres/main-db/docfast_staging", "database/docfast", False),
+        ("database/postgres/main-db/docfast", "database/fast", False),
+        ("database/postgres/main-db/docfast", "database/main-db", False),
+        ("database/postgres/main-db/docfast", "docfast", False),
+        ("database/billing", "manifests", False),
+        ("globals/billing", "globals", True),
+        ("globals/billing", "databases", True),
+        ("globals/billing", "globals/billing", True),
+        ("globals/billing", "databases/billing", False),
+        ("globals/billing", "database/billing", False),
+        ("manifests", "manifests", True),
+        ("manifests", "databases", False),
+        ("database/a b/{x}", "database/{x}", True),
+    ],
+)
+def test_only_option_matches_kind_name_or_trailing_components(name: str, wanted: str, *, meant: bool) -> None:
+    assert matches_selector(source(name), wanted) is meant

@@ -1,0 +1,29 @@
+"""Restoring database-level privileges and settings."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from drkit.postgres.system_catalog import property_statements
+
+SEALED: dict[str, Any] = {
+    "connection_limit": -1,
+    "comment": None,
+    "privileges": [["app", "CONNECT", False], ["clerk", "CONNECT", True]],
+    "settings": [[None, ["timezone=UTC", "work_mem=7MB"]], ["app", ["work_mem=9MB"]]],
+}
+NEW = {**SEALED, "privileges": None, "settings": []}
+
+
+def test_partially_restored_properties_are_completed_on_resume() -> None:
+    expected = property_statements("shop", SEALED, NEW)
+    assert len(expected) == 6
+    for privileges in (SEALED["privileges"][:count] for count in (0, 1)):
+        for settings in ([], [[None, ["timezone=UTC"]]], SEALED["settings"][:1]):
+            partial = {**NEW, "privileges": privileges, "settings": settings}
+            assert property_statements("shop", SEALED, partial, resumed=True) == expected
+
+
+def test_existing_privileges_and_settings_are_preserved() -> None:
+    own = {**NEW, "privileges": [["guest", "CONNECT", False]], "settings": [[None, ["work_mem=1MB"]]]}
+    assert property_statements("shop", SEALED, own) == property_statements("shop", SEALED, own, resumed=True) == []

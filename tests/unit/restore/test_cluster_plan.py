@@ -1,0 +1,310 @@
+"""Step order of a cluster restore, in both modes and for partial restores."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.backup.datastore.detect import DatastoreType
+from drkit.restore.engine.step_graph import RestorePlan, parse_plan, sort_steps
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import (
+    ETCD,
+    MANIFESTS,
+    PARTS,
+    ArchiveSpec,
+    CnpgClusterSpec,
+    DatabaseSpec,
+    DatastoreRestoreSpec,
+    MachineSpec,
+    RebuildSpec,
+    VolumeSpec,
+)
+from drkit.restore.servers.infrastructure import was_confirmed_dead
+
+if TYPE_CHECKING:
+    from drkit.restore.engine.step_graph import Step
+
+
+FILES = ArchiveSpec("server-files/k3s-mgr", 5000)
+
+
+def _cluster(name: str, *databases: str) -> CnpgClusterSpec:
+    filled = tuple(DatabaseSpec(database, ArchiveSpec(f"database/{name}/{database}", 1000)) for database in databases)
+    return CnpgClusterSpec(name, filled, ArchiveSpec(f"globals/{name}", 10))
+
+
+def reference(mode: str = ETCD) -> RebuildSpec:
+    """Return the reference cluster: one server, two agents, one CloudNativePG cluster with two databases."""
+    return RebuildSpec(
+        target="new-cluster",
+        mode=mode,
+        provider="hetzner",
+        servers=(MachineSpec("k3s-mgr", "k3s-mgr", FILES),),
+        agents=(MachineSpec("k3s-w1", "k3s-w1"), MachineSpec("k3s-w2", "k3s-w2")),
+        version="v1.34.4+k3s1",
+        datastore=DatastoreRestoreSpec(DatastoreType.EMBEDDED_ETCD, ArchiveSpec("datastore", 10_000_000))
+        if mode == ETCD
+        else None,
+        manifests=ArchiveSpec("manifests", 100_000),
+        clusters=(_cluster("postgres/main-db", "docfast", "docfast_staging"),),
+        balancer=True,
+        dns=("docfast.dev",),
+        health=True,
+    )
+
+
+@st.composite
+def restore_specs(draw: st.DrawFn) -> RebuildSpec:
+    """Generate any valid restore specification."""
+    mode = draw(st.sampled_from([ETCD, MANIFESTS, PARTS]))
+    names = draw(st.lists(st.sampled_from([f"n{number}" for number in range(8)]), min_size=1, unique=True))
+    count = draw(st.integers(1, len(names)))
+    kind = draw(st.sampled_from(list(DatastoreType)))
+    clusters = draw(
+        st.dictionaries(
+            st.sampled_from(["postgres/main-db", "shop/db", "a/b"]),
+            st.lists(st.sampled_from(["docfast", "x/y", "postgres"]), unique=True),
+        )
+    )
+    dsn_databases = draw(st.lists(st.sampled_from(["billing", "crm"]), unique=True))
+    manifests = ArchiveSpec("manifests", 7)
+    return RebuildSpec(
+        target="new-cluster",
+        mode=mode,
+        provider=draw(st.sampled_from(["hetzner", "lab", "ssh"])),
+        servers=() if mode == PARTS else tuple(MachineSpec(name, "", FILES) for name in names[:count]),
+        agents=() if mode == PARTS else tuple(MachineSpec(name) for name in names[count:]),
+        datastore=DatastoreRestoreSpec(kind, ArchiveSpec("datastore", 9)) if mode == ETCD else None,
+        manifests=manifests if mode == MANIFESTS else draw(st.sampled_from([None, manifests])),
+        parts=("docfast/Deployment/web",) if mode == PARTS else (),
+        clusters=tuple(_cluster(name, *databases) for name, databases in clusters.items()),
+        databases=tuple(DatabaseSpec(name, ArchiveSpec(f"database/{name}", 3)) for name in dsn_databases),
+        dsn_roles=("globals/billing",) if dsn_databases else (),
+        volumes=()
+        if mode == PARTS
+        else tuple(
+            VolumeSpec(f"docfast/{name}", ArchiveSpec(f"volumes/docfast/{name}", 5), "k3s-w1")
+            for name in draw(st.lists(st.sampled_from(["uploads", "cache"]), unique=True))
+        ),
+        replace=draw(st.booleans()),
+        old_is_dead=draw(st.booleans()),
+        balancer=mode != PARTS and draw(st.booleans()),
+        dns=("docfast.dev",) if mode != PARTS and draw(st.booleans()) else (),
+        health=mode != PARTS and draw(st.booleans()),
+        patches=mode != PARTS and draw(st.booleans()),
+    )
+
+
+def prerequisites(steps: tuple[Step, ...]) -> dict[str, set[str]]:
+    """Return the transitive dependencies of each step."""
+    found: dict[str, set[str]] = {}
+    for step in sort_steps(steps):
+        found[step.id] = set(step.needs).union(*(found[need] for need in step.needs))
+    return found
+
+
+def step_ids(steps: tuple[Step, ...], action: str) -> list[str]:
+    """Return the ids of the steps with this action, in plan order."""
+    return [step.id for step in steps if step.action == action]
+
+
+@given(restore_specs())
+def test_plan_is_deterministic_and_topologically_sorted(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    assert steps == cluster_plan.build_cluster_steps(wanted)
+    RestorePlan("new-cluster", steps, ())
+    read: set[str] = set()
+    for step in steps:
+        assert set(step.needs) <= read
+        read.add(step.id)
+    assert all(step.title and step.action for step in steps)
+
+
+@given(restore_specs())
+def test_workloads_resume_only_after_verification_and_fencing(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    done = prerequisites(steps)
+    for released in step_ids(steps, cluster_plan.RESUME_WORKLOADS):
+        data = {
+            step.id for step in steps if step.action.removeprefix("pod-") in {"verify", "rename-database", "settings"}
+        }
+        assert data <= done[released]
+        assert set(step_ids(steps, cluster_plan.FENCE)) <= done[released]
+        assert set(step_ids(steps, cluster_plan.POSTGRES)) <= done[released]
+        assert set(step_ids(steps, cluster_plan.VERIFY_VOLUME)) <= done[released]
+        assert len(step_ids(steps, cluster_plan.VERIFY_VOLUME)) == len(wanted.volumes)
+    assert len(step_ids(steps, cluster_plan.RESUME_WORKLOADS)) == (wanted.mode != PARTS)
+
+
+@given(restore_specs())
+def test_dns_is_changed_last(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    for last in step_ids(steps, cluster_plan.DNS):
+        assert prerequisites(steps)[last] == {step.id for step in steps} - {last}
+
+
+@given(restore_specs())
+def test_k3s_starts_only_on_a_fully_prepared_machine(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    done = prerequisites(steps)
+    for _, machine in wanted.machines:
+        starts = [
+            step.id
+            for step in steps
+            if step.action in {"datastore", "start", "join"} and step.details["name"] == machine.name
+        ]
+        assert starts
+        for step in starts:
+            assert {f"{action} {machine.name}" for action in ("server", "mark", "k3s", "files")} <= done[step]
+        # The k3s installer overwrites the unit and environment files, which hold the old node's settings.
+        assert f"k3s {machine.name}" in done[f"files {machine.name}"]
+    if wanted.provider == "ssh":
+        assert not step_ids(steps, cluster_plan.NETWORK)
+
+
+@given(restore_specs())
+def test_etcd_members_join_one_at_a_time(wanted: RebuildSpec) -> None:
+    """Agents wait for all servers, but not for each other."""
+    steps = cluster_plan.build_cluster_steps(wanted)
+    done = prerequisites(steps)
+    joins = step_ids(steps, cluster_plan.JOIN)
+    servers = [f"join {machine.name}" for machine in wanted.servers[1:]]
+    agents = [f"join {machine.name}" for machine in wanted.agents]
+    assert joins == servers + agents
+    with_etcd = wanted.datastore is None or wanted.datastore.kind is DatastoreType.EMBEDDED_ETCD
+    for earlier, later in pairwise(servers):
+        assert (earlier in done[later]) is with_etcd
+    for agent in agents:
+        assert set(servers) <= done[agent]
+        assert not set(agents) & done[agent]
+
+
+@given(restore_specs())
+def test_only_cnpg_databases_wait_for_their_primary(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    done = prerequisites(steps)
+    for step in steps:
+        if step.action.startswith(cluster_plan.POD_PREFIX):
+            primary = f"postgres {step.details['cluster']}" if wanted.mode != PARTS else "check-api"
+            assert primary in done[step.id]
+        elif step.action == "create":
+            assert not {step_id for step_id in done[step.id] if step_id.startswith(("server", "start", "postgres"))}
+
+
+@given(restore_specs())
+def test_replace_fences_the_old_cluster_before_creating_servers(wanted: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(wanted)
+    done = prerequisites(steps)
+    fences = step_ids(steps, cluster_plan.FENCE)
+    creations = step_ids(steps, cluster_plan.PROVISION)
+    assert all((set(fences) <= done[step]) is bool(wanted.replace) for step in creations) or not creations
+    assert all(step.details["vouched"] is wanted.old_is_dead for step in steps if step.id in fences)
+
+
+def test_old_is_dead_confirmation_survives_resume() -> None:
+    confirmed, unconfirmed = (
+        parse_plan(
+            RestorePlan(
+                "new-cluster", cluster_plan.build_cluster_steps(replace(reference(), old_is_dead=flag)), ()
+            ).as_json()
+        )
+        for flag in (True, False)
+    )
+    assert was_confirmed_dead(confirmed)
+    assert not was_confirmed_dead(unconfirmed)
+
+
+def test_steps_of_reference_cluster_in_etcd_mode() -> None:
+    assert [step.id for step in cluster_plan.build_cluster_steps(reference())] == [
+        "network",
+        *(
+            f"{action} {name}"
+            for action in ("server", "mark", "k3s", "files")
+            for name in ("k3s-mgr", "k3s-w1", "k3s-w2")
+        ),
+        "datastore k3s-mgr",
+        "first-start k3s-mgr",
+        "remove-stale-objects",
+        "start k3s-mgr",
+        "join k3s-w1",
+        "join k3s-w2",
+        "labels",
+        "postgres postgres/main-db",
+        "roles postgres/main-db",
+        *(
+            f"{action} postgres/main-db/{name}"
+            for name in ("docfast", "docfast_staging")
+            for action in ("create", "load", "analyze", "verify", "rename-database", "settings")
+        ),
+        "owners",
+        "fence",
+        "resume-workloads",
+        "objects",
+        "balancer",
+        "health",
+        "dns",
+    ]
+
+
+def test_manifests_mode_applies_objects_before_creating_databases() -> None:
+    steps = cluster_plan.build_cluster_steps(reference(MANIFESTS))
+    ids = [step.id for step in steps]
+    assert not {"datastore k3s-mgr", "first-start k3s-mgr", "remove-stale-objects"} & set(ids)
+    done = prerequisites(steps)
+    assert "labels" in done["objects apply"]
+    assert "objects apply" in done["postgres postgres/main-db"]
+    assert next(step for step in steps if step.id == "files k3s-mgr").details["fresh_identity"] is True
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_owners_are_restored_between_load_and_release(mode: str) -> None:
+    """Operator 1.25 writes into every database once it owns the pooler's Secret; released poolers need that done."""
+    done = prerequisites(cluster_plan.build_cluster_steps(reference(mode)))
+    assert {"rename-database postgres/main-db/docfast", "rename-database postgres/main-db/docfast_staging"} <= done[
+        "owners"
+    ]
+    assert "owners" in done["resume-workloads"]
+
+
+def test_partial_restore_touches_no_machines() -> None:
+    spec = RebuildSpec(
+        target="new-cluster",
+        mode=PARTS,
+        manifests=ArchiveSpec("manifests"),
+        parts=("docfast/Deployment/web",),
+        clusters=(_cluster("postgres/main-db", "docfast"),),
+    )
+    ids = [step.id for step in cluster_plan.build_cluster_steps(spec)]
+    assert ids[:3] == ["check-api", "objects apply", "roles postgres/main-db"]
+    assert not [
+        step_id for step_id in ids if step_id.startswith(("server", "postgres", "resume-workloads", "dns", "fence"))
+    ]
+
+
+def test_etcd_mode_requires_a_datastore() -> None:
+    with pytest.raises(ValueError, match="without a datastore"):
+        cluster_plan.build_cluster_steps(RebuildSpec("x", ETCD, servers=(MachineSpec("a"),)))
+
+
+def test_rehearsal_skips_fencing_and_passes_its_expiry_to_steps() -> None:
+    expires = "2026-03-02T12:00:00Z"
+    spec = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, expires=expires)
+    steps = cluster_plan.build_cluster_steps(spec)
+    assert cluster_plan.FENCE not in {step.action for step in steps}
+    with_expiry = {step.action for step in steps if step.details.get("expires") == expires}
+    assert with_expiry == {
+        *(
+            cluster_plan.PROVISION,
+            cluster_plan.APPLY,
+            cluster_plan.POSTGRES,
+            cluster_plan.RESUME_WORKLOADS,
+            cluster_plan.OBJECTS,
+        )
+    }
+    assert all("expires" not in step.details for step in cluster_plan.build_cluster_steps(reference(MANIFESTS)))

@@ -1,0 +1,86 @@
+"""Checks on a CloudNativePG database before a restore loads into it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.common.errors import TargetNotEmpty
+from drkit.postgres.connection import APPLICATION
+from drkit.postgres.database_access import CUSTOM_FORMAT
+from drkit.restore.databases import database_actions
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.plan import database_plan
+from drkit.restore.plan.cluster_plan import POD_PREFIX
+from tests.unit.builders import source
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.postgres.sql_session import Row
+
+
+DETAILS = {"dump_format": CUSTOM_FORMAT, "encoding": "UTF8", "versions": {"postgresql": "17.2", "extensions": {}}}
+ANSWERS: dict[str, list[Row]] = {
+    "server_version_num": [(17,)],
+    "from pg_catalog.pg_database": [(1,)],
+    "getdatabaseencoding": [("UTF8",)],
+    "as found order by": [("table", "public.orders")],
+}
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """A fake query result."""
+
+    rows: list[Row]
+
+    def fetchone(self) -> Row | None:
+        return self.rows[0] if self.rows else None
+
+    def __iter__(self) -> Iterator[Row]:
+        return iter(self.rows)
+
+
+class _DatabaseInUse:
+    """A fake non-empty database that also acts as its own server and session."""
+
+    shown, database, application, doors = "postgres/main-db-1/shop", "shop", APPLICATION, ("postgres",)
+
+    def server(self) -> _DatabaseInUse:
+        return self
+
+    def of(self, _: str) -> _DatabaseInUse:
+        return self
+
+    def connect(self) -> _DatabaseInUse:
+        return self
+
+    def check(self, *_: object) -> None:
+        """Pass the free space check."""
+
+    def close(self) -> None: ...
+
+    def execute(self, query: str) -> _Rows:
+        return _Rows(next((rows for words, rows in ANSWERS.items() if words in query), []))
+
+
+def test_non_empty_database_is_refused_again_on_resume(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Existing tables must not be mistaken for a partial load."""
+    monkeypatch.setattr(database_actions, "PrimaryDestination", lambda *_: _DatabaseInUse())
+    sealed = source("database/postgres/main-db/shop", details=DETAILS)
+    details = {"cluster": "postgres/main-db", "database": "shop", "source": sealed.name}
+    step = Step("create postgres/main-db/shop", f"{POD_PREFIX}{database_plan.CREATE}", "", (), details)
+    context = SimpleNamespace(plan=RestorePlan("lives", (step,), ()), sources={sealed.name: sealed})
+    databases = database_actions.PodDatabaseSteps(
+        cast("Any", context), cast("Any", SimpleNamespace(api=lambda _: None))
+    )
+    attempt = cast("Any", SimpleNamespace(journal=SimpleNamespace(restore="20260301t120000z-abc123")))
+    for begun_before in (False, True):
+        call = StepCall(step, attempt, is_retry=begun_before, results={}, task=cast("Any", None))
+        with pytest.raises(TargetNotEmpty, match=r"not empty: table public\.orders"):
+            databases.actions()[step.action].run(call)

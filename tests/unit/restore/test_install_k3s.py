@@ -1,0 +1,89 @@
+"""Tests for preparing a new server to replace a node."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.kube import kubeconfig
+from drkit.cluster.nodes.file_archive import NodeFile
+from drkit.common.errors import ConfigurationError
+from drkit.common.tar import EntryType, read_tar
+from drkit.restore.nodes import install_k3s
+from drkit.restore.nodes.restore_datastore import external_etcd_commands
+
+
+@pytest.mark.parametrize(
+    ("there", "wanted", "will_do"),
+    [
+        ("v1.34.4+k3s1", "v1.34.4+k3s1", True),
+        ("v1.34.5+k3s1", "v1.34.4+k3s1", True),
+        ("v1.34.3+k3s1", "v1.34.4+k3s1", False),
+        ("v1.35.0+k3s1", "v1.34.4+k3s1", True),
+        ("v1.36.0+k3s1", "v1.34.4+k3s1", False),
+        ("v1.33.9+k3s1", "v1.34.4+k3s1", False),
+        ("v2.34.4", "v1.34.4", False),
+        ("built-here", "built-here", True),
+        ("built-here", "v1.34.4", False),
+    ],
+)
+def test_version_must_be_the_same_or_up_to_one_minor_newer(there: str, wanted: str, will_do: bool) -> None:
+    assert install_k3s.is_compatible(there, wanted) is will_do
+
+
+@pytest.mark.parametrize(
+    ("content", "restore"),
+    [(b'{"restore": "a"}', "a"), (b"", ""), (b"[]", ""), (b"{", ""), (b'{"other": 1}', "")],
+)
+def test_marker_names_the_restore_that_owns_the_server(content: bytes, restore: str) -> None:
+    assert install_k3s.parse_marker(content) == restore
+
+
+def test_files_are_packed_with_their_modes() -> None:
+    files = {"/b/server/token": NodeFile(b"t", 0o600), "/a": NodeFile(b"", 0o644)}
+    found = list(read_tar(io.BytesIO(install_k3s.pack_files(files, ["/b/server"]))))
+    assert [(entry.name, entry.kind, entry.mode) for entry, _ in found] == [
+        ("b/server", EntryType.DIRECTORY, 0o700),
+        ("a", EntryType.FILE, 0o644),
+        ("b/server/token", EntryType.FILE, 0o600),
+    ]
+    assert [
+        entry.name for entry, _ in read_tar(io.BytesIO(install_k3s.pack_files({"/a": NodeFile(b"")}, ["/b/server"])))
+    ] == ["a"]
+
+
+def test_external_etcd_gets_manual_restore_commands() -> None:
+    endpoint = "https://10.0.0.5:2379, https://10.0.0.6:2379"
+    settings = K3sSettings(endpoint=endpoint, cafile="/ca", certfile="/crt", keyfile="/key")
+    lines = external_etcd_commands(settings, "/root/snap shot").splitlines()
+    members = "etcd1=https://10.0.0.5:2380,etcd2=https://10.0.0.6:2380"
+    assert (
+        "  etcdutl snapshot restore '/root/snap shot' --data-dir=/var/lib/etcd --name=etcd2"
+        f" --initial-cluster={members} --initial-advertise-peer-urls=https://10.0.0.6:2380"
+        " --bump-revision=1000000000 --mark-compacted"
+    ) in lines
+    assert (
+        "  etcdctl --cacert=/ca --cert=/crt --key=/key --endpoints=https://10.0.0.5:2379,https://10.0.0.6:2379"
+        " endpoint health"
+    ) in lines
+
+
+KUBECONFIG = b"""
+apiVersion: v1
+kind: Config
+current-context: default
+contexts: [{name: default, context: {cluster: default, user: default}}]
+clusters: [{name: default, cluster: {server: "https://127.0.0.1:6443", certificate-authority-data: Q0E=}}]
+users: [{name: default, user: {client-certificate-data: QQ==, client-key-data: Qg==}}]
+"""
+
+
+def test_server_kubeconfig_is_parsed_with_a_reachable_address() -> None:
+    found = kubeconfig.parse_remote_kubeconfig(Path("/etc/rancher/k3s/k3s.yaml"), KUBECONFIG, "https://10.0.0.11:6443")
+    assert (found.server, found.authority) == ("https://10.0.0.11:6443", b"CA")
+    assert (found.credentials.certificate, found.credentials.key) == (b"A", b"B")
+    with pytest.raises(ConfigurationError):
+        kubeconfig.parse_remote_kubeconfig(Path("/k3s.yaml"), b"[", "https://10.0.0.11:6443")

@@ -1,0 +1,35 @@
+"""The first server of a restored cluster, between its initial and its final start."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, NoReturn, cast
+
+import pytest
+
+from drkit.common.errors import KubeUnreachable
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import Step
+from drkit.restore.nodes import restore_datastore
+from drkit.restore.nodes.node_steps import NodeSteps
+from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
+
+
+def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """k3s does not start at boot until the cluster is fully restored."""
+    started: list[str] = []
+    monkeypatch.setattr(restore_datastore, "start_api_only", lambda node, _: started.append(node))
+
+    def unreachable(_: StepCall) -> NoReturn:
+        raise KubeUnreachable("nobody answers")
+
+    machines = SimpleNamespace(first="k3s-1", node=lambda name, _: name)
+    setups = SimpleNamespace(for_node=lambda *_: SimpleNamespace(settings=None))
+    new = SimpleNamespace(api=unreachable)
+    startup = NodeSteps(cast("Any", None), cast("Any", machines), cast("Any", setups), cast("Any", new))
+    step = Step("remove-stale-objects", REMOVE_STALE_OBJECTS, "", (), {"clusters": []})
+    for begun_before in (False, True):
+        call = StepCall(step, cast("Any", None), is_retry=begun_before, results={}, task=cast("Any", None))
+        with pytest.raises(KubeUnreachable):
+            startup.actions()[REMOVE_STALE_OBJECTS].run(call)
+    assert started == ["k3s-1"]

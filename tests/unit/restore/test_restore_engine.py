@@ -1,0 +1,488 @@
+"""The restore engine: plan validation, concurrent steps, retries and resuming."""
+
+from __future__ import annotations
+
+import errno
+import json
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.common import process, redaction
+from drkit.common.clock import SystemClock
+from drkit.common.errors import (
+    ConnectionCut,
+    DrkitError,
+    HostKeyError,
+    Interrupted,
+    KubeRefused,
+    NodeUnreachable,
+    PreflightFailed,
+    RestoreFailed,
+    TargetNotEmpty,
+    VerificationFailed,
+)
+from drkit.common.progress import PlainReporter
+from drkit.restore.engine import executor, journal, step_graph
+from drkit.restore.engine.attempt import execute_plan, running_restores
+from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
+from drkit.restore.engine.report_output import save_report
+from drkit.restore.engine.restore_report import find_critical_path
+from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from drkit.restore.engine.restore_report import RestoreReport
+
+    Run = Callable[[StepCall], Mapping[str, Any] | None]
+
+pytestmark = pytest.mark.usefixtures("own_programs")
+
+_TIMEOUT = 20.0
+"""Seconds to wait for something that should happen at once; only a failing test reaches this limit."""
+
+
+def _step(name: str, *needs: str, **details: Any) -> Step:
+    return Step(name, name.partition(" ")[0], f"do {name}", needs, details)
+
+
+def _never(call: StepCall) -> None:
+    pytest.fail(f"{call.step.id} was called")
+
+
+def _plan(*steps: Step) -> RestorePlan:
+    return RestorePlan("spare", steps, (PlannedSource("database/a", "20260301T120000Z-abc123", 60, 1000),))
+
+
+class _Work:
+    """A fake restore that provides the given actions, or fails its preflight with ``refuse``."""
+
+    def __init__(self, actions: Mapping[str, StepAction | Run], refuse: DrkitError | None = None) -> None:
+        self.actions = {
+            name: action if isinstance(action, StepAction) else StepAction(action) for name, action in actions.items()
+        }
+        self.refuse = refuse
+
+    @contextmanager
+    def prepare(self, restore_id: str, history: journal.RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
+        assert history.plan["target"] == "spare"
+        assert restore_id == restore_id.lower()
+        if self.refuse is not None:
+            raise self.refuse
+        yield self.actions
+
+
+def _run(plan: RestorePlan, actions: Mapping[str, StepAction | Run], *, resume: bool = False) -> RestoreReport:
+    resumed = journal.latest_journal("spare") if resume else None
+    return execute_plan(plan, _Work(actions), resumed, SystemClock(), PlainReporter(), save_report)
+
+
+def _history() -> journal.RestoreHistory:
+    newest = journal.latest_journal("spare")
+    assert newest is not None
+    history = journal.read_journal(newest)
+    assert history is not None
+    return history
+
+
+@pytest.mark.parametrize(
+    ("steps", "says"),
+    [
+        ([_step("a"), _step("a")], "the same id: a"),
+        ([_step("a", "b")], "unknown dependencies: b"),
+        ([_step("a", "b"), _step("b", "a"), _step("c")], "dependency cycle: a, b"),
+        ([_step("a", "a")], "dependency cycle: a"),
+    ],
+)
+def test_duplicate_ids_unknown_dependencies_and_cycles_are_rejected(steps: list[Step], says: str) -> None:
+    with pytest.raises(ValueError, match=says):
+        _plan(*steps)
+
+
+@st.composite
+def _plans(draw: st.DrawFn) -> tuple[Step, ...]:
+    count = draw(st.integers(1, 12))
+    steps = []
+    for number in range(count):
+        needs = draw(st.sets(st.integers(0, number - 1), max_size=3)) if number else set()
+        steps.append(Step(f"s{number}", "do", "", tuple(f"s{need}" for need in sorted(needs))))
+    return tuple(draw(st.permutations(steps)))
+
+
+@given(_plans())
+def test_every_step_runs_once_after_its_dependencies(steps: tuple[Step, ...]) -> None:
+    lock = threading.Lock()
+    ended: list[str] = []
+
+    def do(call: StepCall) -> None:
+        with lock:
+            assert set(call.step.needs) <= set(ended)
+        with lock:
+            ended.append(call.step.id)
+
+    report = _run(_plan(*steps), {"do": do})
+    assert sorted(ended) == sorted(step.id for step in steps)
+    assert {step.id for step in report.steps} == set(ended)
+    assert report.finished
+
+
+@given(_plans())
+def test_plan_round_trips_through_json(steps: tuple[Step, ...]) -> None:
+    plan = _plan(*steps)
+    assert step_graph.parse_plan(json.loads(json.dumps(plan.as_json()))) == plan
+
+
+@pytest.mark.parametrize("document", [{}, {"target": "x", "steps": [{"id": "a", "database": "b", "needs": []}]}])
+def test_journal_of_another_version_is_refused(document: dict[str, Any]) -> None:
+    with pytest.raises(PreflightFailed, match="another version"):
+        step_graph.parse_plan(document)
+
+
+def test_independent_steps_run_concurrently() -> None:
+    barrier = threading.Barrier(2)
+
+    def meet(_: StepCall) -> None:
+        barrier.wait(_TIMEOUT)
+
+    assert len(_run(_plan(_step("meet a"), _step("meet b")), {"meet": meet}).steps) == 2
+
+
+def test_group_limits_concurrency_and_starts_steps_in_plan_order() -> None:
+    groups = {"load": ConcurrencyGroup("databases", 2)}
+    steps = [_step("load a"), _step("load b"), _step("load c"), _step("boot d"), _step("boot e", "boot d")]
+
+    def next_steps(done: set[str], begun: set[str]) -> list[str]:
+        return [step.id for step in ready_steps(steps, done, begun, groups)]
+
+    assert next_steps(set(), set()) == ["load a", "load b", "boot d"]
+    assert next_steps({"load a"}, {"load b"}) == ["load c", "boot d"]
+    assert next_steps({"boot d"}, {"load a", "load b"}) == ["boot e"]
+
+
+def test_results_reach_later_steps_even_after_resume() -> None:
+    seen: list[Mapping[str, Any]] = []
+    broken = [True]
+
+    def second(call: StepCall) -> None:
+        seen.append(call.results["first"])
+        if broken.pop() if broken else False:
+            raise RestoreFailed("not yet")
+
+    plan = _plan(_step("first"), _step("second", "first"))
+    with pytest.raises(RestoreFailed):
+        _run(plan, {"first": lambda _: {"address": "192.0.2.1"}, "second": second})
+    _run(plan, {"first": _never, "second": second}, resume=True)
+    assert seen == [{"address": "192.0.2.1"}] * 2
+
+
+class _Listener(PlainReporter):
+    """A reporter that lets a test wait for a warning."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.warned = threading.Event()
+
+    def warn(self, text: str) -> None:
+        super().warn(text)
+        self.warned.set()
+
+
+def test_failure_lets_running_steps_finish_and_starts_no_more(capsys: pytest.CaptureFixture[str]) -> None:
+    listener = _Listener()
+    ended: list[str] = []
+
+    def fail(_: StepCall) -> None:
+        raise VerificationFailed("not the same", "look at it")
+
+    def work(call: StepCall) -> None:
+        assert listener.warned.wait(_TIMEOUT)
+        ended.append(call.step.id)
+
+    plan = _plan(_step("fail"), _step("work a"), _step("work b", "work a"), _step("work c", "fail"))
+    actions = _Work({"fail": fail, "work": work})
+    with pytest.raises(VerificationFailed, match="fail: not the same") as raised:
+        execute_plan(plan, actions, None, SystemClock(), listener, save_report)
+    assert ended == ["work a"]
+    assert "fail: not the same; waiting for the running steps to finish: work a" in capsys.readouterr().err
+    assert "look at it" in raised.value.hint
+    assert "drkit restore --to spare --resume" in raised.value.hint
+    assert _history().steps == {"fail": "failed", "work a": "done"}
+
+
+def test_simultaneous_failures_are_reported_together() -> None:
+    barrier = threading.Barrier(2)
+
+    def refused(_: StepCall) -> None:
+        barrier.wait(_TIMEOUT)
+        raise KubeRefused(409, "a conflict", "change it")
+
+    with pytest.raises(KubeRefused) as raised:
+        _run(_plan(_step("refused a"), _step("refused b")), {"refused": refused})
+    assert "refused a: a conflict" in raised.value.message
+    assert "refused b: a conflict" in raised.value.message
+
+
+def test_unexpected_exception_propagates_and_can_be_resumed() -> None:
+    with pytest.raises(ZeroDivisionError):
+        _run(_plan(_step("divide")), {"divide": lambda _: {"never": 1 // 0}})
+    assert _history().steps == {"divide": "failed"}
+    assert _run(_plan(_step("divide")), {"divide": lambda _: None}, resume=True).finished
+
+
+def test_resume_skips_finished_steps_and_flags_started_ones() -> None:
+    calls: list[tuple[str, bool]] = []
+
+    def work(call: StepCall) -> None:
+        calls.append((call.step.id, call.is_retry))
+        if call.step.id == "work b" and not call.is_retry:
+            raise RestoreFailed("cut")
+
+    plan = _plan(_step("work a"), _step("work b", "work a"), _step("work c", "work b"))
+    with pytest.raises(RestoreFailed):
+        _run(plan, {"work": work})
+    report = _run(plan, {"work": work}, resume=True)
+    assert calls == [("work a", False), ("work b", False), ("work b", True), ("work c", False)]
+    assert [attempt.status for attempt in report.attempts] == ["failed", "finished"]
+    assert [(run.id, run.attempt, run.error) for run in report.aborted] == [("work b", 1, "cut")]
+    assert [(run.id, run.attempt) for run in report.steps] == [("work a", 1), ("work b", 2), ("work c", 2)]
+
+
+def test_restore_can_be_resumed_after_any_journal_line() -> None:
+    plan = _plan(_step("do a"), _step("do b"), _step("do c", "do a", "do b"), _step("do d", "do c"))
+    _run(plan, {"do": lambda _: {"left": 1}})
+    newest = journal.latest_journal("spare")
+    assert newest is not None
+    lines = newest.path.read_bytes().splitlines(keepends=True)[:-1]
+    for count in range(1, len(lines) + 1):
+        for torn in (b"", b'{"step": "do a", "sta'):
+            newest.path.write_bytes(b"".join(lines[:count]) + torn)
+            before = {step for step, status in _history().steps.items() if status == "done"}
+            called: list[str] = []
+
+            def do(call: StepCall, called: list[str] = called) -> dict[str, int]:
+                assert all(call.results[need] == {"left": 1} for need in call.step.needs)
+                called.append(call.step.id)
+                return {"left": 1}
+
+            report = _run(plan, {"do": do}, resume=True)
+            assert set(called) == {step.id for step in plan.steps} - before
+            assert {run.id for run in report.steps} == {step.id for step in plan.steps}
+
+
+def test_finished_restore_is_not_resumed() -> None:
+    _run(_plan(_step("a")), {"a": lambda _: None})
+    with pytest.raises(PreflightFailed, match="already finished"):
+        _run(_plan(_step("a")), {"a": _never}, resume=True)
+
+
+def test_concurrent_restore_to_the_same_target_is_refused() -> None:
+    refused: list[str] = []
+
+    def work(_: StepCall) -> None:
+        (holder,) = running_restores(["elsewhere", "spare"])
+        assert holder.startswith("target spare, by process")
+        with pytest.raises(TargetNotEmpty, match="is being restored by process") as raised:
+            _run(_plan(_step("fail")), {"fail": _never})
+        refused.append(raised.value.hint)
+
+    _run(_plan(_step("work")), {"work": work})
+    assert refused == ["wait for it to finish"]
+
+
+def test_unknown_action_is_refused_before_any_step_runs() -> None:
+    with pytest.raises(PreflightFailed, match="cannot execute these planned steps: fly"):
+        _run(_plan(_step("walk"), _step("fly")), {"walk": _never})
+    assert journal.latest_journal("spare") is None
+
+
+def test_failed_preflight_leaves_no_journal() -> None:
+    work = _Work({}, TargetNotEmpty("alive"))
+    with pytest.raises(TargetNotEmpty):
+        execute_plan(_plan(_step("a")), work, None, SystemClock(), PlainReporter(), save_report)
+    assert journal.latest_journal("spare") is None
+
+
+def test_signal_stops_running_steps_and_can_be_resumed() -> None:
+    started = threading.Event()
+
+    def sleep(call: StepCall) -> None:
+        if not call.is_retry:
+            started.set()
+            process.run(["sleep", "60"], deadline=120)
+            process.pause(0)
+
+    def interrupt(_: StepCall) -> None:
+        assert started.wait(_TIMEOUT)
+        process.note_interrupt()
+
+    plan = _plan(_step("sleep"), _step("interrupt"), _step("after", "sleep"))
+    with pytest.raises(Interrupted) as raised:
+        _run(plan, {"sleep": sleep, "interrupt": interrupt, "after": _never})
+    assert "drkit restore --to spare --resume" in raised.value.hint
+    assert _history().steps == {"sleep": "interrupted", "interrupt": "done"}
+    process.allow_spawning()
+    report = _run(plan, {"sleep": sleep, "interrupt": _never, "after": lambda _: None}, resume=True)
+    assert [attempt.status for attempt in report.attempts] == ["interrupted", "finished"]
+
+
+def test_step_messages_appear_once_in_the_report_after_resume() -> None:
+    values = ["192.0.2.1"]
+
+    def work(call: StepCall) -> None:
+        call.warn("not as it was")
+        call.note("worth knowing")
+        call.reissue("the kubeconfig of the CI")
+        call.record_old_dns("docfast.dev", "A", list(values))
+        if not call.is_retry:
+            values[:] = ["203.0.113.9"]
+            raise RestoreFailed("cut after the record was changed")
+
+    with pytest.raises(RestoreFailed):
+        _run(_plan(_step("work")), {"work": work})
+    report = _run(_plan(_step("work")), {"work": work}, resume=True)
+    assert report.warnings == ("not as it was",)
+    assert report.notes == ("worth knowing",)
+    assert report.reissue == ("the kubeconfig of the CI",)
+    assert [(record.name, record.type, record.values) for record in report.old_records] == [
+        ("docfast.dev", "A", ("192.0.2.1",))
+    ]
+
+
+def test_server_names_are_not_redacted_in_the_journal() -> None:
+    """A name may contain a password, and a resumed restore finds the server by name."""
+    redaction.register_secret("docfast")
+    _run(_plan(_step("make")), {"make": lambda _: {"provider_name": "docfast-w1-r617454", "address": "docfast"}})
+    newest = journal.latest_journal("spare")
+    assert newest is not None
+    history = journal.read_journal(newest)
+    assert history is not None
+    assert history.results["make"] == {"provider_name": "docfast-w1-r617454", "address": "***"}
+
+
+@pytest.mark.parametrize("full_at", ["plan", "attempt", "step"])
+def test_full_disk_is_reported_with_a_resume_hint(monkeypatch: pytest.MonkeyPatch, full_at: str) -> None:
+    write = journal.Journal.write
+
+    def full(self: journal.Journal, **record: Any) -> None:
+        if full_at in record:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(self, **record)
+
+    monkeypatch.setattr(journal.Journal, "write", full)
+    with pytest.raises(RestoreFailed, match="No space left") as failed:
+        _run(_plan(_step("a"), _step("b", "a")), {"a": lambda _: None, "b": lambda _: None})
+    assert "--resume" in failed.value.hint
+
+
+def test_secrets_are_redacted_in_the_journal() -> None:
+    redaction.register_secret("correct horse")
+
+    def leak(call: StepCall) -> dict[str, str]:
+        call.warn("it is correct horse")
+        return {"password": "correct horse"}
+
+    _run(_plan(_step("leak")), {"leak": leak})
+    newest = journal.latest_journal("spare")
+    assert newest is not None
+    assert "correct horse" not in newest.path.read_text()
+
+
+def test_newest_restore_is_found_even_if_the_clock_went_back() -> None:
+    journal.create_journal("spare", "20991231t235959z-abc123", _plan().as_json())
+    _run(_plan(_step("do")), {"do": lambda _: None})
+    newest = journal.latest_journal("spare")
+    assert newest is not None
+    assert newest.restore.startswith("21000101t000000z-")
+
+
+def test_database_name_equal_to_a_password_does_not_prevent_resume() -> None:
+    redaction.register_secret("billing")
+    plan = _plan(_step("load billing", database="billing"))
+
+    def refuse(_: StepCall) -> None:
+        raise RestoreFailed("not now")
+
+    with pytest.raises(RestoreFailed, match="not now"):
+        _run(plan, {"load": refuse})
+    assert step_graph.parse_plan(_history().plan) == plan
+    assert _history().steps == {"load billing": journal.FAILED}
+
+
+def test_critical_path_is_the_longest_chain() -> None:
+    steps = [_step("a"), _step("b", "a"), _step("c", "a"), _step("d", "b", "c")]
+    assert find_critical_path(steps, {"a": 1, "b": 5, "c": 2, "d": 1}).steps == ("a", "b", "d")
+    assert find_critical_path(steps, {"a": 1, "b": 5, "c": 7, "d": 1}).steps == ("a", "c", "d")
+    assert find_critical_path(steps, {"a": 1, "b": 5, "c": 7, "d": 1}).seconds == 9
+    assert find_critical_path([], {}).steps == ()
+
+
+@given(_plans(), st.lists(st.floats(0, 100), min_size=12, max_size=12))
+def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[Step, ...], times: list[float]) -> None:
+    seconds = {f"s{number}": time for number, time in enumerate(times)}
+    found = find_critical_path(steps, seconds)
+    by_id = {step.id: step for step in steps}
+    assert all(before in by_id[after].needs for before, after in zip(found.steps, found.steps[1:], strict=False))
+    ends: dict[str, float] = {}
+    for step in step_graph.sort_steps(steps):
+        ends[step.id] = max((ends[need] for need in step.needs), default=0.0) + seconds[step.id]
+    assert found.seconds == pytest.approx(max(ends.values()), abs=0.001)
+
+
+@pytest.fixture
+def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retry steps without delay."""
+    monkeypatch.setattr(executor, "RETRY_DELAYS", (0.0, 0.0, 0.0))
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize("error", [ConnectionCut("cut"), NodeUnreachable("gone")])
+def test_transient_errors_are_retried(error: DrkitError) -> None:
+    begun: list[bool] = []
+
+    def do(call: StepCall) -> None:
+        begun.append(call.is_retry)
+        if len(begun) < 3:
+            raise error
+
+    report = _run(_plan(_step("a")), {"a": do})
+    assert begun == [False, True, True]
+    (step,) = report.as_json()["steps"]
+    assert step["status"] == "done"
+    assert any(error.message in note for note in report.as_json()["notes"])
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize(("error", "times"), [(ConnectionCut("cut"), 4), (HostKeyError("other"), 1)])
+def test_retries_are_limited_and_skip_permanent_errors(error: DrkitError, times: int) -> None:
+    called = []
+
+    def do(call: StepCall) -> None:
+        called.append(call.step.id)
+        raise error
+
+    with pytest.raises(type(error)):
+        _run(_plan(_step("a")), {"a": do})
+    assert len(called) == times
+
+
+@pytest.mark.usefixtures("hasty")
+def test_retries_stop_when_another_step_has_failed() -> None:
+    called = []
+    failed = threading.Event()
+
+    def fail(_: StepCall) -> None:
+        failed.set()
+        raise RestoreFailed("broken")
+
+    def cut(_: StepCall) -> None:
+        called.append(failed.wait(_TIMEOUT))
+        raise ConnectionCut("cut")
+
+    with pytest.raises(RestoreFailed):
+        _run(_plan(_step("a"), _step("b")), {"a": fail, "b": cut})
+    assert len(called) <= len(executor.RETRY_DELAYS)

@@ -1,0 +1,307 @@
+"""The restore report: built from the journal across attempts and rendered as text, JSON and HTML."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import timedelta
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+from xml.etree import ElementTree as ET
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.common.clock import format_timestamp_ms
+from drkit.common.html import GAP_WIDTH, TimeAxis
+from drkit.restore.engine import journal, report_output, restore_report
+from drkit.restore.engine.executor import ConcurrencyGroup
+from drkit.restore.engine.restore_report import AttemptReport, DurationSample
+from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
+from tests import html_checks
+from tests.unit.builders import NOON
+from tests.unit.restore.test_cluster_plan import reference
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.restore.engine.restore_report import RestoreReport
+
+
+EVIL = "load <script>alert(1)</script>&\x1b[2J"
+_SECONDS = {"server": 31.0, "pod-load": 42.0, "k3s": 12.0, "datastore": 9.0}
+
+
+class _Journal:
+    """A builder of journal records with simulated times."""
+
+    def __init__(self, plan: RestorePlan) -> None:
+        self.plan = plan
+        self.records: list[dict[str, Any]] = []
+        self._began = NOON
+        self._done: set[str] = set()
+
+    def attempt(self, after: float, *, until: str = "", status: str = journal.FINISHED) -> None:
+        """Record an attempt that runs all remaining steps; the step ``until`` ends with ``status``."""
+        self._began += timedelta(seconds=after)
+        self.records.append({"attempt": 1, "at": format_timestamp_ms(self._began)})
+        ends = dict.fromkeys(self._done, 0.0)
+        events: list[tuple[float, dict[str, Any]]] = []
+        for step in self.plan.steps:
+            if step.id in self._done or not set(step.needs) <= ends.keys():
+                continue
+            began = max((ends[need] for need in step.needs), default=0.0)
+            ended = began + _SECONDS.get(step.action, 2.5)
+            events.append((began, {"step": step.id, "status": journal.STARTED}))
+            if step.id == until:
+                events += (
+                    []
+                    if status == restore_report.KILLED
+                    else [(ended, {"step": step.id, "status": status, "error": "cut <off>"})]
+                )
+            else:
+                ends[step.id] = ended
+                events.append((ended, {"step": step.id, "status": journal.DONE, "result": {}}))
+        self._done |= ends.keys()
+        last = max(moment for moment, _ in events)
+        events += [(last, {"status": journal.FINISHED})] if status == journal.FINISHED else []
+        for moment, record in sorted(events, key=lambda event: event[0]):
+            at = format_timestamp_ms(self._began + timedelta(seconds=moment))
+            self.records.append({**record, "at": at, "since": round(moment, 3)})
+
+    def add_message(self, kind: str, value: Any) -> None:
+        self.records.append({"step": self.plan.steps[0].id, "told": kind, "value": value, "since": 0.0})
+
+    def report(self) -> RestoreReport:
+        history = journal.RestoreHistory(self.plan.as_json(), tuple(self.records))
+        return restore_report.build_report(self.plan, history, "20260301t120000z-abc123")
+
+
+def _plan(*more: Step) -> RestorePlan:
+    drawn = (PlannedSource("datastore", "20260301T030000Z-abc123", 18_000, 12_000_000),)
+    return RestorePlan(
+        "new-cluster",
+        (*cluster_plan.build_cluster_steps(reference()), *more),
+        drawn,
+        ("the <b>plan</b> warns",),
+        "etcd",
+    )
+
+
+def _resumed() -> RestoreReport:
+    """Return the report of a restore that failed, was killed, and finished two hours later."""
+    written = _Journal(_plan(Step(EVIL, "no such action", "x" * 200, ("dns",))))
+    written.attempt(0, until="join k3s-w2", status=journal.FAILED)
+    written.attempt(600, until="load postgres/main-db/docfast", status=restore_report.KILLED)
+    written.attempt(7200)
+    written.add_message("reissue", "the kubeconfig of the CI")
+    written.add_message("old-record", {"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"]})
+    return written.report()
+
+
+def test_report_covers_all_attempts_and_the_time_between_them() -> None:
+    result = _resumed()
+    assert [attempt.status for attempt in result.attempts] == ["failed", "killed", "finished"]
+    assert [attempt.began for attempt in result.attempts] == [0, 600, 7800]
+    assert result.seconds == 7800 + result.attempts[-1].seconds
+    assert {(run.id, run.status, run.attempt) for run in result.aborted} == {
+        ("join k3s-w2", "failed", 1),
+        ("load postgres/main-db/docfast", "killed", 2),
+    }
+    assert {run.id for run in result.steps} == {step.id for step in result.plan.steps}
+
+
+def test_uninterrupted_restore_takes_as_long_as_its_critical_path() -> None:
+    written = _Journal(_plan())
+    written.attempt(0)
+    result = written.report()
+    assert result.critical.seconds == pytest.approx(result.seconds)
+    assert result.critical.steps[0] == "network"
+    assert result.critical.steps[-1] == "dns"
+
+
+def test_json_has_the_keys_that_scripts_use() -> None:
+    document = json.loads(json.dumps(_resumed().as_json()))
+    assert {
+        "target", "started", "point", "draws_on", "proofs_equal", "rto_seconds", "roles_made", "warnings", "steps"
+    } <= document.keys()  # fmt: skip
+    assert document["proofs_equal"] is True
+    assert document["started"] == "2026-03-01T12:00:00Z"
+    assert {step["status"] for step in document["steps"]} == {"done"}
+    assert any(step["critical"] for step in document["steps"])
+    assert document["old_records"] == [{"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"]}]
+
+
+def test_failed_restore_is_not_reported_as_verified() -> None:
+    written = _Journal(_plan())
+    written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
+    result = written.report()
+    assert result.as_json()["proofs_equal"] is False
+    assert "all fingerprints match" not in "\n".join(
+        (*report_output.format_report(result), report_output.render_html(result, ACTION_CATEGORIES))
+    )
+
+
+def test_restore_destroyed_before_finishing_is_not_a_success() -> None:
+    written = _Journal(_plan())
+    written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
+    written.records.append({"status": journal.DESTROYED})
+    result = written.report()
+    assert result.as_json()["proofs_equal"] is False
+    assert report_output.format_report(result)[-1].startswith("not restored: failed")
+
+
+def test_every_action_has_a_kind() -> None:
+    """An action without a kind would be drawn in the fallback color."""
+    for mode in ("etcd", "manifests"):
+        assert {step.action for step in cluster_plan.build_cluster_steps(reference(mode))} <= ACTION_CATEGORIES.keys()
+
+
+def test_html_report_is_self_contained_and_escapes_names() -> None:
+    html = report_output.render_html(_resumed(), ACTION_CATEGORIES)
+    parsed = html_checks.self_contained(html)
+    assert "<b>plan</b>" not in html
+    assert "\x1b" not in html
+    assert any("load <script>alert(1)</script>" in data for data in parsed.texts)
+    visible_text = " ".join(parsed.texts)
+    for expected in ("the kubeconfig of the CI", "docfast.dev A 192.0.2.10", "the <b>plan</b> warns", "cut <off>"):
+        assert expected in visible_text
+
+
+def test_chart_has_accessible_labels_and_tooltips() -> None:
+    chart = _parse_chart(_resumed())
+    assert chart.get("role") == "img"
+    ids = {element.get("id") for element in chart.iter() if element.get("id")}
+    assert set(str(chart.get("aria-labelledby")).split()) <= ids
+    bars = [element for element in chart.iter("g") if element.get("class") == "run"]
+    assert bars
+    assert all(bar.findtext("title") for bar in bars)
+
+
+def _parse_chart(result: RestoreReport) -> ET.Element:
+    return ET.fromstring(report_output.render_waterfall(result, ACTION_CATEGORIES))  # noqa: S314 - trusted input
+
+
+def _number(element: ET.Element, name: str) -> float:
+    return float(element.get(name, "nan"))
+
+
+def test_bars_do_not_overlap_labels() -> None:
+    chart = _parse_chart(_resumed())
+    bars = [element for element in chart.iter("rect") if str(element.get("class")).startswith("bar")]
+    labels = [element for element in chart.iter("text") if str(element.get("class")).startswith("label")]
+    durations = [element for element in chart.iter("text") if element.get("class") == "took"]
+    left = min(_number(bar, "x") for bar in bars)
+    right = max(_number(bar, "x") + _number(bar, "width") for bar in bars)
+    # A 12 px monospace font is at most 7.3 px wide per character.
+    assert all(_number(label, "x") + 7.3 * len(label.text or "") <= left for label in labels)
+    assert all(_number(element, "x") - 7.3 * len(element.text or "") >= right for element in durations)
+    rows = {(_number(bar, "y"), _number(bar, "height")) for bar in bars}
+    assert len(labels) == len({y for y, _ in rows})
+
+
+@given(
+    st.lists(st.tuples(st.floats(0.1, 5000), st.floats(0, 100_000)), min_size=1, max_size=5),
+    st.lists(st.floats(0, 1), min_size=2, max_size=2),
+)
+def test_time_axis_is_monotonic_with_fixed_gaps_and_spaced_ticks(
+    attempts: list[tuple[float, float]], moments: list[float]
+) -> None:
+    began, reports = 0.0, []
+    for number, (seconds, gap) in enumerate(attempts, 1):
+        reports.append(AttemptReport(number, "", began, seconds, "failed"))
+        began += seconds + gap
+    axis = TimeAxis(reports, 300, 1000)
+    end = reports[-1].began + reports[-1].seconds
+    first, second = sorted(moment * end for moment in moments)
+    assert 300 <= axis.x(first) <= axis.x(second) <= 1000 + 1e-6
+    assert all(gap.right - gap.left == pytest.approx(GAP_WIDTH) for gap in axis.gaps)
+    positions = [place for place, _ in axis.ticks()]
+    assert all(after - before >= 72 for before, after in pairwise(positions))
+
+
+_MEASURE = """
+const box = (each) => each.getBoundingClientRect();
+const meet = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+const all = (what) => [...document.querySelectorAll("svg " + what)].map(box);
+const texts = all("text"), bars = all(".bar");
+const picture = box(document.querySelector("svg"));
+return {
+  bars: bars.length, texts: texts.length,
+  met: texts.filter((text) => bars.some((bar) => meet(text, bar))).length,
+  doubled: texts.filter((one, at) => texts.some((other, place) => place > at && meet(one, other))).length,
+  outside: [...texts, ...bars].filter((each) => each.left < picture.left - 1 || each.right > picture.right + 1).length,
+  wide: document.documentElement.scrollWidth > window.innerWidth,
+};
+"""
+
+
+@html_checks.browser_needed
+@pytest.mark.parametrize("width", [1280, 820])
+def test_chart_has_no_overlap_or_overflow_in_a_browser(tmp_path: Path, width: int) -> None:
+    layout = html_checks.evaluate_in_browser(
+        report_output.render_html(_resumed(), ACTION_CATEGORIES), _MEASURE, width, tmp_path
+    )
+    assert layout["bars"] > 40
+    assert {key: layout[key] for key in ("met", "doubled", "outside", "wide")} == {
+        "met": 0,
+        "doubled": 0,
+        "outside": 0,
+        "wide": False,
+    }
+
+
+def test_estimates_come_from_earlier_runs_of_the_same_action() -> None:
+    """The estimate is the median of the runs closest in size, scaled by size."""
+    steps = (Step("load a", "load", "", (), {"size": 2_000_000_000}), Step("boot", "boot", ""), Step("new", "new", ""))
+    samples = [DurationSample("load", 1_000_000_000, seconds) for seconds in (9.0, 10.0, 30.0)]
+    samples += [DurationSample("load", 1000, 0.2)] + [DurationSample("boot", 0, seconds) for seconds in (20.0, 40.0)]
+    found = restore_report.estimate_plan(steps, samples[:3] + samples[4:], {})
+    assert found.steps == {"load a": 20.0, "boot": 30.0}
+    assert found.unknown == ("new",)
+    assert found.path.seconds == 30.0
+
+
+def test_estimate_respects_concurrency_limits() -> None:
+    loads = tuple(Step(f"load {number}", "load", "") for number in range(5))
+    steps = (*loads, Step("boot", "boot", ""), Step("end", "end", "", tuple(step.id for step in loads)))
+    samples = [DurationSample("load", 0, 10.0), DurationSample("boot", 0, 25.0), DurationSample("end", 0, 1.0)]
+    found = restore_report.estimate_plan(steps, samples, {"load": ConcurrencyGroup("databases", 2)})
+    assert (found.seconds, found.path.seconds) == (31.0, 25.0)
+    assert found.as_json()["seconds"] == 31.0
+    assert restore_report.estimate_plan(steps, samples, {}).seconds == 25.0
+
+
+@given(st.lists(st.tuples(st.integers(0, 10**12), st.floats(0.1, 1000)), min_size=1), st.integers(0, 10**12))
+def test_estimate_lies_within_measured_rates(seen: list[tuple[int, float]], size: int) -> None:
+    samples = [DurationSample("load", sample_size, seconds) for sample_size, seconds in seen]
+    found = restore_report.estimate_plan((Step("load", "load", "", (), {"size": size}),), samples, {}).steps["load"]
+    small = 16_000_000
+    rates = [seconds / max(sample_size, small) for sample_size, seconds in seen]
+    assert min(rates) * max(size, small) <= found + 0.001
+    assert found - 0.001 <= max(rates) * max(size, small)
+
+
+def test_only_uninterrupted_steps_are_used_as_samples() -> None:
+    written = _Journal(_plan())
+    written.attempt(0, until="join k3s-w2", status=journal.FAILED)
+    written.attempt(60)
+    history = journal.RestoreHistory(written.plan.as_json(), tuple(written.records))
+    samples = restore_report.collect_samples([history, journal.RestoreHistory({"another": "version"})])
+    assert len(samples) == len(written.plan.steps) - 1
+    assert restore_report.estimate_plan(written.plan.steps, samples, {}).unknown == ()
+
+
+def test_plan_shows_estimates_or_their_absence() -> None:
+    plan = _plan()
+    nothing = "\n".join(report_output.format_plan(plan, restore_report.estimate_plan(plan.steps, [], {})))
+    assert "no similar restore has run on this machine" in nothing
+    assert "datastore  20260301T030000Z-abc123  5 h 0 min" in nothing
+    some = report_output.format_plan(
+        plan, restore_report.estimate_plan(plan.steps, [DurationSample("server", 0, 31.0)], {})
+    )
+    assert any(re.search(r"server k3s-w1 .* 31\.0 s +network$", line) for line in some)
+    assert some[-1].startswith("estimate: at least 31.0 s")

@@ -1,0 +1,204 @@
+"""Tests for addressing new servers, checking the old cluster and listing manual follow-up steps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.common.config.sections import ClusterConfig, Server, SshConfig
+from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
+from drkit.restore import old_cluster
+from drkit.restore.nodes.node_replacement import NewNode
+from drkit.restore.servers import provision
+from drkit.restore.servers.provision import build_new_node
+from drkit.restore.servers.server_access import (
+    read_public_key,
+    server_from_result,
+    server_to_result,
+    target_ssh_settings,
+)
+from drkit.restore.traffic_cutover import unhealthy_targets
+
+HETZNER = {
+    "interfaces": [
+        {"name": "eth0", "addresses": ["198.51.100.9/32", "2001:db8:1::1/64"]},
+        {"name": "enp7s0", "addresses": ["10.0.0.3/32"]},
+    ],
+    "routes": [{"dst": "default", "gateway": "172.31.1.1", "dev": "eth0"}],
+}
+TOPOLOGY: dict[str, Any] = {
+    "nodes": [
+        {
+            "name": "k3s-mgr",
+            "labels": {"node-role.kubernetes.io/control-plane": "true"},
+            "addresses": [{"type": "InternalIP", "address": "10.0.0.2"}],
+        },
+        {"name": "k3s-w1", "labels": {}, "addresses": [{"type": "ExternalIP", "address": "198.51.100.7"}]},
+    ]
+}
+
+
+@pytest.mark.parametrize(
+    ("public", "private", "expected"),
+    [
+        (
+            ("198.51.100.9", "2001:db8:1::1"),
+            ("10.0.0.3",),
+            (("10.0.0.3",), ("198.51.100.9", "2001:db8:1::1"), "enp7s0"),
+        ),
+        (
+            ("198.51.100.9", "2001:db8:1::1"),
+            (),
+            (("198.51.100.9", "2001:db8:1::1"), ("198.51.100.9", "2001:db8:1::1"), "eth0"),
+        ),
+        # Behind NAT, the server's own addresses on the default route are used.
+        (("203.0.113.5",), (), (("198.51.100.9", "2001:db8:1::1"), ("203.0.113.5",), "eth0")),
+        (("s1.example.org",), (), (("198.51.100.9", "2001:db8:1::1"), (), "eth0")),
+    ],
+)
+def test_private_addresses_are_preferred_within_the_cluster(
+    public: tuple[str, ...], private: tuple[str, ...], expected: tuple[Any, ...]
+) -> None:
+    found = build_new_node(ProvisionedServer("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
+    assert found == NewNode("k3s-w1-r1", "agent", *expected)
+
+
+def test_server_is_not_ready_until_its_private_address_is_up() -> None:
+    assert (
+        build_new_node(ProvisionedServer("a", "a", "198.51.100.9", ("198.51.100.9",), ("10.0.0.4",)), "agent", HETZNER)
+        is None
+    )
+
+
+def test_server_round_trips_through_the_journal() -> None:
+    server = ProvisionedServer(
+        "a-r1", "a", "192.0.2.1", ("192.0.2.1",), ("10.0.0.1",), ("ssh-ed25519 AAAA",), "cax11", "nbg1"
+    )
+    server = replace(server, provider_id="hcloud://42")
+    assert server_from_result(server_to_result(server, NewNode("a-r1", "server", ("10.0.0.1",)))) == server
+
+
+def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
+    """A newly created server inherits the key but not the user or port."""
+    own, old = SshConfig(key=None, port=2222), SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
+    assert target_ssh_settings(own, old, creates_servers=True) == SshConfig(user="root", port=2222)
+    assert target_ssh_settings(SshConfig(), old, creates_servers=True) == SshConfig(
+        user="root", key=Path("id"), jump="bastion"
+    )
+    assert target_ssh_settings(SshConfig(), old, creates_servers=False) == old
+    assert target_ssh_settings(SshConfig(), SshConfig(), creates_servers=False) == SshConfig()
+
+
+def test_public_key_file_is_used_without_opening_the_private_key(tmp_path: Path) -> None:
+    (tmp_path / "id.pub").write_text("ssh-ed25519 AAAA me\n")
+    assert read_public_key(tmp_path / "id", "clusters.new.ssh.key") == "ssh-ed25519 AAAA me"
+
+
+def resolve_to_self(host: str) -> frozenset[str]:
+    return frozenset({host})
+
+
+def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> None:
+    cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="192.0.2.1")], ssh=SshConfig(port=2222))
+    found = old_cluster.list_old_endpoints(cluster, "https://k3s.example.org:6443", TOPOLOGY, resolve_to_self)
+    assert [str(endpoint) for endpoint in found] == [
+        "k3s-mgr at 192.0.2.1:2222",
+        "k3s-mgr at 192.0.2.1:6443",
+        "k3s-w1 at 198.51.100.7:2222",
+        "the API at k3s.example.org:6443",
+    ]
+    dns = {"k3s.example.org": frozenset({"192.0.2.1"})}
+    again = old_cluster.list_old_endpoints(
+        cluster, "https://k3s.example.org:6443", TOPOLOGY, lambda host: dns.get(host, resolve_to_self(host))
+    )
+    assert [endpoint.node for endpoint in again] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
+
+
+def test_loopback_is_not_an_endpoint_of_the_old_cluster() -> None:
+    """A leftover tunnel or the new cluster could answer there."""
+    found = old_cluster.list_old_endpoints(
+        ClusterConfig(), "https://localhost:6443", TOPOLOGY, lambda host: frozenset({host, "127.0.0.1"})
+    )
+    assert "" not in {endpoint.node for endpoint in found}
+
+
+def test_no_endpoints_are_probed_behind_a_jump_host() -> None:
+    """A timeout could mean that only the jump host is down."""
+    assert (
+        old_cluster.list_old_endpoints(ClusterConfig(ssh=SshConfig(jump="bastion")), "", TOPOLOGY, resolve_to_self)
+        == ()
+    )
+
+
+def test_load_balancer_is_not_an_endpoint_of_the_old_cluster() -> None:
+    """A load balancer accepts connections even if all its targets are dead."""
+    balancer = {"public_net": {"ipv4": {"ip": "203.0.113.9"}}, "private_net": []}
+    known = {**TOPOLOGY, "hetzner": {"load_balancers": [balancer]}}
+    found = old_cluster.list_old_endpoints(ClusterConfig(), "https://203.0.113.9:6443", known, resolve_to_self)
+    assert "203.0.113.9" not in {endpoint.host for endpoint in found}
+
+
+def test_only_servers_known_to_the_provider_can_be_fenced() -> None:
+    endpoints = [make_endpoint(name, "192.0.2.1") for name in ("there", "gone", "")]
+    known = [
+        OldServerStatus("there", off=False, exists=True, addresses=frozenset({"198.51.100.1"})),
+        OldServerStatus("gone", off=True),
+    ]
+    assert [endpoint.node for endpoint in old_cluster.unfenceable(endpoints, known)] == ["gone", ""]
+    assert old_cluster.unfenceable([make_endpoint("", "198.51.100.1")], known) == ()
+
+
+def make_endpoint(node: str, host: str) -> old_cluster.OldEndpoint:
+    return old_cluster.OldEndpoint(node, host, 22, resolve_to_self(host))
+
+
+ENDPOINT = make_endpoint("w1", "192.0.2.1")
+ON, OFF = OldServerStatus("w1", off=False, exists=True), OldServerStatus("w1", off=True, exists=True)
+UNKNOWN, DELETED = OldServerStatus("w1", off=False), OldServerStatus("w1", off=True)
+
+
+@pytest.mark.parametrize(
+    ("seen", "refused", "helps"),
+    [
+        (old_cluster.OldClusterState((ENDPOINT,), (), (OFF,)), "", ""),
+        (old_cluster.OldClusterState((ENDPOINT,), (), (UNKNOWN,)), "", ""),
+        (old_cluster.OldClusterState((), (), (DELETED,)), "", ""),
+        (old_cluster.OldClusterState((), (), (UNKNOWN,), address_reused=True), "", ""),
+        (old_cluster.OldClusterState((), (), (UNKNOWN,)), "cannot determine", "--old-is-dead"),
+        (old_cluster.OldClusterState((), (), ()), "cannot determine", "--old-is-dead"),
+        (
+            old_cluster.OldClusterState((ENDPOINT,), (ENDPOINT,), (UNKNOWN,)),
+            "w1 at 192.0.2.1:22 answers",
+            "--old-is-dead",
+        ),
+        (
+            old_cluster.OldClusterState((ENDPOINT,), (ENDPOINT,), (ON,)),
+            "w1: running according to the provider",
+            "--switch-off",
+        ),
+        (old_cluster.OldClusterState((ENDPOINT,), (), (ON,)), "w1: running according to the provider", "--old-is-dead"),
+    ],
+)
+def test_restore_proceeds_only_if_the_old_cluster_is_dead(
+    seen: old_cluster.OldClusterState, refused: str, helps: str
+) -> None:
+    refusal = old_cluster.objection_to_restore(seen, may_switch_off=False, must_be_off=False)
+    assert (refusal is None) == (not refused)
+    assert refusal is None or (refused in refusal[0] and helps in refusal[1])
+    refusal_with_fencing = old_cluster.objection_to_restore(seen, may_switch_off=True, must_be_off=False)
+    assert (refusal_with_fencing is None) is (not refused or ON in seen.servers)
+
+
+def test_unhealthy_and_unknown_targets_are_reported() -> None:
+    known = [TargetHealth("a", 80, HEALTHY), TargetHealth("a", 443, UNHEALTHY)]
+    assert unhealthy_targets(known, ["a", "b"]) == ["a port 443 unhealthy", "b unknown"]
+
+
+def test_changed_addresses_and_certificates_are_reported() -> None:
+    assert list(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.2"])) == []
+    assert "w1 (10.0.0.2): now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"]))
+    assert any("new certificates" in line for line in provision.api_reminders("manifests", ["10.0.0.9"]))
+    assert not any("new certificates" in line for line in provision.api_reminders("etcd", ["10.0.0.9"]))

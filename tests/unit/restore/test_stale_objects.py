@@ -1,0 +1,333 @@
+"""Removing objects of the old machines from a restored datastore."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.operations import perform_operation
+from drkit.cluster.volume_claims import UncoveredVolume
+from drkit.common.errors import RestoreFailed
+from drkit.restore.nodes import cluster_api, stale_objects
+from drkit.restore.nodes.stale_objects import CleanupRequest, plan_cleanup
+from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION
+from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object, Resource
+
+
+OLD, NEW = "2026-03-01T10:00:00Z", "2026-03-01T12:00:00Z"
+REQUEST = CleanupRequest("restore-1", datetime(2026, 3, 1, 11, tzinfo=UTC))
+DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS, _, CRON_JOBS, JOBS = stale_objects.WORKLOADS
+
+
+def make_object(kind: Resource, name: str, namespace: str = "app", *, at: str = OLD, **more: Any) -> Object:
+    metadata: Object = {"name": name, "uid": f"uid-{name}", "creationTimestamp": at, **more.pop("metadata", {})}
+    if kind.namespaced:
+        metadata["namespace"] = namespace
+    return {"apiVersion": kind.api_version, "kind": kind.kind, "metadata": metadata, **more}
+
+
+def by_kind(*objects: Object) -> dict[Resource, list[Object]]:
+    return {
+        kind: [item for item in objects if (item["kind"], item["apiVersion"]) == (kind.kind, kind.api_version)]
+        for kind in stale_objects.CLEANUP_KINDS
+    }
+
+
+def local_volume(name: str, claim: str) -> Object:
+    """Return a local-path PersistentVolume."""
+    spec = {
+        "hostPath": {"path": f"/var/lib/rancher/k3s/storage/{name}"},
+        "claimRef": {"namespace": "app", "name": claim},
+        "capacity": {"storage": "1Gi"},
+    }
+    return make_object(stale_objects.VOLUMES, name, spec=spec, metadata={"finalizers": ["kubernetes.io/pv-protection"]})
+
+
+def bound_claim(name: str, volume: str) -> Object:
+    metadata = {
+        "finalizers": ["kubernetes.io/pvc-protection"],
+        "annotations": {"pv.kubernetes.io/bind-completed": "yes", "volume.kubernetes.io/selected-node": "w1"},
+    }
+    spec = {"volumeName": volume, "storageClassName": "local-path", "accessModes": ["ReadWriteOnce"]}
+    return make_object(
+        stale_objects.CLAIMS, name, spec=spec, metadata=metadata, status={"capacity": {"storage": "1Gi"}}
+    )
+
+
+def owned_by(kind: str, name: str) -> Object:
+    """Return metadata with a controller owner reference."""
+    return {"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": name, "controller": True}]}
+
+
+USES_DATABASE = {"spec": {"containers": [{"env": [{"name": "URL", "value": "postgres://db-rw.app/x"}]}]}}
+OBJECTS = [
+    make_object(stale_objects.NODES, "srv1", metadata={"finalizers": ["wrangler.cattle.io/managed-etcd-controller"]}),
+    make_object(stale_objects.NODES, "new1", at=NEW),
+    make_object(stale_objects.SECRETS, "srv1.node-password.k3s", "kube-system"),
+    make_object(stale_objects.SECRETS, "new1.node-password.k3s", "kube-system", at=NEW),
+    make_object(stale_objects.SECRETS, "mine"),
+    make_object(stale_objects.LEASES, "srv1", "kube-node-lease", spec={"renewTime": "2026-03-01T10:59:00.000000Z"}),
+    make_object(stale_objects.LEASES, "k3s", "kube-system", spec={"renewTime": "2026-03-01T12:00:01.123456Z"}),
+    make_object(stale_objects.ATTACHMENTS, "csi-1", metadata={"finalizers": ["external-attacher/csi"]}),
+    make_object(stale_objects.CSI_NODES, "srv1"),
+    make_object(stale_objects.PODS, "web-abc-1", spec={"nodeName": "w1"}, metadata=owned_by("ReplicaSet", "web-abc")),
+    make_object(stale_objects.PODS, "web-abc-2", spec={}, metadata=owned_by("ReplicaSet", "web-abc")),
+    make_object(stale_objects.PODS, "by-hand", spec={"nodeName": "w1"}),
+    make_object(stale_objects.PODS, "waiting", spec={}),
+    make_object(stale_objects.PODS, "of-now", spec={"nodeName": "new1"}, at=NEW),
+    make_object(stale_objects.CLUSTERS, "db", spec={}),
+    make_object(DEPLOYMENTS, "web", spec={"replicas": 2, "template": USES_DATABASE}),
+    make_object(
+        REPLICA_SETS, "web-abc", spec={"replicas": 2, "template": USES_DATABASE}, metadata=owned_by("Deployment", "web")
+    ),
+    make_object(DEPLOYMENTS, "static", spec={"replicas": 3}),
+    make_object(CRON_JOBS, "nightly", spec={"suspend": False}),
+    local_volume("pv-1", "files"),
+    bound_claim("files", "pv-1"),
+    local_volume("pv-db", "db-1"),
+    bound_claim("db-1", "pv-db"),
+    make_object(stale_objects.VOLUMES, "network", spec={"csi": {}, "claimRef": {"namespace": "app", "name": "far"}}),
+    make_object(stale_objects.CLAIMS, "far", spec={"volumeName": "network"}),
+]
+SKIP_DB_CLAIM = CleanupRequest("restore-1", REQUEST.backup_time, frozenset({("app", "db-1")}))
+
+
+def planned_operations(*objects: Object, request: CleanupRequest = SKIP_DB_CLAIM) -> list[tuple[str, str]]:
+    """Return the verb and object of each planned operation, in order."""
+    return [
+        (operation.verb, operation.description) for operation in plan_cleanup(by_kind(*objects), request).operations
+    ]
+
+
+def test_objects_of_old_machines_are_deleted() -> None:
+    found = {about for verb, about in planned_operations(*OBJECTS) if verb == "delete"}
+    assert found == {
+        "Node srv1",
+        "Secret kube-system/srv1.node-password.k3s",
+        "Lease kube-node-lease/srv1",
+        "VolumeAttachment csi-1",
+        "CSINode srv1",
+        "Pod app/web-abc-1",
+        "Pod app/web-abc-2",
+        "Pod app/by-hand",
+        "PersistentVolumeClaim app/files",
+        "PersistentVolume pv-1",
+    }
+
+
+def test_restore_is_recorded_and_workloads_suspended_before_deletions() -> None:
+    """If k3s starts after a crash halfway through, these workloads must not run."""
+    found = planned_operations(*OBJECTS)
+    assert found[:4] == [
+        ("apply", "ConfigMap kube-system/drkit-restore"),
+        ("patch", "Deployment app/web"),
+        ("patch", "CronJob app/nightly"),
+        ("patch", "ReplicaSet app/web-abc"),
+    ]
+    assert ("patch", "Deployment app/static") not in found
+
+
+def test_workload_mounting_a_restored_volume_is_suspended() -> None:
+    mounts = {"spec": {"volumes": [{"name": "f", "persistentVolumeClaim": {"claimName": "files"}}]}}
+    workload = make_object(DEPLOYMENTS, "media", spec={"replicas": 1, "template": mounts})
+    request = CleanupRequest(
+        "restore-1", REQUEST.backup_time, SKIP_DB_CLAIM.ignored_claims, restored_claims=frozenset({("app", "files")})
+    )
+    assert ("patch", "Deployment app/media") in planned_operations(*OBJECTS, workload, request=request)
+    assert ("patch", "Deployment app/media") not in planned_operations(*OBJECTS, workload)
+    assert ("patch", "Deployment app/static") not in planned_operations(*OBJECTS, workload, request=request)
+
+
+def test_finalizers_are_removed_before_deletion() -> None:
+    found = planned_operations(*OBJECTS)
+    assert found.index(("patch", "Node srv1")) == found.index(("delete", "Node srv1")) - 1
+    assert ("patch", "CSINode srv1") not in found
+
+
+def test_lost_volumes_and_unmanaged_pods_are_reported() -> None:
+    selected = plan_cleanup(by_kind(*OBJECTS), SKIP_DB_CLAIM)
+    assert selected.lost == (UncoveredVolume("app", "files", "1Gi", "local-path", ()),)
+    assert selected.warnings == ("Pod app/by-hand was lost with node w1 and has no controller: apply it again",)
+    everything = plan_cleanup(by_kind(*OBJECTS), REQUEST)
+    assert [volume.claim for volume in everything.lost] == ["db-1", "files"]
+
+
+def test_workload_pinned_to_an_old_node_is_reported() -> None:
+    pod = {"spec": {"nodeSelector": {"kubernetes.io/hostname": "w1"}}}
+    bound = make_object(DEPLOYMENTS, "bound", spec={"template": pod})
+    request = CleanupRequest("restore-1", REQUEST.backup_time, nodes=frozenset({"new1"}))
+    (warning,) = plan_cleanup(by_kind(bound), request).warnings
+    assert warning.startswith("Deployment app/bound is pinned to the missing node w1")
+    assert not plan_cleanup(
+        by_kind(bound), CleanupRequest("restore-1", REQUEST.backup_time, nodes=frozenset({"w1"}))
+    ).warnings
+
+
+def test_lost_claim_is_recorded_and_recreated_unbound() -> None:
+    operations = plan_cleanup(by_kind(*OBJECTS), SKIP_DB_CLAIM).operations
+    recorded = json.loads((operations[0].content or {})["data"]["claims"])
+    assert list(recorded) == ["app/files"]
+    recreate = next(
+        operation
+        for operation in operations
+        if operation.verb == "apply" and operation.description.startswith("PersistentVolumeClaim")
+    )
+    assert recreate.content == recorded["app/files"]
+    assert recorded["app/files"]["spec"] == {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"]}
+    assert "annotations" not in recorded["app/files"]["metadata"]
+
+
+def test_unbound_claim_loses_its_selected_node() -> None:
+    claim = make_object(
+        stale_objects.CLAIMS, "new", spec={}, metadata={"annotations": {"volume.kubernetes.io/selected-node": "w1"}}
+    )
+    assert ("patch", "PersistentVolumeClaim app/new") in planned_operations(claim)
+
+
+def test_terminating_objects_are_deleted_but_not_reported_or_recreated() -> None:
+    node = make_object(stale_objects.NODES, "srv1", metadata={"deletionTimestamp": OLD, "finalizers": ["a.example/f"]})
+    job = {**owned_by("Job", "nightly-1"), "deletionTimestamp": OLD, "finalizers": ["batch.kubernetes.io/job-tracking"]}
+    pod = make_object(stale_objects.PODS, "nightly-1-abc", spec={"nodeName": "w1"}, metadata=job)
+    unmanaged = make_object(stale_objects.PODS, "by-hand", spec={"nodeName": "w1"}, metadata={"deletionTimestamp": OLD})
+    claim = bound_claim("files", "pv-1")
+    claim["metadata"]["deletionTimestamp"] = OLD
+    selected = plan_cleanup(by_kind(node, pod, unmanaged, claim, local_volume("pv-1", "files")), SKIP_DB_CLAIM)
+    found = [(operation.verb, operation.description) for operation in selected.operations]
+    for about in ("Node srv1", "Pod app/nightly-1-abc", "PersistentVolumeClaim app/files"):
+        assert found.index(("patch", about)) == found.index(("delete", about)) - 1
+    assert ("delete", "Pod app/by-hand") in found
+    assert ("apply", "PersistentVolumeClaim app/files") not in found
+    assert (selected.lost, selected.warnings) == ((), ())
+
+
+def test_marker_of_an_earlier_restore_is_replaced() -> None:
+    note = make_object(
+        stale_objects.CONFIG_MAPS, "drkit-restore", "kube-system", data={"restore": "another", "claims": "{}"}
+    )
+    (operation,) = plan_cleanup(by_kind(note), SKIP_DB_CLAIM).operations
+    assert (operation.content or {})["data"]["restore"] == "restore-1"
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryApi]:
+    """Yield an in-memory API server that contains ``OBJECTS``."""
+    with memory_api() as api:
+        api.resources = [
+            type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
+            for kind in stale_objects.CLEANUP_KINDS
+            if kind is not stale_objects.POOLERS
+        ]
+        for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
+            api.objects[kind.path] = objects
+        yield api
+
+
+def state(memory: MemoryApi) -> dict[str, Any]:
+    """Return all objects by path and name, without their UIDs."""
+    return {
+        f"{path} {item['metadata']['name']}": {**item, "metadata": {**item["metadata"], "uid": ""}}
+        for path, objects in memory.objects.items()
+        for item in objects
+    }
+
+
+def test_cleanup_is_idempotent(memory: MemoryApi) -> None:
+    api = connect(memory.access)
+    assert cluster_api.read_restore_id(api) == ""
+    assert [volume.claim for volume in cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).lost] == ["files"]
+    assert cluster_api.read_restore_id(api) == "restore-1"
+    after, request_count = state(memory), len(memory.requests)
+    assert cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).operations == ()
+    assert state(memory) == after
+    assert not [request for request in memory.requests[request_count:] if not request.startswith("GET")]
+    assert "/api/v1/persistentvolumeclaims files" in after
+
+
+@given(st.integers(1, 30))
+def test_interrupted_cleanup_reaches_the_same_state(requests: int) -> None:
+    final_states = []
+    for stop_after in (None, requests):
+        with memory_api() as memory:
+            memory.resources = [
+                type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
+                for kind in stale_objects.CLEANUP_KINDS
+            ]
+            for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
+                memory.objects[kind.path] = objects
+            api = connect(memory.access)
+            if stop_after is not None:
+                for operation in plan_cleanup(by_kind(*json.loads(json.dumps(OBJECTS))), SKIP_DB_CLAIM).operations[
+                    :stop_after
+                ]:
+                    perform_operation(api, operation)
+            cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
+            final_states.append(state(memory))
+    assert final_states[0] == final_states[1]
+
+
+def test_resuming_restores_suspended_workloads(memory: MemoryApi) -> None:
+    api = connect(memory.access)
+    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
+    (web,) = [item for item in memory.objects[DEPLOYMENTS.path] if item["metadata"]["name"] == "web"]
+    assert (web["spec"]["replicas"], SUSPENDED_ANNOTATION in web["metadata"]["annotations"]) == (0, True)
+    (replica_set,) = memory.objects[REPLICA_SETS.path]
+    replica_set["metadata"]["annotations"] = dict(web["metadata"]["annotations"])  # as the Deployment controller does
+    assert cluster_api.resume_workloads(api) == ["Deployment app/web", "CronJob app/nightly"]
+    assert (web["spec"]["replicas"], web["metadata"].get("annotations")) == (2, None)
+    assert not replica_set["metadata"]["annotations"]
+    assert memory.objects[CRON_JOBS.path][0]["spec"] == {"suspend": False}
+    assert cluster_api.resume_workloads(api) == []
+
+
+def test_freshly_initialized_cluster_is_not_mistaken_for_the_restored_one(memory: MemoryApi) -> None:
+    """In a restored cluster, ``kube-system`` is older than the backup."""
+    api = connect(memory.access)
+    with pytest.raises(RestoreFailed, match="started a new cluster"):
+        cluster_api.require_restored_datastore(api, REQUEST.backup_time)
+    memory.resources.append(NAMESPACES)
+    memory.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system", at=NEW)]
+    with pytest.raises(RestoreFailed, match="started a new cluster"):
+        cluster_api.require_restored_datastore(api, REQUEST.backup_time)
+    memory.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system")]
+    cluster_api.require_restored_datastore(api, REQUEST.backup_time)
+
+
+def test_reappearing_object_is_an_error_instead_of_an_endless_loop(memory: MemoryApi) -> None:
+
+    def recreate(_: str) -> None:
+        if not memory.objects[stale_objects.CSI_NODES.path]:
+            memory.add(stale_objects.CSI_NODES, make_object(stale_objects.CSI_NODES, "srv1"))
+
+    memory.on_request = recreate
+    with pytest.raises(RestoreFailed, match="CSINode srv1"):
+        cluster_api.remove_stale_objects(connect(memory.access), SKIP_DB_CLAIM)
+
+
+def test_setting_node_labels_and_waiting_for_readiness(memory: MemoryApi) -> None:
+    """A node without a pod network counts as ready if the network is applied later."""
+    api = connect(memory.access)
+    cluster_api.set_labels(api, "new1", {"node-role.kubernetes.io/worker": "true"})
+    node = memory.objects[stale_objects.NODES.path][1]
+    assert node["metadata"]["labels"] == {"node-role.kubernetes.io/worker": "true"}
+    with pytest.raises(RestoreFailed, match=r"node \S+ not found"):
+        cluster_api.set_labels(api, "nobody", {"a": "b"})
+    with pytest.raises(RestoreFailed, match="new1, nobody"):
+        cluster_api.wait_for_nodes(api, ["new1", "nobody"], 0, pause=lambda _: None)
+    message = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:..."
+    node["status"] = {"conditions": [{"type": "Ready", "status": "False", "message": message}]}
+    cluster_api.wait_for_nodes(api, ["new1"], 0, network=False, pause=lambda _: None)
+    with pytest.raises(RestoreFailed, match="new1"):
+        cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)
+    node["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
+    cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)

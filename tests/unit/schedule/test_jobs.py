@@ -1,0 +1,170 @@
+"""Deriving scheduled jobs and their commands from ``drkit.yaml``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.common.config.loader import load_config
+from drkit.common.errors import ConfigurationError
+from drkit.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+VAULTS = """\
+vaults:
+  cluster: {url: one, passphrase: {env: A}, schedule: "0 3 * * *"}
+  databases: {url: two, passphrase: {env: A}, schedule: "0 */6 * * *"}
+"""
+BOTH_VAULTS = frozenset({"cluster", "databases"})
+CLUSTER_LOCK = frozenset({CLUSTER_RESOURCE})
+"""Jobs that modify the cluster lock no vault, so they never delay a backup."""
+
+
+def _jobs(directory: Path, text: str) -> dict[str, ScheduledJob]:
+    file = directory / "drkit.yaml"
+    file.write_text(text)
+    return {job.name: job for job in configured_jobs(load_config(file), file)}
+
+
+def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
+    found = _jobs(tmp_path, VAULTS)
+    assert {name: job.times.cron for name, job in found.items()} == {
+        "backup/cluster": "0 3 * * *",
+        "backup/databases": "0 */6 * * *",
+        "prune": "30 4 * * *",
+        "verify": "0 5 * * 1-6",
+        "verify-deep": "0 5 * * 0",
+    }
+    assert {job.times.zone for job in found.values()} == {"UTC"}
+    assert {job.limit for job in found.values()} == {12 * 3600.0}
+    common = ("--config", str(tmp_path / "drkit.yaml"), "--json")
+    assert found["backup/cluster"].arguments == ("backup", "cluster", *common)
+    assert found["verify-deep"].arguments == ("verify", "--deep", *common)
+    assert found["backup/cluster"].uses == {"cluster"}
+    assert found["prune"].uses == BOTH_VAULTS
+
+
+def test_backup_locks_every_vault_it_writes_to(tmp_path: Path) -> None:
+    offsite = "  offsite: {url: three, passphrase: {env: A}}\ncluster: {vaults: [cluster, offsite]}\n"
+    found = _jobs(tmp_path, VAULTS + offsite)
+    assert found["backup/cluster"].uses == {"cluster", "offsite"}
+    assert found["backup/databases"].uses == {"databases"}
+
+
+def test_times_limits_and_optional_jobs_are_configurable(tmp_path: Path) -> None:
+    more = """\
+schedule:
+  time_zone: Europe/Berlin
+  limit: 6h
+  prune: null
+  verify: "15 5 * * *"
+  verify_deep: {cron: "0 6 * * 0", limit: 90m}
+  drills: {cron: "0 2 * * 6", suite: weekly}
+  rehearsal: {cron: "0 1 1 * *", mode: manifests, limit: 2h}
+"""
+    found = _jobs(tmp_path, VAULTS + more)
+    assert set(found) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
+    assert {job.times.zone for job in found.values()} == {"Europe/Berlin"}
+    limits = {name: job.limit / 60 for name, job in found.items()}
+    assert limits == {
+        "backup/cluster": 360,
+        "backup/databases": 360,
+        "verify": 360,
+        "verify-deep": 90,
+        "drills": 360,
+        "rehearsal": 120,
+    }
+    assert found["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
+    assert found["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
+    assert found["rehearsal"].arguments == ("lab", "rehearse", "--mode", "manifests", "--json")
+    assert not found["rehearsal"].uses
+
+
+def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
+    target = "clusters: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
+    template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
+    found = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
+    command = "restore --to scratch --mode manifests --rehearsal 7200s"
+    assert found["rehearsal"].arguments[:7] == tuple(command.split())
+    assert found["rehearsal"].uses == BOTH_VAULTS
+    assert "reap" in found
+    with pytest.raises(ConfigurationError, match="etcd is rehearsed in a lab"):
+        _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
+    for other in ("old", "nowhere"):
+        with pytest.raises(ConfigurationError, match="expected a target under clusters that has servers"):
+            _jobs(tmp_path, VAULTS + target + template.format(other))
+
+
+PATCHES = """\
+patches:
+- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}, spec: {replicas: 3}}
+"""
+
+
+def test_declared_patches_are_reapplied_every_15_minutes(tmp_path: Path) -> None:
+    found = _jobs(tmp_path, VAULTS + PATCHES)["harden"]
+    assert found.arguments == ("harden", "--config", str(tmp_path / "drkit.yaml"), "--json")
+    assert found.times.cron == "*/15 * * * *"
+    assert found.uses == CLUSTER_LOCK
+    dry_run = _jobs(tmp_path, f'{VAULTS}{PATCHES}schedule: {{harden: {{cron: "0 4 * * *", plan: true}}}}\n')["harden"]
+    assert dry_run.arguments[:2] == ("harden", "--plan")
+    assert "harden" not in _jobs(tmp_path, f"{VAULTS}{PATCHES}schedule: {{harden: null}}\n")
+
+
+@pytest.mark.parametrize(
+    ("target", "is_reaped"),
+    [
+        ("{provider: hetzner, token: {env: A}}", True),
+        ("{provider: ssh, servers: [{name: s1, address: 198.51.100.7}]}", True),
+        ("{databases: [{name: shop, dsn: {env: A}}]}", False),
+    ],
+)
+def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: str, is_reaped: bool) -> None:
+    found = _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\n")
+    assert ("reap" in found) is is_reaped
+    if is_reaped:
+        assert found["reap"].arguments == ("restore", "--reap", "--config", str(tmp_path / "drkit.yaml"), "--json")
+        assert found["reap"].times.cron == "10 * * * *"
+        assert found["reap"].uses == CLUSTER_LOCK
+    assert "reap" not in _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\nschedule: {{reap: null}}\n")
+
+
+@pytest.mark.parametrize(
+    ("text", "place", "says"),
+    [
+        ("schedule: {verify: 1}\n", "4:12: schedule.verify", "expected"),
+        ("schedule: {verify: '0 5 * *'}\n", "4:12: schedule.verify", "found 4 fields"),
+        ("schedule: {verify: {cron: '0 25 * * *'}}\n", "4:21: schedule.verify.cron", "bad hour"),
+        ("schedule: {time_zone: Europe/Berlinn}\n", "4:12: schedule.time_zone", "Europe/Berlinn is not known"),
+        ("schedule: {limit: 0}\n", "4:12: schedule.limit", "greater than 0"),
+        ("schedule: {limit: soon}\n", "4:12: schedule.limit", "such as 90m"),
+        ("schedule: {drills: {suite: nightly}}\n", "4:12: schedule.drills", "missing"),
+        ("schedule: {drills: {cron: '0 2 * * 6', suite: --all}}\n", "4:40: schedule.drills.suite", "expected"),
+        ("schedule: {backups: '0 2 * * 6'}\n", "4:12: schedule.backups", "unknown key"),
+    ],
+)
+def test_invalid_schedule_is_reported_with_its_position(tmp_path: Path, text: str, place: str, says: str) -> None:
+    with pytest.raises(ConfigurationError) as error:
+        _jobs(tmp_path, VAULTS + text)
+    assert f"drkit.yaml:{place}" in error.value.message
+    assert says in error.value.message
+
+
+def test_invalid_vault_schedule_is_reported_with_its_position(tmp_path: Path) -> None:
+    with pytest.raises(ConfigurationError, match=r"drkit.yaml:3:47: vaults.databases.schedule: expected minute"):
+        _jobs(tmp_path, VAULTS.replace("0 */6 * * *", "@daily"))
+
+
+def test_scheduler_without_jobs_exits_with_an_error(tmp_path: Path) -> None:
+    file = tmp_path / "drkit.yaml"
+    unscheduled = "vaults: {cluster: {url: one, passphrase: {env: A}}}\n"
+    file.write_text(unscheduled + "schedule: {prune: null, verify: null, verify_deep: null}\n")
+    result = CliRunner().invoke(app, ["schedule", "run", "--config", str(file)])
+    assert result.exit_code == 4
+    assert "nothing is scheduled" in result.output
