@@ -55,6 +55,7 @@ drills: setup ## run every shipped chaos scenario on the sample workload, in two
 lint: setup ## ruff, formatting and mypy
 	@$(PYTHON_ENV)/ruff check .
 	@$(PYTHON_ENV)/ruff format --check .
+	@$(PYTHON_ENV)/lint-imports --no-cache
 	@$(PYTHON_ENV)/mypy
 
 format: setup ## fix formatting and what ruff can fix safely

@@ -213,7 +213,8 @@ def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
         stderr.seek(0)
         if any(statuses):
             raise DrkitError(
-                f"{_format_pipeline(job)} exited with {statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
+                f"{_format_pipeline(job)} exited with "
+                f"{statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
             )
         output.seek(0)
         return _PipelineResult(peaks.own, peaks.children, output.read().decode(errors="replace"))

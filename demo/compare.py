@@ -23,7 +23,8 @@ _USER_SCHEMAS = """
     select oid, nspname from pg_catalog.pg_namespace where nspname !~ '^pg_' and nspname <> 'information_schema'
 """
 _RELATIONS_WITH_ROWS = f"""
-    select format('%I.%I', s.nspname, c.relname) from pg_catalog.pg_class c join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
+    select format('%I.%I', s.nspname, c.relname) from pg_catalog.pg_class c
+      join ({_USER_SCHEMAS}) s on s.oid = c.relnamespace
      where c.relkind in ('r', 'm') order by 1
 """
 

@@ -77,7 +77,9 @@ def _html_summary(audit: AuditResult) -> Iterator[str]:
 def _html_level(audit: AuditResult) -> Iterator[str]:
     level = audit.level
     rungs = "".join(f"<li{' class=reached' if n <= level.number else ''}>{n}</li>" for n in range(5))
-    yield f'<h2>Level {level.number}: {escape_html(level.title)}</h2>\n<ol class="ladder" aria-hidden="true">{rungs}</ol>'
+    yield (
+        f'<h2>Level {level.number}: {escape_html(level.title)}</h2>\n<ol class="ladder" aria-hidden="true">{rungs}</ol>'
+    )
     yield f"<p>Tolerates {escape_html(level.bears)}. <small>{escape_html(level.why)}</small></p>"
     if level.next:
         steps = "".join(f"<li>{escape_html(step)}</li>" for step in level.next)
@@ -97,7 +99,10 @@ def _html_finding(rule: AuditRule, finding: Finding, runbooks: Mapping[str, Runb
     patch = ""
     if finding.fix.patch:
         text = json.dumps(dict(finding.fix.patch), indent=2, ensure_ascii=False)
-        patch = f"<details><summary>as a patch ({escape_html(finding.fix.by)})</summary><pre>{escape_html(text)}</pre></details>"
+        patch = (
+            f"<details><summary>as a patch ({escape_html(finding.fix.by)})</summary>"
+            f"<pre>{escape_html(text)}</pre></details>"
+        )
     if finding.fix.commands:
         patch += f"<pre>{escape_html(chr(10).join(finding.fix.commands))}</pre>"
     return (
@@ -120,14 +125,20 @@ def _runbook_anchor(runbook: RunbookPage) -> str:
 def _html_runbooks(audit: AuditResult, runbooks: Mapping[str, RunbookPage]) -> Iterator[str]:
     for path in dict.fromkeys(rule.runbook for rule, _ in audit.findings()):
         if path in runbooks:
-            yield f'<section class="guide" id="{_runbook_anchor(runbooks[path])}">\n<h2>{escape_html(runbooks[path].title)}</h2>'
+            yield (
+                f'<section class="guide" id="{_runbook_anchor(runbooks[path])}">'
+                f"\n<h2>{escape_html(runbooks[path].title)}</h2>"
+            )
             yield f"<p><small>{escape_html(path)}</small></p>\n{render_markdown(runbooks[path].text)}</section>"
 
 
 def _html_outages(audit: AuditResult) -> Iterator[str]:
     if not audit.outages:
         return
-    yield f"<h2>Predicted outages {'with ' + escape_html(audit.what_if) if audit.what_if else 'with current settings'}</h2>"
+    yield (
+        "<h2>Predicted outages "
+        f"{'with ' + escape_html(audit.what_if) if audit.what_if else 'with current settings'}</h2>"
+    )
     longest = max(
         (row.prediction.seconds + row.prediction.error for row in audit.outages if _is_bounded(row)), default=1.0
     )
@@ -157,7 +168,10 @@ def _html_bar(row: OutageRow, longest: float) -> str:
         f'<i class="{name.replace(" ", "-")}" style="width:{100 * seconds / max(longest, 0.001):.2f}%"></i>'
         for name, seconds in row.prediction.parts
     )
-    return f'<span class="bar" aria-hidden="true">{pieces}</span><small>{escape_html(format_breakdown(row.prediction))}</small>'
+    return (
+        f'<span class="bar" aria-hidden="true">{pieces}</span><small>'
+        f"{escape_html(format_breakdown(row.prediction))}</small>"
+    )
 
 
 def _html_unchecked(audit: AuditResult) -> Iterator[str]:

@@ -178,12 +178,14 @@ class BackupRun:
             return now
         if newest - now > _MAX_POSTDATING:
             self._warn(
-                f"an earlier recovery point is dated {format_timestamp(newest)}, but this machine's clock shows {format_timestamp(now)}; "
+                f"an earlier recovery point is dated {format_timestamp(newest)}, but "
+                f"this machine's clock shows {format_timestamp(now)}; "
                 "check the clock with timedatectl"
             )
             return now
         warning = (
-            f"this machine's clock ({format_timestamp(now)}) is not after the newest recovery point ({format_timestamp(newest)}); "
+            f"this machine's clock ({format_timestamp(now)}) is not after the "
+            f"newest recovery point ({format_timestamp(newest)}); "
             "the new one is dated one second after it"
         )
         self._warn(warning)

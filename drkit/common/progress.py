@@ -263,7 +263,7 @@ class TerminalReporter:
 
     def __enter__(self) -> Self:
         from rich.console import Console  # noqa: PLC0415 - slow to import
-        from rich.progress import (
+        from rich.progress import (  # noqa: PLC0415 - slow to import
             BarColumn,
             DownloadColumn,
             Progress,

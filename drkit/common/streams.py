@@ -11,7 +11,16 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 from drkit.common.errors import DrkitError, SourceFailed
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
     from types import TracebackType
+
+    from drkit.common.tar import TarInput
+
+    Write = Callable[[bytes], None]
+    Work = Callable[[Write], dict[str, Any]]
+    Prepared = Callable[["PipeReader", Write], dict[str, Any]]
+    Prepare = Callable[["ProcessOutput"], Prepared]
 
 
 _BLOCK = 256 * 1024
@@ -37,18 +46,6 @@ class ProcessOutput(Protocol):
     def terminate(self) -> None:
         """Terminate the program, which also ends its output."""
         ...
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    from drkit.common.tar import TarInput
-
-    Write = Callable[[bytes], None]
-    Work = Callable[[Write], dict[str, Any]]
-    Prepared = Callable[["Incoming", Write], dict[str, Any]]
-    Prepare = Callable[[ProcessOutput], Prepared]
 
 
 class PipeReader:

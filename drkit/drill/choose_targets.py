@@ -124,7 +124,8 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
     matching = _matching_nodes(label, selector, snapshot)
     if len(matching) < selector.of_at_least:
         raise PreflightFailed(
-            f"{label}: expected at least {selector.of_at_least} nodes that are {_SELECTOR_DESCRIPTIONS[selector.node]}; "
+            f"{label}: expected at least {selector.of_at_least} nodes "
+            f"that are {_SELECTOR_DESCRIPTIONS[selector.node]}; "
             f"there {_describe_count(matching)}",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )

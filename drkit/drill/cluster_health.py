@@ -20,11 +20,14 @@ from drkit.common.errors import DrkitError
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.common.clock import Clock
     from drkit.providers.provider import TargetHealth
+
+    Objects = Mapping[str, Sequence[Object]]
 
 
 NODE, POD, CLUSTER = "Node", "Pod", "Cluster"
@@ -196,16 +199,6 @@ def _rollout_problem(deployment: Object) -> str:
     updated, desired = fields.integer(deployment, "status", "updatedReplicas"), _desired_replicas(deployment)
     paused = fields.mapping(deployment, "spec").get("paused")
     return "" if paused or updated >= desired else f"is being rolled out: {updated} of {desired} pods are new"
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.common.clock import Clock
-    from drkit.providers.provider import TargetHealth
-
-    Objects = Mapping[str, Sequence[Object]]
 
 
 def list_objects(api: KubeApi, kinds: Iterable[str] = tuple(LIST_PATHS)) -> dict[str, list[Object]]:

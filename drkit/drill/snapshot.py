@@ -16,9 +16,10 @@ from drkit.drill import cluster_health
 from drkit.drill.cluster_health import POOLER, SERVICE, SLICE, Objects
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.cluster.kube.api import Object
+    from drkit.providers.provider import TargetHealth
 
 
 _ROLE = "node-role.kubernetes.io/"

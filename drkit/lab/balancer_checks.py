@@ -22,7 +22,7 @@ def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
         return ()
     from docker.errors import DockerException  # noqa: PLC0415 - the Docker client is optional
 
-    from drkit.lab import (
+    from drkit.lab import (  # noqa: PLC0415 - slow to import
         docker_engine,
         extra_nodes,
         traffic_routing,

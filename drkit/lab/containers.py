@@ -335,7 +335,8 @@ def check_inotify(spec: LabSpec) -> None:
         raise PreflightFailed(
             f"too few inotify instances: the limit is {limit}, root uses {used}, and this lab needs about"
             f" {inotify_needed(spec)} more",
-            f"raise it until the next boot: sudo sysctl fs.inotify.max_user_instances={max(RECOMMENDED_INOTIFY_LIMIT, 2 * limit)}",
+            "raise it until the next boot: sudo sysctl "
+            f"fs.inotify.max_user_instances={max(RECOMMENDED_INOTIFY_LIMIT, 2 * limit)}",
         )
 
 

@@ -35,30 +35,23 @@ from drkit.providers.provider import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.lab.topology import LabTopology
-    from drkit.providers.power_control import ProviderRevert
-
-
-RESTORE_LABEL = f"{LABEL}.restore"
-"""Label on each container that a restore created, with the lab's name and the restore's id."""
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
     from datetime import datetime
 
     import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
     from drkit.lab.dnsmasq import LabDnsState
     from drkit.lab.topology import LabTopology
     from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.power_control import ProviderRevert
 
     Machine = docker.models.containers.Container
+
+
+RESTORE_LABEL = f"{LABEL}.restore"
+"""Label on each container that a restore created, with the lab's name and the restore's id."""
 
 
 class LabProvider:
@@ -87,7 +80,8 @@ class LabProvider:
                     )
             if desired.balancer is not None and desired.balancer.name != lab.first(ContainerRole.BALANCER).member:
                 problems.append(
-                    f"load balancer {desired.balancer.name}: the lab only has {lab.first(ContainerRole.BALANCER).member}"
+                    f"load balancer {desired.balancer.name}: the lab only "
+                    f"has {lab.first(ContainerRole.BALANCER).member}"
                 )
             if problems:
                 raise PreflightFailed("\n".join([f"lab {self._name}:", *problems]), "see clusters in drkit.yaml")

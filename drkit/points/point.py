@@ -245,7 +245,7 @@ class SourceCopies(Mapping[str, SourceEntry]):
         """Call ``work``, and call it again with the next copy whenever it cannot read an archive.
 
         Args:
-            work: looks its sources up in this mapping, reads them with ``drkit.points.archive_reader``, and can be repeated.
+            work: looks its sources up in this mapping, reads them with ``archive_reader``, and can be repeated.
             warn: receives a message for each fallback.
 
         Raises:

@@ -113,7 +113,7 @@ class PsycopgSession:
 
 def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
     """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
-    from psycopg import (
+    from psycopg import (  # noqa: PLC0415 - slow to import
         errors,
         pq,
     )

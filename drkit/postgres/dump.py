@@ -122,7 +122,8 @@ class DatabaseDump:
         self._lock_tables(system_catalog.list_tables(self._session))
         if rewritten := system_catalog.list_rewritten_tables(self._session):
             raise TablesBusy(
-                f"{self.access.display_name}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}"
+                f"{self.access.display_name}: tables were truncated or rewritten "
+                f"as the dump started: {', '.join(rewritten)}"
             )
         arguments = [f"--snapshot={row[0]}", f"--lock-wait-timeout={_LOCK_SECONDS * 1000}", "--no-password"]
         # Otherwise the database's own settings choose both.

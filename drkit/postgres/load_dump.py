@@ -1,7 +1,7 @@
 """Load a dump with pg_restore, in one transaction or in sections.
 
 A load in one transaction leaves nothing behind if it is interrupted. A load in sections is faster: it creates the
-tables, loads the rows, then builds indexes and constraints in parallel. If it is interrupted, ``drkit.restore.databases.staging_database``
+tables, loads the rows, then builds indexes and constraints in parallel. If it is interrupted, the restore
 drops the staging database.
 """
 

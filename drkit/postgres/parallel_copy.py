@@ -31,7 +31,11 @@ from drkit.postgres.load_dump import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    import psycopg
+
     from drkit.postgres.connection import Dsn
+
+    Connection = psycopg.Connection[tuple[Any, ...]]
 
 
 _COPY = re.compile(rb"^COPY .+ FROM stdin;$", re.DOTALL)
@@ -46,13 +50,6 @@ _STOP_SECONDS = 10.0
 _BLOCK = 256 * 1024
 """Small enough that the allocator reuses the memory: with 1 MiB each block costs a page fault for every page."""
 _LIST_SECONDS = 600.0
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import psycopg
-
-    Connection = psycopg.Connection[tuple[Any, ...]]
 
 
 class _Abandoned(Exception):

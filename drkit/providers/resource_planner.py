@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
     from drkit.common.config.sections import Target
 
+    Raw = Mapping[str, Any]
+
 
 _CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
 """Hetzner's cloud controller puts this label on the load balancers that it manages."""
@@ -45,11 +47,6 @@ LAB_BALANCER = "balancer"
 """The name of a lab's only load balancer."""
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    Raw = Mapping[str, Any]
 
 
 def server_location(raw: Raw) -> Raw:

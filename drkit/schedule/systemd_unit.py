@@ -69,7 +69,8 @@ After=network-online.target time-sync.target
 Type=exec
 User={_escape_value(installation.user)}
 ExecStart={" ".join(_quote(word).replace("$", "$$") for word in installation.command)}
-Environment={_quote(f"XDG_STATE_HOME={installation.state.parent}")} {_quote(f"XDG_CACHE_HOME={installation.cache.parent}")}
+Environment={_quote(f"XDG_STATE_HOME={installation.state.parent}")} \
+{_quote(f"XDG_CACHE_HOME={installation.cache.parent}")}
 # Secrets for drkit.yaml as NAME=VALUE lines. Keep this file readable by root only.
 EnvironmentFile=-{ENVIRONMENT_FILE}
 # Signal only the scheduler. It interrupts its jobs, which then clean up.

@@ -39,7 +39,8 @@ patches:
 - apiVersion: apps/v1
   kind: Deployment
   metadata: {{namespace: kube-system, name: coredns}}
-  spec: {{template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}}}
+  spec:
+    template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
 """A patch declared only at restore time. Neither the backup nor k3s's own CoreDNS has this value."""
 SPARES = ("spare-1", "spare-2")

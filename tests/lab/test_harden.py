@@ -44,7 +44,8 @@ patches:
   kind: Deployment
   metadata: {{namespace: kube-system, name: coredns}}
   take_over: true
-  spec: {{template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}}}
+  spec:
+    template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
 EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 _RUNBOOK: Final = runbook_path("secrets")
-_SECRET_WORDS: Final = r"(password|passwd|passphrase|secret|(?:api|private|access)[_.-]?key|token)"
+_SECRET_WORDS: Final = r"(password|passwd|passphrase|secret|(?:api|private|access)[_.-]?key|token)"  # noqa: S105 - not a secret
 _SECRET_NAME: Final = re.compile(rf"(?i)(^|[^a-z]){_SECRET_WORDS}$")
 _SECRET_ASSIGNMENT: Final = re.compile(rf"(?im)^\s*[\w.-]*{_SECRET_WORDS}\s*[:=]\s*['\"]?[^\s'\"$<{{]{{6,}}")
 _PRIVATE_KEY: Final = re.compile(r"-----BEGIN (?:[A-Z]+ )?PRIVATE KEY-----")

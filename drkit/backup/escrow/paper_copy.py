@@ -50,7 +50,10 @@ def _page_html(material: KeyMaterial, recipients: Sequence[str], created: str, a
     yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
     yield f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">'
     yield f"<style>\n{_STYLE.read_text(encoding='utf-8')}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>"
-    yield f"<p>Exported {escape_html(created)}. To open the backups, you need this page <b>and</b> a recipient's identity.</p>"
+    yield (
+        f"<p>Exported {escape_html(created)}. To open the backups, you "
+        "need this page <b>and</b> a recipient's identity.</p>"
+    )
     yield '<p>The identity is kept at: <span class="write">&nbsp;</span></p>'
     printed = encode_paper_lines(armored)
     yield from _steps_html(len(printed))
@@ -212,7 +215,10 @@ def vault_lines(vault: EscrowedVault) -> Iterator[str]:
         yield f"    Newest recovery point at export: {vault.newest_point}"
     if vault.encryption.startswith("repokey"):
         yield "    The key is stored in the repository. If it is damaged, import the copy from this bundle:"
-        yield f"       {_borg_rsh_prefix(vault)}borg key import {shlex.quote(vault.url)} {KEYS}/vaults.{vault.name}.borg-key"
+        yield (
+            f"       {_borg_rsh_prefix(vault)}borg key import "
+            f"{shlex.quote(vault.url)} {KEYS}/vaults.{vault.name}.borg-key"
+        )
 
 
 def _borg_rsh_prefix(vault: EscrowedVault) -> str:

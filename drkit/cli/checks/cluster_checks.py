@@ -273,7 +273,8 @@ def _check_permissions(api: KubeApi, file: str) -> CheckNote:
     if missing:
         raise KubeRefused(
             403,
-            f"the user of cluster.kubeconfig may not: {join_truncated([str(permission) for permission in missing], _MAX_LISTED)}",
+            "the user of cluster.kubeconfig may not: "
+            f"{join_truncated([str(permission) for permission in missing], _MAX_LISTED)}",
             f"grant the permissions as an administrator: kubectl apply -f drkit/cluster/{file}",
         )
     return CheckNote(f"all {len(required)} of drkit/cluster/{file}")
@@ -295,7 +296,10 @@ def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
         commands = {
             f"kubectl apply -n {permission.namespace} -f drkit/cluster/{DATABASES_RBAC_FILE}" for permission in missing
         }
-        message = f"the user of cluster.kubeconfig may not: {join_truncated([str(permission) for permission in missing], _MAX_LISTED)}"
+        message = (
+            "the user of cluster.kubeconfig may not: "
+            f"{join_truncated([str(permission) for permission in missing], _MAX_LISTED)}"
+        )
         raise KubeRefused(403, message, "; ".join(sorted(commands)))
     return CheckNote(f"all of drkit/cluster/{DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
 

@@ -31,9 +31,15 @@ from drkit.common.redaction import register_secret
 from drkit.providers.hetzner import project
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from typing import TypeVar
 
+    from drkit.cluster.cnpg import PostgresCluster
     from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.client import HttpApi
+    from drkit.cluster.nodes.inventory import ClusterMember
+
+    T = TypeVar("T")
 
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
@@ -127,18 +133,6 @@ class DiscoveredCluster:
     project: DiscoveredProject | None = None
     vault: str = ""
     missing: tuple[FailedLookup, ...] = ()
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from typing import TypeVar
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.nodes.inventory import ClusterMember
-
-    T = TypeVar("T")
 
 
 @dataclass(frozen=True)

@@ -168,7 +168,7 @@ class WebSocketProcess:
                 self._websocket.ping()
 
     def _receive(self, write_fd: int) -> None:
-        from websockets.exceptions import (
+        from websockets.exceptions import (  # noqa: PLC0415 - slow to import
             ConnectionClosed,
             ConnectionClosedOK,
         )

@@ -73,7 +73,7 @@ def open_websocket(endpoint: ApiEndpoint, path: str) -> Iterator[ClientConnectio
 
 
 def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConnection]:
-    from websockets.exceptions import (
+    from websockets.exceptions import (  # noqa: PLC0415 - slow to import
         InvalidStatus,
         WebSocketException,
     )

@@ -35,7 +35,7 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
 }
 _PER_NAMESPACE_CONFIG_MAPS: Final = frozenset({"kube-root-ca.crt"})
 _TOKEN_TYPES: Final = frozenset({"kubernetes.io/service-account-token", "bootstrap.kubernetes.io/token"})
-_NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"
+_NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM: Final = "kube-system"
 _API_SERVER_CONFIG_MAPS: Final = frozenset(
     {"extension-apiserver-authentication", "kube-apiserver-legacy-service-account-token-tracking"}

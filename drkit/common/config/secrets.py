@@ -12,7 +12,14 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
-    from drkit.common.config.sections import Secret
+    from collections.abc import Callable, Hashable, Iterator
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Secret, VaultConfig
+
+    Credential = Secret | Path | None
+    """A passphrase, an SSH key, or None for OpenSSH's default key."""
 
 
 ENVIRONMENT_FILE = "/etc/drkit/environment"
@@ -85,17 +92,6 @@ def _from_command(secret: Secret, name: str) -> str:
         return result.stdout.decode()
     except UnicodeDecodeError:
         raise ConfigurationError(f"{name}: the command {argv[0]} printed something that is not UTF-8") from None
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Secret, VaultConfig
-
-    Credential = Secret | Path | None
-    """A passphrase, an SSH key, or None for OpenSSH's default key."""
 
 
 def find_shared_credentials(config: Config, identify: Callable[[Credential], Hashable] = repr) -> list[str]:

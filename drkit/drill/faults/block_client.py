@@ -30,8 +30,8 @@ class BlockClient(nftables.PacketDropFault):
 
     required_programs: ClassVar[tuple[str, ...]] = ("nft", "ss")
 
-    def __init__(self, injection: Injection, means: FaultContext, number: int) -> None:
-        super().__init__(injection, means, number)
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
         self._remote_addresses = ""
 
     def inject(self) -> str:

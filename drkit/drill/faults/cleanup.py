@@ -52,7 +52,8 @@ done
 nft list tables 2>/dev/null | while read -r _ family name; do
     case $name in {nftables.TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
 done
-tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {QDISC_HANDLE} dev \\([^ ]*\\) root.*/\\1/p' | while read -r device; do
+tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {QDISC_HANDLE} dev \\([^ ]*\\) root.*/\\1/p' |
+    while read -r device; do
     tc qdisc del dev "$device" root && echo "$device is no longer delayed"
 done
 restore_k3s() {{
@@ -63,7 +64,8 @@ for stays in {revert_timer.PERSISTENT_DIR}/*; do
     old=$(cat "$stays")
     case ${{old##*/}} in
         {revert_timer.NAME_PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$stays" && echo "$old was removed" ;;
-        *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX}) restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
+        *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX})
+            restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
     esac
 done
 rmdir {revert_timer.PERSISTENT_DIR} {revert_timer.RUNTIME_DIR} 2>/dev/null

@@ -82,7 +82,8 @@ def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
         others = f"; {len(too_long) - 1} more of its outages were too long" if len(too_long) > 1 else ""
         yield exceeded(
             f"{name} was down for {format_seconds(worst.seconds)} ± {format_seconds(worst.error)},"
-            f" {qualifier}{format_seconds(worst.observed_seconds - series.window)} more than its window of {allowed}{others}"
+            f" {qualifier}{format_seconds(worst.observed_seconds - series.window)} "
+            f"more than its window of {allowed}{others}"
         )
     borderline = [outage for outage in ended if series.window and abs(outage.seconds - series.window) < outage.error]
     if borderline:

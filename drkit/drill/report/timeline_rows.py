@@ -169,7 +169,10 @@ class _RowRenderer:
         base = self._top + _STRIP_BASE
         tooltip = f"{wording.series_label(self._series)}: {wording.format_failures(self._series)} failed"
         yield f'<g class="strip"><title>{escape_html(tooltip)}</title>'
-        yield f'<rect class="ground" x="{left:g}" y="{base - _STRIP_HEIGHT:g}" width="{right - left:g}" height="{_STRIP_HEIGHT:g}"/>'
+        yield (
+            f'<rect class="ground" x="{left:g}" y="{base - _STRIP_HEIGHT:g}" '
+            f'width="{right - left:g}" height="{_STRIP_HEIGHT:g}"/>'
+        )
         wide = len(self._cells) > 0 and (right - left) / len(self._cells) >= _MIN_WIDTH_FOR_GAP
         cells = self._cells if wide else list(merge_cells(self._cells))
         for outcome, height in _CELL_HEIGHTS.items():
@@ -207,7 +210,8 @@ class _RowRenderer:
         # Leave a margin, so that outages in adjacent rows stay distinct.
         yield (
             f'<rect class="outage" x="{left:.1f}" y="{self._top + 3:g}" width="{right - left:.1f}" '
-            f'height="{_OUTAGE_ROW_HEIGHT - 6:g}" rx="3"><title>{escape_html(self._outage_tooltip(outage))}</title></rect>'
+            f'height="{_OUTAGE_ROW_HEIGHT - 6:g}" rx="3"><title>'
+            f"{escape_html(self._outage_tooltip(outage))}</title></rect>"
         )
 
     def _outage_tooltip(self, outage: Outage) -> str:

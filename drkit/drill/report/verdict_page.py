@@ -299,7 +299,10 @@ def _draw_chart(breakdowns: Sequence[OutageBreakdown]) -> Iterator[str]:
 def _draw_breakdown(breakdown: OutageBreakdown, axis: TimeAxis, y: float) -> Iterator[str]:
     series = breakdown.series
     name = wording.series_label(series)
-    yield f'<text class="label" x="16" y="{y + 26:g}">{escape_html(truncate_label(name))}<title>{escape_html(name)}</title></text>'
+    yield (
+        f'<text class="label" x="16" y="{y + 26:g}">{escape_html(truncate_label(name))}<title>'
+        f"{escape_html(name)}</title></text>"
+    )
     yield (
         f'<text class="figure" x="{WIDTH - 16:g}" y="{y + 26:g}" text-anchor="end">'
         f"{wording.format_measurement(breakdown.series.longest, breakdown.error)}</text>"

@@ -265,7 +265,10 @@ def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     for service in haproxy_config.INGRESS:
         for node in lab.ingress:
             # The targets were down without an ingress. Mark them up instead of waiting for three checks.
-            command = f"echo 'set server port-{service.listen}/{node.member} health up' | socat - {haproxy_config.ADMIN_SOCKET}"
+            command = (
+                f"echo 'set server port-{service.listen}/{node.member} health "
+                f"up' | socat - {haproxy_config.ADMIN_SOCKET}"
+            )
             docker_engine.exec_in(haproxy, "sh", "-c", command)
     containers.wait_until(
         "the sites do not answer through the load balancer",

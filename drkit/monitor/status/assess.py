@@ -225,7 +225,10 @@ def _check_sources(
         elif source.age > age_limits[source.source]:
             allowed = format_age(age_limits[source.source])
             detail = f"; the last run failed: {source.error}" if source.error else ""
-            text = f"the newest complete backup of {source.source} is {format_age(source.age)} old (limit {allowed}){detail}"
+            text = (
+                f"the newest complete backup of {source.source} is "
+                f"{format_age(source.age)} old (limit {allowed}){detail}"
+            )
             yield StatusFinding(key, AT_RISK, text, "drkit backup; to find the cause: drkit check", overdue=True)
         elif source.result and source.result != "ok":
             text = f"the last backup of {source.source} is incomplete: {source.error or source.result}"
@@ -288,7 +291,10 @@ def _check_deep_verification(
                 text = f"no backup of {source.source} has been verified by a restore"
                 yield StatusFinding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep")
             elif (elapsed := _seconds_since(facts.now, source.proven)) > limit:
-                text = f"the last deep verification of {source.source} was {format_age(elapsed)} ago (limit {format_age(limit)})"
+                text = (
+                    f"the last deep verification of {source.source} was "
+                    f"{format_age(elapsed)} ago (limit {format_age(limit)})"
+                )
                 yield StatusFinding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep", overdue=True)
 
 

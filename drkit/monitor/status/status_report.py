@@ -85,7 +85,10 @@ def summarize_activity(assessment: StatusAssessment) -> list[tuple[str, str]]:
             "RTO of the last restore",
             NEVER
             if last_restore is None
-            else f"{format_duration(last_restore.seconds)} ({last_restore.target}, {format_ago(assessment, last_restore.started)})",
+            else (
+                f"{format_duration(last_restore.seconds)} ({last_restore.target}, "
+                f"{format_ago(assessment, last_restore.started)})"
+            ),
         ),
     ]
     if facts.escrow is not None:
@@ -256,7 +259,10 @@ def render_status_html(assessment: StatusAssessment) -> str:
 
 
 def _html_body(assessment: StatusAssessment) -> Iterator[str]:
-    yield f'<p class="state verdict {_CSS_CLASSES[assessment.verdict]}">{escape_html(_VERDICT_MESSAGES[assessment.verdict])}</p>'
+    yield (
+        f'<p class="state verdict {_CSS_CLASSES[assessment.verdict]}">'
+        f"{escape_html(_VERDICT_MESSAGES[assessment.verdict])}</p>"
+    )
     yield html_figures(_key_figures(assessment))
     for weight, findings in groupby(assessment.findings, key=lambda finding: finding.weight):
         yield f'<h2>{_HEADINGS[weight]}</h2>\n<ul class="findings {_CSS_CLASSES.get(weight, "note")}">'

@@ -46,7 +46,7 @@ _HINTS = {
     "forbidden": "creating servers needs a token with read and write permission",
     "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
     "protected": "the resource is protected: if the change is intended, disable the protection in the project",
-    LIMIT_EXCEEDED: "ask Hetzner for a higher limit (in the console: Limits), or delete unused resources; then --resume",
+    LIMIT_EXCEEDED: "ask Hetzner for a higher limit (console: Limits), or delete unused resources; then --resume",
 }
 
 

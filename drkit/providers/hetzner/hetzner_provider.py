@@ -241,7 +241,8 @@ def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator
     else:
         raise PreflightFailed(
             f"{subject} can no longer be ordered",
-            f"create the load balancer {desired.balancer.name} with its services in the Hetzner Console, then try again",
+            f"create the load balancer {desired.balancer.name} with its "
+            "services in the Hetzner Console, then try again",
         )
 
 

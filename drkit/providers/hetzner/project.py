@@ -40,7 +40,7 @@ _PER_PAGE = 50
 _MAX_PAGES = 1000
 _REQUEST_SECONDS = 30.0
 _TOKEN_HINT = (
-    "check cluster.token: it must be a token of the project that the servers are in; read permission is enough"
+    "check cluster.token: it must be a token of the project that the servers are in; read permission is enough"  # noqa: S105 - not a secret
 )
 
 _VOLATILE_FIELDS = {

@@ -113,7 +113,8 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
         if error.sqlstate != DUPLICATE_DATABASE:
             raise
         raise TargetNotEmpty(
-            f"{server.display_name} was created by another client during the restore; the restored data is in {staging}",
+            f"{server.display_name} was created by another client during "
+            f"the restore; the restored data is in {staging}",
             "drop or rename the conflicting database, then: drkit restore … --resume",
         ) from error
 
@@ -123,7 +124,8 @@ def _require_verified(session: SqlSession, server: DatabaseServer, database: str
     row = session.execute(query + quote_literal(database)).fetchone()
     if row is None or row[0] != _VERIFIED_COMMENT:
         raise VerificationFailed(
-            f"{server.display_name}: staging database {staging_name(server.database)} is not the one that was verified: "
+            f"{server.display_name}: staging database {staging_name(server.database)} "
+            "is not the one that was verified: "
             "a failover or another restore has replaced it",
             "start again without --resume",
         )

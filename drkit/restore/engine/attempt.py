@@ -19,7 +19,7 @@ from drkit.restore.engine.executor import PlanExecutor
 from drkit.restore.plan.cluster_plan import PROVISION
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime
     from pathlib import Path
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from drkit.restore.engine.journal import Journal, RestoreHistory
     from drkit.restore.engine.restore_report import RestoreReport
     from drkit.restore.engine.step_graph import RestorePlan
+
+    PreviousRestore = tuple[Journal, RestoreHistory]
 
 
 _ONE_SECOND = timedelta(seconds=1)
@@ -172,17 +174,9 @@ def _require_actions(plan: RestorePlan, actions: Mapping[str, StepAction]) -> No
         )
 
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from drkit.restore.engine.journal import Journal, RestoreHistory
-
-    PreviousRestore = tuple[Journal, RestoreHistory]
-
-
 def find_resumable(restores: Iterable[PreviousRestore]) -> PreviousRestore | None:
     """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
-    for index, (journal, history) in enumerate(restores):
+    for index, (previous, history) in enumerate(restores):
         if index and not _creates_servers(history):
             continue
         if not history.finished:

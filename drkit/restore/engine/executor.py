@@ -23,6 +23,21 @@ if TYPE_CHECKING:
     from drkit.restore.engine.journal import Attempt, RestoreHistory
     from drkit.restore.engine.step_graph import Step
 
+    class RestoreWork(Protocol):
+        """The preflight checks and actions of one kind of restore."""
+
+        def prepare(self, restore_id: str, history: RestoreHistory) -> AbstractContextManager[Mapping[str, StepAction]]:
+            """Run the preflight checks, which change nothing, and yield the actions by name.
+
+            Args:
+                history: the records of earlier attempts; empty in the first attempt.
+
+            Raises:
+                TargetNotEmpty: the target is in use.
+                PreflightFailed: another check failed.
+            """
+            ...
+
 
 WARNING = "warning"
 NOTE = "note"
@@ -114,24 +129,6 @@ class StepAction:
     run: Callable[[StepCall], Mapping[str, Any] | None]
     group: ConcurrencyGroup | None = None
     always_run: bool = False
-
-
-if TYPE_CHECKING:
-
-    class RestoreWork(Protocol):
-        """The preflight checks and actions of one kind of restore."""
-
-        def prepare(self, restore_id: str, history: RestoreHistory) -> AbstractContextManager[Mapping[str, StepAction]]:
-            """Run the preflight checks, which change nothing, and yield the actions by name.
-
-            Args:
-                history: the records of earlier attempts; empty in the first attempt.
-
-            Raises:
-                TargetNotEmpty: the target is in use.
-                PreflightFailed: another check failed.
-            """
-            ...
 
 
 def ready_steps(

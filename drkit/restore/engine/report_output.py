@@ -174,20 +174,29 @@ class _Waterfall:
 
     def _bands(self) -> Iterator[str]:
         for row in range(1, len(self._rows), 2):
-            yield f'<rect class="band" x="0" y="{_TOP + row * _ROW_HEIGHT:g}" width="{_WIDTH:g}" height="{_ROW_HEIGHT:g}"/>'
+            yield (
+                f'<rect class="band" x="0" y="{_TOP + row * _ROW_HEIGHT:g}" '
+                f'width="{_WIDTH:g}" height="{_ROW_HEIGHT:g}"/>'
+            )
 
     def _scale(self) -> Iterator[str]:
         for x, seconds in self._axis.ticks():
             yield f'<line class="grid" x1="{x:.1f}" y1="{_TOP - 6:g}" x2="{x:.1f}" y2="{self._bottom:g}"/>'
-            yield f'<text class="tick" x="{x:.1f}" y="{_TOP - 12:g}" text-anchor="middle">{_format_offset(seconds)}</text>'
+            yield (
+                f'<text class="tick" x="{x:.1f}" y="{_TOP - 12:g}" '
+                f'text-anchor="middle">{_format_offset(seconds)}</text>'
+            )
         for gap in self._axis.gaps:
             width = gap.right - gap.left
             yield (
                 f'<rect class="gap" x="{gap.left:.1f}" y="{_TOP - 6:g}" width="{width:.1f}" '
-                f'height="{self._bottom - _TOP + 6:g}"><title>nothing ran for {format_duration(gap.seconds)}</title></rect>'
+                f'height="{self._bottom - _TOP + 6:g}"><title>nothing ran '
+                f"for {format_duration(gap.seconds)}</title></rect>"
             )
             middle = (gap.left + gap.right) / 2
-            yield f'<text class="tick" x="{middle:.1f}" y="14" text-anchor="middle">{format_duration(gap.seconds)}</text>'
+            yield (
+                f'<text class="tick" x="{middle:.1f}" y="14" text-anchor="middle">{format_duration(gap.seconds)}</text>'
+            )
 
     def _labels(self) -> Iterator[str]:
         durations = {run.id: run.seconds for run in self._report.steps}

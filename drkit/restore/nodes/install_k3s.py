@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 MARKER_PATH = "/etc/drkit/restore.json"
 """Records which restore owns the machine: ``{"restore": "<id>"}``."""
-NEW_TOKEN_PATH = "/etc/drkit/restore-token"
+NEW_TOKEN_PATH = "/etc/drkit/restore-token"  # noqa: S105 - not a secret
 """Holds the token of a cluster with a fresh identity."""
 UNITS: Mapping[Role, str] = {"server": k3s.SERVER_UNIT, "agent": k3s.AGENT_UNIT}
 _COMMAND_SECONDS = 60.0
@@ -64,7 +64,7 @@ if ! [ -e "$1" ]; then
 fi
 cat "$1"
 """
-_NEW_TOKEN_SCRIPT = """
+_GENERATE_SCRIPT = """
 umask 077
 if ! [ -e "$1" ]; then
     head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \\n' >"$1.$$" && sync "$1.$$" && mv "$1.$$" "$1" || exit 1
@@ -166,7 +166,8 @@ def _check_marker_result(node: Node, restore_id: str, result: process.Completed,
         raise RestoreFailed(f"{node.name}: {failure}: {process.tail(result.stderr)}")
     if parse_marker(result.stdout) != restore_id:
         raise TargetNotEmpty(
-            f"{node.name} belongs to restore {parse_marker(result.stdout) or '(unknown)'} ({MARKER_PATH}), not to {restore_id}",
+            f"{node.name} belongs to restore {parse_marker(result.stdout) or '(unknown)'} "
+            f"({MARKER_PATH}), not to {restore_id}",
             "continue that restore with --resume, or use a clean machine: --destroy deletes servers that drkit created;"
             " reinstall your own servers yourself",
         )
@@ -183,7 +184,7 @@ def parse_marker(content: bytes) -> str:
 
 def ensure_new_token(node: Node) -> str:
     """Generate a new cluster token on the first server, or return the one generated earlier."""
-    return register_secret(run_script(node, _NEW_TOKEN_SCRIPT, NEW_TOKEN_PATH).strip())
+    return register_secret(run_script(node, _GENERATE_SCRIPT, NEW_TOKEN_PATH).strip())
 
 
 def require_marker(node: Node, restore_id: str) -> None:

@@ -66,7 +66,7 @@ CLEANUP_KINDS = (
     *(CLAIMS, VOLUMES, NODES, PODS, SECRETS, CONFIG_MAPS, LEASES, ATTACHMENTS, CSI_NODES, CLUSTERS, POOLERS),
     *WORKLOADS,
 )
-_NODE_PASSWORD_SUFFIX = ".node-password.k3s"
+_NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM = "kube-system"
 RESTORE_RECORD_PATH = CONFIG_MAPS.object_path(_KUBE_SYSTEM, RESTORE_RECORD)
 """The ConfigMap that records which restore created the cluster."""

@@ -18,20 +18,7 @@ from drkit.restore.objects.apply_object import ApplyAction, ApplyRejected, LiveO
 from drkit.restore.objects.readiness import PollBackoff
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.restore.objects.apply_object import ApplyResult
-    from drkit.restore.objects.object_selection import ObjectEntry
-
-
-STALL_SECONDS: Final = 60.0
-
-WEBHOOKS_DEFERRED: Final = "applied only after all other objects are restored"
-
-THREADS: Final = 8
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object
     from drkit.restore.objects.apply_object import ApplyResult
@@ -39,6 +26,14 @@ if TYPE_CHECKING:
 
     Transform = Callable[[Object], Object | None]
     Progress = Callable[[int, int], None]
+    ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
+
+
+STALL_SECONDS: Final = 60.0
+
+WEBHOOKS_DEFERRED: Final = "applied only after all other objects are restored"
+
+THREADS: Final = 8
 
 
 def apply(
@@ -192,15 +187,6 @@ def rejection_error(failures: Mapping[ObjectEntry, str], total: int) -> RestoreF
         "\n".join([f"{len(failures)} of {total} objects could not be applied to the new cluster", *lines]),
         "fix these errors and continue with --resume, which skips the restored objects",
     )
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.restore.objects.apply_object import ApplyResult
-    from drkit.restore.objects.object_selection import ObjectEntry
-
-    ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
 
 
 class ApplyRound:

@@ -1,6 +1,6 @@
 """Identify the objects that the target cluster manages itself, which a restore must not overwrite.
 
-Unlike the rules in ``drkit.cluster.manifests.restorable``, these depend on the target: k3s deploys ``server/manifests`` and its
+Unlike the rules in ``manifests.restorable``, these depend on the target: k3s deploys ``server/manifests`` and its
 packaged charts, and the API server creates the default RBAC objects. The backup may have another version of them.
 
 k3s marks its objects with wrangler annotations (github.com/rancher/wrangler, pkg/apply), and its field managers are

@@ -397,7 +397,8 @@ class NamespaceLabelTransform:
 def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: StepCall) -> None:
     if unresolved := owners.restore_owner_references(api, dependents, seconds=_OWNERS_SECONDS):
         call.warn(
-            f"owner references not restored: {join_truncated(unresolved, _MAX_LISTED)}; operators may ignore these objects"
+            f"owner references not restored: {join_truncated(unresolved, _MAX_LISTED)}; "
+            "operators may ignore these objects"
             " until you add the owner to their metadata.ownerReferences"
         )
 

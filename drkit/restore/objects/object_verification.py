@@ -18,24 +18,19 @@ from drkit.restore.objects import cluster_managed, readiness
 from drkit.restore.objects.apply_object import object_digest, with_type_meta
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
     from drkit.cluster.manifests.list_objects import KindListing
+    from drkit.cluster.manifests.object_diff import ObjectChange
     from drkit.restore.objects.apply import Transform
+    from drkit.restore.objects.cluster_managed import K3sComponents
     from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
+
+    Key = tuple[str, str]
 
 
 _NOT_FOUND: Final = 404
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.cluster.manifests.object_diff import ObjectChange
-    from drkit.restore.objects.cluster_managed import K3sComponents
-
-    Key = tuple[str, str]
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Back up a test cluster with drkit's sources, and restore it step by step.
 
-A step can run in its own process (``python -m tests.contract.k3s.stepped_restore FILE STEP``), so that it can be killed.
+A step can run in its own process (``python -m tests.contract.k3s.stepped_restore FILE STEP``), to be killed.
 """
 
 from __future__ import annotations

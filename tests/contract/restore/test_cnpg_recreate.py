@@ -242,7 +242,7 @@ def test_foreign_or_missing_cluster_is_refused(memory: MemoryApi) -> None:
     memory.objects[CLUSTERS.path] = []
     with pytest.raises(RestoreFailed, match="no manifest was recorded"):
         create_cluster(make_client(memory), MAIN, ID)
-    with pytest.raises(RestoreFailed, match="CloudNativePG cluster .* not found"):
+    with pytest.raises(RestoreFailed, match=r"CloudNativePG cluster .* not found"):
         remove_old_cluster(make_client(memory), MAIN, {}, ID)
 
 

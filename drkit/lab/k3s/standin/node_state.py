@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 PASSWORD_REJECTED = (
-    "Node password rejected, duplicate hostname or contents of '/etc/rancher/node/password' may not match server "
+    "Node password rejected, duplicate hostname or contents of '/etc/rancher/node/password' may not match server "  # noqa: S105 - not a secret
     "node-passwd entry, try enabling a unique node name with the --with-node-id flag"
 )
 
