@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.meter import Program
 from bench.testbed import DATABASES, PASSPHRASE, SPARE, borg, dump_to_file
-from drkit.errors import DrkitError
+from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -74,7 +74,7 @@ def _analyze(testbed: Testbed) -> Program:
 
 def _from_vault(testbed: Testbed, drkit: Drkit) -> Pipeline:
     env = {**drkit.borg_environment(), "BORG_PASSPHRASE": PASSPHRASE}
-    archive = f"{testbed.box.url(drkit.name)}::{drkit.tar(_DATABASE)}"
+    archive = f"{testbed.box.url(drkit.name)}::{drkit.archive(_DATABASE)}"
     return Program([borg(), "extract", "--stdout", archive], env), _pg_restore(testbed)
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.audit import k3s_servers
@@ -15,40 +14,33 @@ from drkit.audit.settings import read_settings
 from drkit.audit.settings.dependencies import workload_for_service
 from drkit.cluster.kube import fields
 from drkit.common.clock import SystemClock
-from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, RequestPath
-from drkit.lab import balancer_checks
+from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, DrillPrediction, RequestPath
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import TimingSettings
+    from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings
     from drkit.cluster.kube.api import KubeApi
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config
     from drkit.drill.resolved_scenario import Drill, Probe
 
 
-@dataclass(frozen=True, kw_only=True)
-class DrillPrediction:
-    """Predicted outages and request paths, each by probe name."""
-
-    windows: dict[str, Any] = field(default_factory=dict)
-    paths: dict[str, Any] = field(default_factory=dict)
-
-
-def predict_drill(api: KubeApi, hosts: Iterable[Node], config: Config, drill: Drill) -> DrillPrediction:
+def predict_drill(
+    api: KubeApi, hosts: Iterable[Node], config: Config, drill: Drill, lab_checks: Sequence[HealthCheckTiming] = ()
+) -> DrillPrediction:
     """Predict the outages of a drill's probes and trace their requests.
 
     Args:
         hosts: the servers to read k3s arguments from. Defaults are assumed for unreachable servers.
+        lab_checks: the health checks of a lab's load balancer, which no provider reports.
 
     Raises:
         SourceFailed: the API is unreachable or refuses a list request.
-        PreflightFailed: the lab's load balancer cannot be queried.
     """
     snapshot = with_secret_services(with_provider(collect_objects(api, SystemClock().now()), config), api)
-    timing = read_settings(k3s_servers.with_k3s_args(snapshot, hosts), balancer_checks.read_lab_health_checks(config))
+    timing = read_settings(k3s_servers.with_k3s_args(snapshot, hosts), lab_checks)
     paths = {probe.name: trace_request_path(snapshot, timing, drill, probe).as_json() for probe in drill.probes}
     return DrillPrediction(windows=predict_probes(timing, drill), paths=paths)
 

@@ -24,12 +24,11 @@ from drkit.points.missing_archives import (
     write_recorded_archives,
 )
 from drkit.providers.hetzner import storage_box
-from drkit.restore.engine import journal
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.vault import VaultListing
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from drkit.common.clock import Clock
@@ -80,11 +79,23 @@ class _VaultState:
 
 
 class PruneRun:
-    """One prune of all vaults."""
+    """One prune of all vaults.
+
+    Args:
+        points_in_use: returns the points that unfinished restores, started after the given time, still need.
+    """
 
     def __init__(
-        self, config: Config, vaults: Mapping[str, Vault], verifier: Verifier, clock: Clock, reporter: Reporter
+        self,
+        config: Config,
+        vaults: Mapping[str, Vault],
+        verifier: Verifier,
+        clock: Clock,
+        reporter: Reporter,
+        *,
+        points_in_use: Callable[[datetime], Collection[str]] = lambda _: (),
     ) -> None:
+        self._points_in_use = points_in_use
         self._config = config
         self._cluster = archive_names.slug(config.cluster.name)
         self._vaults = vaults
@@ -109,7 +120,7 @@ class PruneRun:
                 self._lock(stack, "drkit prune")
             states, catalogue = self._inspect(accepted)
             results = []
-            unfinished = journal.points_in_use(self._clock.now() - RESUME_PERIOD)
+            unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
                 points = [point for point in catalogue.points if state.vault.name in point.vaults]
                 needed = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in unfinished}
@@ -139,7 +150,7 @@ class PruneRun:
             self._lock(stack, "drkit points drop")
             states, catalogue = self._inspect(())
             point = catalogue.find(point_id)
-            if point.id in journal.points_in_use(self._clock.now() - RESUME_PERIOD):
+            if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(
                     f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
                 )

@@ -54,6 +54,7 @@ def render(
     from drkit.common.clock import SystemClock
     from drkit.common.config.loader import find_config, load_config
     from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
+    from drkit.common.config.shares import repositories
     from drkit.common.errors import ConfigurationError
     from drkit.schedule.cronjobs.kustomize import (
         obsolete_directories,
@@ -63,7 +64,7 @@ def render(
         render_tree,
         write_tree,
     )
-    from drkit.schedule.cronjobs.plan_cronjobs import daylight_saving_warnings, repositories
+    from drkit.schedule.cronjobs.plan_cronjobs import daylight_saving_warnings
 
     config = load_config(find_config(config_file))
     if unknown := sorted(repositories(config).keys() - config.vaults.keys()):

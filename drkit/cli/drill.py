@@ -12,10 +12,14 @@ from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_e
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
+    from drkit.cluster.kube.api import KubeApi
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.config.model import Config
     from drkit.drill.history import PastRun
     from drkit.drill.report.verdict_text import SkippedScenario
+    from drkit.drill.resolved_scenario import Drill, DrillPrediction
     from drkit.drill.run_suite import DrillPreview, SuiteRun
     from drkit.drill.scenario.model import Scenario
     from drkit.drill.scenario.scenario_files import ScenarioFile
@@ -138,13 +142,20 @@ def run(
     path = find_config(config_file)
     scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
     with reporter() as progress:
-        runs = SuiteRunner(path, progress, force or ())
+        runs = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
         if plan:
             _show_plans(*runs.plan(scenarios), as_json=as_json)
             return
         result = runs.run(suite or "run", scenarios * repeat)
     _show_runs(result, as_json=as_json)
     raise typer.Exit(result.total.exit_code)
+
+
+def _predict(api: KubeApi, hosts: Iterable[Node], config: Config, drill: Drill) -> DrillPrediction:
+    from drkit.audit.drill_prediction import predict_drill
+    from drkit.lab.balancer_checks import read_lab_health_checks
+
+    return predict_drill(api, hosts, config, drill, read_lab_health_checks(config))
 
 
 @handle_errors
@@ -157,7 +168,7 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.drill.run_suite import SuiteRunner
 
     with reporter() as progress:
-        result = SuiteRunner(find_config(config_file), progress).undo()
+        result = SuiteRunner(find_config(config_file), progress, predictor=_predict).undo()
     if as_json:
         show_json({"undone": result.done, "failed": result.failed})
     else:

@@ -287,13 +287,16 @@ def drop(
     """
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
+    from drkit.restore.engine.journal import points_in_use
 
     setup = set_up(config_file, pruning=True)
     point_id = setup.read_catalog().find(point).id
     consequence = f"this deletes recovery point {point_id} for good"
     require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
     with reporter() as progress:
-        PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress).drop(point_id)
+        PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use).drop(
+            point_id
+        )
     if as_json:
         show_json({"dropped": point_id})
     else:

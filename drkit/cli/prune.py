@@ -40,10 +40,13 @@ def prune(
     """
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
+    from drkit.restore.engine.journal import points_in_use
 
     setup = set_up(config_file, pruning=True)
     with reporter() as progress:
-        pruner = PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress)
+        pruner = PruneRun(
+            setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use
+        )
         results = pruner.execute(carry_out=not plan, accepted=accept_vanished or ())
     if as_json:
         show_json(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
 
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable, SourceFailed
@@ -180,3 +181,14 @@ def _container_id(pod: Object, *, include_unready: bool) -> str:
     server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
     usable = server.get("ready") or (include_unready and "running" in (server.get("state") or {}))
     return str(server.get("containerID", "")) if usable else ""
+
+
+def synchronous_mode(cluster: Object) -> str:
+    """Return a Cluster's data durability, ``required`` or ``preferred``; empty for asynchronous replication.
+
+    The legacy settings ``minSyncReplicas`` and ``maxSyncReplicas`` behave like ``preferred``.
+    """
+    if fields.number(cluster, "spec", "postgresql", "synchronous", "number"):
+        return fields.text(cluster, "spec", "postgresql", "synchronous", "dataDurability") or "required"
+    legacy = any(fields.integer(cluster, "spec", key) for key in ("minSyncReplicas", "maxSyncReplicas"))
+    return "preferred" if legacy else ""

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
-
-if TYPE_CHECKING:
-    from drkit.points.descriptor import SourceEntry
-
+from typing import ClassVar, NamedTuple
 
 EXIT_CODES: dict[int, str] = {
     0: "done",
@@ -41,8 +37,8 @@ class DrkitError(Exception):
     exit_code: ClassVar[int] = 1
     transient: bool = False
     """Whether a retry may succeed, as after a network outage."""
-    unreadable: SourceEntry | None = None
-    """The copy of a source that could not be read, if that is the cause: another copy can help."""
+    unreadable: object = None
+    """The ``SourceEntry`` that could not be read, if that is the cause: another copy can help."""
 
     def __init__(self, message: str, hint: str = "", *, transient: bool = False) -> None:
         super().__init__(message)

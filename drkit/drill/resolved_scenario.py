@@ -179,3 +179,11 @@ def recorded_path(recorded: Any, probe: Probe) -> RequestPath:
         databases=names("databases"),
         pooled=data.get("pooled") is True,
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class DrillPrediction:
+    """Predicted outages and request paths, each by probe name."""
+
+    windows: dict[str, Any] = field(default_factory=dict)
+    paths: dict[str, Any] = field(default_factory=dict)

@@ -10,7 +10,6 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from drkit import __version__
-from drkit.audit.drill_prediction import DrillPrediction, predict_drill
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.config.loader import load_config
@@ -27,7 +26,7 @@ from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
 from drkit.drill.probes.write_ledger import LedgerInstance, read_all_instances
 from drkit.drill.record import BeginEntry
 from drkit.drill.report import report_files
-from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE
+from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, DrillPrediction
 from drkit.drill.safety.collect_preconditions import (
     affected_hosts,
     collect_preconditions,
@@ -57,8 +56,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
+    from drkit.cluster.kube.api import KubeApi
     from drkit.cluster.lease import HeldLease
+    from drkit.cluster.nodes.node import Node
     from drkit.common.clock import Clock
+    from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.drill.cluster_health import Objects
     from drkit.drill.faults.fault import Fault, FaultAssessment
@@ -72,6 +74,8 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Verdict
     from drkit.points.catalog import Catalog
     from drkit.providers.provider import TargetHealth
+
+    Predictor = Callable[[KubeApi, Iterable[Node], Config, Drill], DrillPrediction]
 
 
 _LAB_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
@@ -112,8 +116,16 @@ class ScenarioRunner:
     """
 
     def __init__(
-        self, config_file: Path, cluster: DrillCluster, clock: Clock, reporter: Reporter, forced: Collection[str] = ()
+        self,
+        config_file: Path,
+        cluster: DrillCluster,
+        clock: Clock,
+        reporter: Reporter,
+        *,
+        predictor: Predictor,
+        forced: Collection[str] = (),
     ) -> None:
+        self._predictor = predictor
         self._config_file, self._config, self._cluster = config_file, load_config(config_file), cluster
         self._clock, self._reporter = clock, reporter
         self._forced = frozenset(FORCEABLE if ALL in forced else forced)
@@ -220,7 +232,7 @@ class ScenarioRunner:
         """Predict the outages. A failed prediction is only a warning."""
         try:
             servers = [self._cluster.nodes[name] for name in self._cluster.servers]
-            return predict_drill(self._cluster.kube, servers, self._config, drill)
+            return self._predictor(self._cluster.kube, servers, self._config, drill)
         except DrkitError as error:
             self._reporter.warn(f"cannot predict outages: {error.message}")
             return DrillPrediction()

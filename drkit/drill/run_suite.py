@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from drkit.common.progress import Reporter
     from drkit.drill.report.report_files import DrillFiles
-    from drkit.drill.run_scenario import DrillPlan
+    from drkit.drill.run_scenario import DrillPlan, Predictor
     from drkit.drill.scenario.model import Scenario
     from drkit.drill.scenario.scenario_files import ScenarioFile
     from drkit.drill.verdict import Verdict
@@ -147,14 +147,19 @@ class SuiteRunner:
         SourceFailed: a server that is needed to reach the cluster does not respond.
     """
 
-    def __init__(self, config_file: Path, reporter: Reporter, forced: Collection[str] = ()) -> None:
+    def __init__(
+        self, config_file: Path, reporter: Reporter, *, predictor: Predictor, forced: Collection[str] = ()
+    ) -> None:
         check_forceable(forced)
+        self._predictor = predictor
         self._file, self._config, self._reporter, self._forced = config_file, load_config(config_file), reporter, forced
         self._cluster = open_target_cluster(self._config, reporter)
 
     def _scenario_runner(self) -> ScenarioRunner:
         """Return a new runner, since the cluster is reconnected after an API outage."""
-        return ScenarioRunner(self._file, self._cluster, SystemClock(), self._reporter, self._forced)
+        return ScenarioRunner(
+            self._file, self._cluster, SystemClock(), self._reporter, predictor=self._predictor, forced=self._forced
+        )
 
     def plan(
         self, scenarios: Sequence[tuple[ScenarioFile, Scenario]]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from docker.errors import DockerException
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
-from drkit.lab import containers, extra_nodes, traffic_routing
+from drkit.lab import containers, docker_engine, extra_nodes, traffic_routing
 from drkit.lab.containers import check_inotify
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.lifecycle import RUNNING
@@ -431,3 +431,13 @@ class LabPower:
             desired = replace(current, targets=update(current.targets))
             if desired != current:
                 traffic_routing.update_balancer(container, desired)
+
+
+def open_provider(lab: str, reporter: Reporter) -> LabProvider:
+    """Return the provider of a lab. ``drkit.providers.factory`` calls this by name."""
+    return LabProvider(docker_engine.connect(), lab, reporter)
+
+
+def open_power_control(lab: str) -> LabPower:
+    """Return the power control of a lab. ``drkit.providers.factory`` calls this by name."""
+    return LabPower(docker_engine.connect(), lab)

@@ -135,15 +135,15 @@ FAMILIES: dict[str, MetricFamily] = {
         MetricFamily("drkit_drill_lost_writes", "Writes that were acknowledged and are missing.", ("scenario",)),
         MetricFamily("drkit_job_failing", "Whether the job's last run failed (1 or 0).", _JOB_LABELS),
         MetricFamily("drkit_job_last_exit_code", "Exit code of the job's last run.", _JOB_LABELS),
-        MetricFamily("Unix start time of the job's last run.", "When its last run began, Unix time.", _JOB_LABELS),
-        MetricFamily("Unix end time of the job's last run.", "When its last run ended, Unix time.", _JOB_LABELS),
+        MetricFamily("drkit_job_last_start_timestamp_seconds", "Unix start time of the job's last run.", _JOB_LABELS),
+        MetricFamily("drkit_job_last_end_timestamp_seconds", "Unix end time of the job's last run.", _JOB_LABELS),
         MetricFamily(
             "drkit_job_last_success_timestamp_seconds",
             "Unix end time of the job's last successful run; 0 if none.",
             _JOB_LABELS,
         ),
         MetricFamily(
-            "Unix time at which the job's next run is due.", "When its next run is due, Unix time.", _JOB_LABELS
+            "drkit_job_next_due_timestamp_seconds", "Unix time at which the job's next run is due.", _JOB_LABELS
         ),
         MetricFamily(
             "drkit_escrow_timestamp_seconds", "Unix time at which the escrow bundle was exported; 0 if never."

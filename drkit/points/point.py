@@ -256,8 +256,10 @@ class SourceCopies(Mapping[str, SourceEntry]):
             try:
                 return work()
             except DrkitError as error:
-                failed = error.unreadable
-                if failed is None or failed not in self._all.get(failed.name, ()) or process.is_stopping():
+                failed = next(
+                    (copy for copies in self._all.values() for copy in copies if copy == error.unreadable), None
+                )
+                if failed is None or process.is_stopping():
                     raise
                 errors = failures.setdefault(failed.name, {})
                 errors[failed.vault] = error

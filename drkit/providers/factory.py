@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from drkit.common.config import secrets
@@ -15,6 +16,9 @@ if TYPE_CHECKING:
     from drkit.common.progress import Reporter
     from drkit.providers.power_control import PowerControl, PowerControlSpec
     from drkit.providers.provider import Provider
+
+_LAB = "drkit.lab.lab_provider"
+"""Loaded by name like a plug-in: the lab is an optional extra that builds on all other packages."""
 
 
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
@@ -31,10 +35,8 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
 
             return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
         case "lab":
-            from drkit.lab import docker_engine  # noqa: PLC0415 - slow to import
-            from drkit.lab.lab_provider import LabProvider  # noqa: PLC0415 - slow to import
-
-            return LabProvider(docker_engine.connect(), config.cluster.name, reporter)
+            provider: Provider = import_module(_LAB).open_provider(config.cluster.name, reporter)
+            return provider
         case _:
             machines = [*target.servers, *target.agents]
             return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
@@ -66,9 +68,7 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
 
             return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
         case "lab":
-            from drkit.lab import docker_engine  # noqa: PLC0415 - slow to import
-            from drkit.lab.lab_provider import LabPower  # noqa: PLC0415 - slow to import
-
-            return LabPower(docker_engine.connect(), spec.arguments["lab"])
+            control: PowerControl = import_module(_LAB).open_power_control(spec.arguments["lab"])
+            return control
         case _:
             raise ProviderFailed(f"unknown provider {spec.provider}")

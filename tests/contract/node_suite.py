@@ -234,8 +234,8 @@ def ssh_node_script(address: str, user: str, key: str, known_hosts: str, port: i
     """Return Python source that creates ``node`` over SSH in a child process."""
     return (
         "import time; from pathlib import Path; from drkit.cluster.nodes.ssh import SshNode;"
-        "from drkit.common.config.sections import SshConfig as Ssh;"
-        f"node = SshNode('server-1', {address!r}, Ssh(user={user!r}, key=Path({key!r}),"
+        "from drkit.common.config.sections import SshConfig;"
+        f"node = SshNode('server-1', {address!r}, SshConfig(user={user!r}, key=Path({key!r}),"
         f" known_hosts=Path({known_hosts!r}), port={port}))"
     )
 

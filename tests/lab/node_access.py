@@ -72,10 +72,10 @@ OPEN_DATASTORE_SCRIPT = """
 import sys, time
 from pathlib import Path
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig as Ssh
+from drkit.common.config.sections import SshConfig
 from drkit.backup.sources.datastore import DatastoreSource
 address, user, key, known_hosts = sys.argv[1:]
-node = SshNode("server-1", address, Ssh(user=user, key=Path(key), known_hosts=Path(known_hosts)))
+node = SshNode("server-1", address, SshConfig(user=user, key=Path(key), known_hosts=Path(known_hosts)))
 with DatastoreSource((node,), "killed").open():
     print("open", flush=True)
     time.sleep(600)

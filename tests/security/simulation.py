@@ -14,6 +14,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.points import catalog
 from drkit.points.signing import load_verifier
+from drkit.restore.engine.journal import points_in_use
 from tests.contract.memory_vault import MemoryVault
 from tests.unit.builders import NOON
 from tests.unit.clocks import ManualClock
@@ -78,7 +79,14 @@ class Simulation:
     def pruner(self) -> PruneRun:
         """Switch to the machine that prunes."""
         self.use_machine("prune")
-        return PruneRun(self.config, self.vaults, load_verifier(self.config), self.clock, PlainReporter())
+        return PruneRun(
+            self.config,
+            self.vaults,
+            load_verifier(self.config),
+            self.clock,
+            PlainReporter(),
+            points_in_use=points_in_use,
+        )
 
     def prune(self) -> None:
         """Apply retention."""

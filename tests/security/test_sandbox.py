@@ -36,10 +36,10 @@ RESTRICTED = (sys.executable, "-P", str(Path(__file__).with_name("restricted.py"
 HOSTS = ("root", "user", "pod", "root in the unit")
 HOLD_SERVER = """
 import shlex, sys
-from drkit.common.config.sections import PostgresqlConfig as Postgresql
+from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.postgres.scratch import start as choose
-with choose.server(int(sys.argv[1]), Postgresql(), None, PlainReporter()) as scratch:
+from drkit.postgres.scratch import start
+with start.start_scratch_server(int(sys.argv[1]), PostgresqlConfig(), None, PlainReporter()) as scratch:
     print(shlex.join([str(scratch.directory), *scratch.client("psql")]), flush=True)
     sys.stdin.read()
 """

@@ -27,9 +27,9 @@ from drkit.audit.settings.postgres_timing import (
     find_operator_deployment,
     instance_pods,
     read_operator_version,
-    synchronous_mode,
 )
 from drkit.audit.settings.timing_model import apply_overrides
+from drkit.cluster.cnpg import synchronous_mode
 from drkit.cluster.kube import fields
 from drkit.drill.resolved_scenario import SQL_WRITE
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from drkit.audit.audit_snapshot import pod_nodes
 from drkit.audit.settings.kubernetes_timing import desired_replicas, read_eviction
 from drkit.audit.settings.timing_model import DatabaseTiming, OperatorTiming, PoolerTiming, Standbys, TimingValue
-from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
+from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL, synchronous_mode
 from drkit.cluster.kube import fields
 from drkit.common.config.time_formats import try_parse_duration
 
@@ -148,16 +148,6 @@ def _read_standbys(cluster: Object) -> Standbys:
         listed=None if listed is None else int(listed),
         external=len(fields.items(configured, "standbyNamesPre")) + len(fields.items(configured, "standbyNamesPost")),
     )
-
-
-def synchronous_mode(cluster: Object) -> str:
-    """Return a Cluster's data durability, ``required`` or ``preferred``; empty for asynchronous replication.
-
-    The legacy settings ``minSyncReplicas`` and ``maxSyncReplicas`` behave like ``preferred``.
-    """
-    if fields.number(cluster, "spec", "postgresql", "synchronous", "number"):
-        return fields.text(cluster, "spec", "postgresql", "synchronous", "dataDurability") or "required"
-    return "preferred" if _read_standbys(cluster).number else ""
 
 
 def instance_pods(snapshot: AuditSnapshot, cluster: Object) -> list[Object]:

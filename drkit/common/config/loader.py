@@ -16,6 +16,7 @@ from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, yaml_validation
 from drkit.common.config.model import UNION_TAGS, Config
+from drkit.common.config.shares import repositories
 from drkit.common.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
     config = _resolve_paths(parsed, resolve)
     # Per-pod repositories exist only if the file has a cronjobs section.
-    return _with_shares(config) if "cronjobs" in parsed.model_fields_set else config
+    return config.with_shares(repositories(config)) if "cronjobs" in parsed.model_fields_set else config
 
 
 def read_config_text(path: Path) -> str:
@@ -125,13 +126,6 @@ def _resolve_paths(config: Config, resolve: Callable[[Path], Path]) -> Config:
         for name, vault in resolved.vaults.items()
     }
     return resolved.model_copy(update={"vaults": vaults})
-
-
-def _with_shares(config: Config) -> Config:
-    """Add the per-pod repositories of the CronJobs as vaults."""
-    from drkit.schedule.cronjobs.plan_cronjobs import repositories  # noqa: PLC0415 - only needed with CronJobs
-
-    return config.with_shares(repositories(config))
 
 
 def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:

@@ -6,8 +6,8 @@ import time
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, Any
 
-from drkit.audit.settings.postgres_timing import synchronous_mode
 from drkit.cluster import lease
+from drkit.cluster.cnpg import synchronous_mode
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.connect import LocalNode
 from drkit.common import process

@@ -125,6 +125,7 @@ class MemoryBackend:
     def configure_balancer(
         self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
     ) -> None:
+        del address  # nothing listens in memory
         self.balancers[balancer_id] = (tuple(services), dict(targets))
 
     def remove_balancer(self, balancer_id: int) -> None:

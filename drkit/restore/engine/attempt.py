@@ -180,7 +180,7 @@ def find_resumable(restores: Iterable[PreviousRestore]) -> PreviousRestore | Non
         if index and not _creates_servers(history):
             continue
         if not history.finished:
-            return journal, history
+            return previous, history
         if _creates_servers(history):
             return None
     return None

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 from cronsim import CronSim
 
 from drkit.common.config.sections import DATABASES as DATABASES_VAULT
-from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase, source_matches, source_names
+from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase
+from drkit.common.config.shares import group_databases
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError
 from drkit.monitor.notify import job_events
@@ -197,39 +198,15 @@ def used_vaults(config: Config, job: CronJobSpec, databases: Iterable[Database])
     return tuple(name for name in config.vaults if name in referenced)
 
 
-def repositories(config: Config) -> dict[str, str]:
-    """Map the vault name of each per-pod repository to its parent vault.
-
-    There is one for each share, and for each namespace if several have databases. Usually there are none.
-    """
-    backup_job = scheduled.find_job(config, Path(), f"{job_events.BACKUP}/databases")
-    planned = [] if backup_job is None else _database_jobs(config, backup_job, {}, {})
-    return {
-        f"{name}{suffix}": name
-        for job in planned
-        for databases, suffix in zip(job.databases, job.repositories, strict=True)
-        if suffix
-        for name in used_vaults(config, job, databases)
-    }
-
-
 def _database_jobs(
     config: Config, backup: scheduled.ScheduledJob, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
 ) -> list[CronJobSpec]:
-    grouped: dict[tuple[str, str], list[Database]] = {}
-    for database in config.databases:
-        external_key = (EXTERNAL, config.cronjobs.namespace)
-        key = (DATABASES, database.cnpg.partition("/")[0]) if isinstance(database, CnpgDatabase) else external_key
-        grouped.setdefault(key, []).append(database)
+    groups = group_databases(config, sizes, previous_shares)
+    several = sum(bool(group.namespace) for group in groups) > 1
     planned = []
-    several = sum(component == DATABASES for component, _ in grouped) > 1
-    for (component, namespace), databases in sorted(grouped.items()):
-        shares = _split_databases(databases, config.cronjobs.shares, sizes, previous_shares)
-        repository_suffix = f"-{namespace if component == DATABASES else component}" if len(grouped) > 1 else ""
-        repositories = tuple(
-            f"{repository_suffix}-{index}" if len(shares) > 1 else repository_suffix for index in range(len(shares))
-        )
-        suffix = _suffix(namespace) if several and component == DATABASES else ""
+    for group in groups:
+        component = DATABASES if group.namespace else EXTERNAL
+        suffix = _suffix(group.namespace) if several and group.namespace else ""
         # Never in the databases' namespace: its administrators could read the job's Secret.
         planned.append(
             CronJobSpec(
@@ -239,8 +216,8 @@ def _database_jobs(
                 backup.kind,
                 backup.times,
                 backup.limit,
-                shares,
-                repositories,
+                group.shares,
+                group.repositories,
                 suffix,
             )
         )
@@ -251,77 +228,6 @@ def _suffix(namespace: str) -> str:
     if len(namespace) < _MAX_SUFFIX:
         return f"-{namespace}"
     return f"-{namespace[:20]}-{hashlib.sha256(namespace.encode()).hexdigest()[:8]}"
-
-
-def _split_databases(
-    databases: list[Database], shares: int, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
-) -> tuple[tuple[Database, ...], ...]:
-    """Return the databases of each pod. A cluster is split only if its databases are listed by name."""
-    if shares == 1:
-        return (tuple(databases),)
-    by_source: dict[str, Database] = {}
-    for database in databases:
-        if isinstance(database, CnpgDatabase) and database.databases is not None:
-            for name in database.databases:
-                entry = database.model_copy(update={"databases": [name]})
-                by_source[source_names(entry)[0]] = entry
-        else:
-            by_source[source_names(database)[0]] = database
-    source_sizes = {name: _size(name, sizes) for name in by_source}
-    assigned = assign_shares(source_sizes, min(shares, len(source_sizes)), previous_shares)  # no idle pods
-    return tuple(_merge_by_cluster([by_source[name] for name in share]) for share in assigned)
-
-
-def _size(name: str, sizes: Mapping[str, int]) -> int:
-    return sum(size for source, size in sizes.items() if source_matches(source, name))
-
-
-def _merge_by_cluster(databases: list[Database]) -> tuple[Database, ...]:
-    merged: dict[str, Database] = {}
-    for database in databases:
-        key = database.cnpg if isinstance(database, CnpgDatabase) else database.name
-        existing = merged.get(key)
-        if isinstance(existing, CnpgDatabase) and isinstance(database, CnpgDatabase):
-            names = [*(existing.databases or ()), *(database.databases or ())]
-            merged[key] = existing.model_copy(update={"databases": sorted(names)})
-        else:
-            merged[key] = database
-    return tuple(merged.values())
-
-
-def assign_shares(
-    sizes: Mapping[str, int], shares: int, previous_shares: Mapping[str, int]
-) -> tuple[tuple[str, ...], ...]:
-    """Distribute databases across shares and return the names in each.
-
-    A database stays in its share, whose repository already has its data. If a share grows too large, its smallest
-    databases move, which minimizes uploads. New and moved databases go to the smallest share, largest first. No share
-    exceeds the average size plus the largest database.
-
-    Args:
-        sizes: bytes by name; 0 if unknown.
-        shares: at least 1.
-        previous_shares: the earlier assignment. Obsolete entries are ignored.
-    """
-    # Multiplied by the number of shares to avoid floating-point rounding.
-    scaled_limit = sum(sizes.values()) + shares * max(sizes.values(), default=0)
-    by_size = sorted(sizes, key=lambda name: (-sizes[name], name))
-    assigned: list[list[str]] = [[] for _ in range(shares)]
-    loads = [0] * shares
-    unassigned = []
-    for name in by_size:
-        share = previous_shares.get(name, shares)
-        if 0 <= share < shares and (loads[share] + sizes[name]) * shares <= scaled_limit:
-            assigned[share].append(name)
-            loads[share] += sizes[name]
-        else:
-            unassigned.append(name)
-    for name in unassigned:
-        # Databases of unknown size are balanced by count.
-        share = min(range(shares), key=lambda index: (loads[index], len(assigned[index]), index))
-        assigned[share].append(name)
-        loads[share] += sizes[name]
-    return tuple(tuple(sorted(names)) for names in assigned)
 
 
 def daylight_saving_warnings(jobs: Iterable[CronJobSpec], now: datetime) -> tuple[str, ...]:

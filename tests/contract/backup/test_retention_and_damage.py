@@ -20,6 +20,7 @@ from drkit.monitor.status.status_facts import gather_facts
 from drkit.points import catalog
 from drkit.points.missing_archives import read_all_recorded_archives
 from drkit.points.signing import load_verifier
+from drkit.restore.engine.journal import points_in_use
 from tests.contract.backup.test_multiple_vaults import Source, Vaults
 
 if TYPE_CHECKING:
@@ -71,9 +72,9 @@ class Site:
 
     def prune(self, accepted: Collection[str] = ()) -> None:
         config = self.vaults.config
-        PruneRun(config, self.vaults, load_verifier(config), self.clock, PlainReporter()).execute(
-            carry_out=True, accepted=accepted
-        )
+        PruneRun(
+            config, self.vaults, load_verifier(config), self.clock, PlainReporter(), points_in_use=points_in_use
+        ).execute(carry_out=True, accepted=accepted)
 
     def verify(self, point: str = "") -> list[str]:
         """Return the problems that ``drkit verify [POINT]`` would report."""

@@ -26,14 +26,14 @@ pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]
 _DRILL = """
 import json, os, signal, sys
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig as Ssh
-from drkit.drill.faults import factory as find
-from drkit.drill.faults.fault import FaultContext as Means
+from drkit.common.config.sections import SshConfig
+from drkit.drill.faults import factory
+from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())
-node = SshNode(given["name"], given["address"], Ssh(**given["ssh"]))
-means = Means(given["run"], "of-the-test", {node.name: node}, servers=(node.name,))
-fault = find.make(Injection(given["kind"], node.name, 0, 1, given["options"]), means)
+node = SshNode(given["name"], given["address"], SshConfig(**given["ssh"]))
+context = FaultContext(given["run"], "of-the-test", {node.name: node}, servers=(node.name,))
+fault = factory.create_fault(Injection(given["kind"], node.name, 0, 1, given["options"]), context)
 calls = 0
 def count(frame, event, _):
     global calls
@@ -44,7 +44,7 @@ def count(frame, event, _):
 sys.setprofile(count)
 fault.arm(3.0)
 fault.inject()
-fault.undo()
+fault.revert()
 sys.setprofile(None)
 print(calls, flush=True)
 """

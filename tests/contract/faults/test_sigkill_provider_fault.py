@@ -31,15 +31,16 @@ if TYPE_CHECKING:
 
 _DRILL = """
 import os, signal, sys, threading
-from drkit.drill.faults import factory as find
-from drkit.drill.faults.fault import FaultContext as Means
+from drkit.drill.faults import factory
+from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.common.progress import PlainReporter
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 token, endpoint, run, cluster, hit, last = sys.stdin.readline().split()
 power = HetznerPower(token, endpoint, PlainReporter(), pause=0.01)
-fault = find.make(Injection("power-off", hit, 0, 1), Means(run, cluster, {}, power=power, watchdog=LocalWatchdog()))
+fault = factory.create_fault(Injection("power-off", hit, 0, 1),
+    FaultContext(run, cluster, {}, power=power, watchdog=LocalWatchdog()))
 calls = 0
 def count(frame, event, _):
     global calls
@@ -50,7 +51,7 @@ def count(frame, event, _):
 sys.setprofile(count)
 fault.arm(4.0)
 fault.inject()
-fault.undo()
+fault.revert()
 sys.setprofile(None)
 print(calls, flush=True)
 """

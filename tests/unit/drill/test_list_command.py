@@ -91,8 +91,8 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path / "site")
     listing = (
-        "from drkit.drill.scenario.scenario_files import find_scenarios as listed; from drkit.drill.scenario.scenario_files import load_scenarios as loaded; from drkit.drill.scenario.scenario_files import bundled_dir as shipped\n"
-        "print(shipped(), *(each.name for each, _ in loaded(listed(None))))"
+        "from drkit.drill.scenario.scenario_files import bundled_dir, find_scenarios, load_scenarios\n"
+        "print(bundled_dir(), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
     done = subprocess.run(

@@ -162,7 +162,9 @@ def test_external_datastore_endpoint_is_kept_or_overridden_but_not_reported() ->
     assert settings.text("datastore-endpoint") == endpoint
     assert settings.value("cluster-init") is None
     other = rewrite_node_config(
-        node, machine, RebuildSettings(((node, machine),), False, TOKEN, "postgres://k3s:new@10.1.1.1/k3s")
+        node,
+        machine,
+        RebuildSettings(((node, machine),), etcd=False, token=TOKEN, endpoint="postgres://k3s:new@10.1.1.1/k3s"),
     )
     assert effective_config(other).text("datastore-endpoint") == "postgres://k3s:new@10.1.1.1/k3s"
     assert not any("postgres" in note for note in other.notes)

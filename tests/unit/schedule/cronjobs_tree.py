@@ -9,8 +9,8 @@ import yaml
 
 from drkit.cli.checks import cluster_checks
 from drkit.common.config.model import Config
+from drkit.common.config.shares import repositories
 from drkit.schedule.cronjobs.kustomize import KustomizeTree
-from drkit.schedule.cronjobs.plan_cronjobs import repositories
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

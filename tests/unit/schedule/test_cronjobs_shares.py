@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.schedule.cronjobs.plan_cronjobs import assign_shares
+from drkit.common.config.shares import assign_shares
 
 NAMES = st.text(st.characters(min_codepoint=33, max_codepoint=0x17F), min_size=1, max_size=8)
 SIZES = st.dictionaries(NAMES, st.one_of(st.just(0), st.integers(0, 10**13)), max_size=30)

@@ -152,9 +152,9 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     script = f"""
         import time
         from pathlib import Path
-        from drkit.drill.probes.prober import start_prober as start
+        from drkit.drill.probes.prober import start_prober
         from tests.unit.drill.probes.test_prober import control
-        prober = start(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])
+        prober = start_prober(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])
         print(prober.pid, flush=True)
         time.sleep(600)
     """
