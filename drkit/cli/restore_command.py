@@ -11,7 +11,7 @@ from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import CommandSetup, reporter, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_takeover
 from drkit.common.clock import SystemClock
-from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
+from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
 from drkit.points.archive_names import slug
 from drkit.points.missing_archives import missing_points, read_all_recorded_archives, require_point
@@ -158,6 +158,8 @@ class RestoreCommand:
             )
             report = execute_plan(plan, work, run, SystemClock(), progress, save_report)
         self._print_report(report)
+        if report.unrestored:
+            raise typer.Exit(SourceFailed.exit_code)
 
     def _target(self) -> Target:
         return get_target(self._setup.config, self._to)

@@ -78,6 +78,7 @@ class StepCall:
         self.is_retry = is_retry
         self.results = results
         self.task = task
+        self.unrestored: list[tuple[str, str, str]] = []
         self._attempt = attempt
 
     @property
@@ -88,6 +89,16 @@ class StepCall:
     def warn(self, text: str) -> None:
         """Report something that could not be restored exactly, without failing the step."""
         self._record(WARNING, text)
+
+    def partial(self, what: str, *, reason: str, retry: str) -> None:
+        """Name an item that was not restored. Dependent steps still run, and the restore exits with 3.
+
+        Items are recorded when the step completes, so a step that runs again has to name them again.
+
+        Args:
+            retry: the command or action that restores the item once the cause is fixed.
+        """
+        self.unrestored.append((what, reason, retry))
 
     def note(self, text: str) -> None:
         """Add a note to the report."""
@@ -251,7 +262,7 @@ class PlanExecutor:
     def _run_step(self, step: Step) -> Mapping[str, Any]:
         self._attempt.write(step=step.id, status=journal.STARTED)
         try:
-            result = self._run_with_retries(step)
+            call, result = self._run_with_retries(step)
         except BaseException as error:
             # Set here rather than in the main thread, so that steps waiting for a retry give up immediately.
             self._failed.set()
@@ -259,10 +270,10 @@ class PlanExecutor:
             message = error.message if isinstance(error, DrkitError) else type(error).__name__
             self._attempt.write(step=step.id, status=status, error=message)
             raise
-        self._attempt.write(step=step.id, status=journal.DONE, result=result)
+        self._attempt.write(step=step.id, status=journal.DONE, result=result, unrestored=call.unrestored)
         return result
 
-    def _run_with_retries(self, step: Step) -> Mapping[str, Any]:
+    def _run_with_retries(self, step: Step) -> tuple[StepCall, Mapping[str, Any]]:
         is_retry = step.id in self._previous_status
         for seconds in RETRY_DELAYS:
             try:
@@ -285,10 +296,10 @@ class PlanExecutor:
             process.pause(min(remaining, _POLL_SECONDS))
         return self._failed.is_set()
 
-    def _run_once(self, step: Step, *, is_retry: bool) -> Mapping[str, Any]:
+    def _run_once(self, step: Step, *, is_retry: bool) -> tuple[StepCall, Mapping[str, Any]]:
         with self._reporter.task(step.id) as task:
             call = StepCall(step, self._attempt, is_retry=is_retry, results=dict(self._results), task=task)
-            return dict(self._actions[step.action].run(call) or {})
+            return call, dict(self._actions[step.action].run(call) or {})
 
 
 def combine_errors(errors: Mapping[str, BaseException]) -> BaseException:

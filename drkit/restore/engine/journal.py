@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 STARTED = "started"
 DONE = "done"
+PARTIAL = "partial"
+"""How reports show a step whose ``DONE`` record lists items that were not restored."""
 FAILED = "failed"
 INTERRUPTED = "interrupted"
 FINISHED = "finished"
@@ -40,6 +42,16 @@ _UNMASKED_KEYS = frozenset({"plan", "step", "status", "copies"})
 """Resuming depends on these values. Masking could corrupt them: a database name may equal a password."""
 _UNMASKED_RESULT_KEYS = frozenset({"provider_name", "stands_for"})
 """Resuming needs these values to find a server again."""
+
+
+@dataclass(frozen=True)
+class UnrestoredItem:
+    """Something that a step could not restore. ``retry`` tells the user how to restore it later."""
+
+    step: str
+    what: str
+    reason: str
+    retry: str
 
 
 @dataclass(frozen=True)
@@ -58,6 +70,12 @@ class RestoreHistory:
     def results(self) -> dict[str, dict[str, Any]]:
         """The results of the completed steps, by step id."""
         return {record["step"]: record.get("result") or {} for record in self.records if record.get("status") == DONE}
+
+    @property
+    def unrestored(self) -> tuple[UnrestoredItem, ...]:
+        """The items that the latest completed run of each step could not restore."""
+        runs = {record["step"]: record for record in self.records if record.get("status") == DONE}
+        return tuple(UnrestoredItem(step, *item) for step, run in runs.items() for item in run.get("unrestored", ()))
 
     @property
     def copies(self) -> dict[str, str]:

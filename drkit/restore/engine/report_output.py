@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,6 @@ from drkit.common.html import TimeAxis, html_document, html_figures, html_list, 
 from drkit.common.redaction import mask
 from drkit.common.text_format import escape_html, format_age, format_duration, format_size, format_table, printable
 from drkit.points import archive_names
-from drkit.restore.engine import journal
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 
 if TYPE_CHECKING:
@@ -52,14 +51,19 @@ class _Page:
 
     def body(self) -> Iterator[str]:
         yield from self._summary()
+        if self._report.unrestored:
+            rows = [(item.what, item.reason, item.retry) for item in self._report.unrestored]
+            yield from html_table("Not restored", (("item", 0), ("reason", 0), ("to retry", 0)), rows)
         yield from self._chart()
         yield from self._remarks()
         yield from self._tables()
 
     def _summary(self) -> Iterator[str]:
         report = self._report
-        if report.finished:
+        if report.verified:
             yield '<p class="state good">Restored; all fingerprints match.</p>'
+        elif report.finished:
+            yield '<p class="state bad">Partially restored.</p>'
         else:
             yield f'<p class="state bad">Not restored: {report.attempts[-1].status}.</p>'
         yield html_figures(
@@ -215,7 +219,7 @@ class _Waterfall:
     def _bar(self, run: StepReport) -> Iterator[str]:
         y = _TOP + self._rows[run.id] * _ROW_HEIGHT + (_ROW_HEIGHT - _BAR_HEIGHT) / 2
         left, width = self._span(run)
-        done = run.status == journal.DONE
+        done = run.completed
         classes = ["bar", self._kinds.get(run.action, OTHER)]
         classes += ["critical"] if done and run.id in self._report.critical.steps else []
         shape = f'x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{_BAR_HEIGHT:g}" rx="2"'
@@ -324,11 +328,18 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"reissue or update: {printable(text)}"
     for record in report.old_records:
         yield f"previous DNS record, for rollback: {printable(str(record))}"
+    for retry, items in groupby(report.unrestored, key=lambda item: item.retry):
+        for item in items:
+            yield f"NOT RESTORED: {printable(item.what)}: {printable(item.reason)}"
+        yield f"  to retry: {printable(retry)}"
 
 
 def _format_result(report: RestoreReport) -> str:
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {format_duration(report.seconds)}"
+    if report.unrestored:
+        count = len(report.unrestored)
+        return f"partially restored to {report.plan.target} in {report.seconds:.1f} s; items not restored: {count}"
     return f"restored to {report.plan.target} in {report.seconds:.1f} s; all fingerprints match"
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.restore.engine.executor import ConcurrencyGroup
-    from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.engine.journal import RestoreHistory, UnrestoredItem
     from drkit.restore.engine.step_graph import RestorePlan, Step
 
 
@@ -43,6 +43,11 @@ class StepReport:
     seconds: float
     attempt: int
     error: str = ""
+
+    @property
+    def completed(self) -> bool:
+        """Whether the step ran to its end."""
+        return self.status in {journal.DONE, journal.PARTIAL}
 
 
 @dataclass(frozen=True)
@@ -84,7 +89,7 @@ class RestoreReport:
     restore: str
     attempts: tuple[AttemptReport, ...]
     steps: tuple[StepReport, ...]
-    """The successful runs, in start order."""
+    """The completed runs, in start order."""
     aborted: tuple[StepReport, ...]
     """The runs that failed, were interrupted or were killed."""
     critical: CriticalPath
@@ -98,7 +103,13 @@ class RestoreReport:
     """External credentials and settings that the user has to reissue or update."""
     old_records: tuple[OldDnsRecord, ...]
     finished: bool
-    """Whether all steps, including every verification, succeeded."""
+    """Whether all steps were completed, in full or partially."""
+    unrestored: tuple[UnrestoredItem, ...] = ()
+
+    @property
+    def verified(self) -> bool:
+        """Whether everything was restored and all fingerprints match."""
+        return self.finished and not self.unrestored
 
     @property
     def started(self) -> str:
@@ -118,7 +129,8 @@ class RestoreReport:
             "started": self.started,
             "point": self.point,
             "draws_on": [asdict(source) for source in self.plan.draws_on],
-            "proofs_equal": self.finished,
+            "proofs_equal": self.verified,
+            "partial": [asdict(item) for item in self.unrestored],
             "rto_seconds": self.seconds,
             "roles_made": list(self.roles_created),
             "warnings": list(self.warnings),
@@ -145,7 +157,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         runs += attempt_runs
         seconds = max((record.get("since", 0.0) for record in records), default=0.0)
         attempts.append(AttemptReport(number, records[0]["at"], began, seconds, _attempt_status(records, attempt_runs)))
-    done = sorted((run for run in runs if run.status == journal.DONE), key=lambda run: run.began)
+    done = sorted((run for run in runs if run.completed), key=lambda run: run.began)
     messages = _StepMessages(history.records)
     roles = [role for result in history.results.values() for role in result.get("roles_made", ())]
     return RestoreReport(
@@ -153,7 +165,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         restore=restore_id,
         attempts=tuple(attempts),
         steps=tuple(done),
-        aborted=tuple(run for run in runs if run.status != journal.DONE),
+        aborted=tuple(run for run in runs if not run.completed),
         critical=find_critical_path(plan.steps, {run.id: run.seconds for run in done}),
         seconds=round(attempts[-1].began + attempts[-1].seconds, 3),
         roles_created=tuple(dict.fromkeys(roles)),
@@ -162,6 +174,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         reissue=tuple(messages.texts(executor.REISSUE)),
         old_records=messages.old_records(),
         finished=any(attempt.status == journal.FINISHED for attempt in attempts),
+        unrestored=history.unrestored,
     )
 
 
@@ -201,6 +214,7 @@ def _collect_runs(
         if status == journal.STARTED:
             started[step] = record["since"]
         elif step in started:
+            status = journal.PARTIAL if record.get("unrestored") else status
             runs.append(finish_run(step, status, record["since"], record.get("error", "")))
     return runs + [finish_run(step, KILLED, last) for step in list(started)]
 

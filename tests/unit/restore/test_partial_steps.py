@@ -1,0 +1,61 @@
+"""Steps that complete without restoring everything."""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.common.clock import SystemClock
+from drkit.common.errors import RestoreFailed
+from drkit.common.progress import PlainReporter
+from drkit.restore.engine import journal
+from drkit.restore.engine.attempt import execute_plan
+from drkit.restore.engine.executor import StepAction, StepCall
+from drkit.restore.engine.report_output import report_path, save_report
+from drkit.restore.engine.step_graph import RestorePlan, Step
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from drkit.restore.engine.restore_report import RestoreReport
+
+pytestmark = pytest.mark.usefixtures("own_programs")
+
+
+def _attempt(first: Callable[[StepCall], None], second: Callable[[StepCall], None]) -> RestoreReport:
+    plan = RestorePlan("spare", (Step("a", "a", "", ()), Step("b", "b", "", ("a",))), ())
+    work = SimpleNamespace(prepare=lambda *_: nullcontext({"a": StepAction(first), "b": StepAction(second)}))
+    return execute_plan(plan, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
+
+
+def _partial(call: StepCall) -> None:
+    call.partial("table orders", reason="disk quota", retry="load it again")
+
+
+def _fail(call: StepCall) -> None:
+    _partial(call)
+    raise RestoreFailed("connection lost")
+
+
+def test_unrestored_items_survive_a_resume_and_reach_every_report() -> None:
+    with pytest.raises(RestoreFailed, match="b: connection lost"):
+        _attempt(_partial, _fail)
+    report = _attempt(_fail, lambda _: None)
+    assert {step.id: step.status for step in report.steps} == {"a": "partial", "b": "done"}
+    document = json.loads(report_path(report).with_suffix(".json").read_text())
+    item = {"step": "a", "what": "table orders", "reason": "disk quota", "retry": "load it again"}
+    assert (document["proofs_equal"], document["partial"]) == (False, [item])
+    for suffix in (".txt", ".html"):
+        text = report_path(report).with_suffix(suffix).read_text().lower()
+        assert all(part in text for part in ("partially restored", *item.values()))
+        assert "fingerprints match" not in text
+
+
+def test_items_of_a_failed_run_are_dropped_when_the_step_succeeds() -> None:
+    with pytest.raises(RestoreFailed):
+        _attempt(_fail, _fail)
+    assert _attempt(lambda _: None, lambda _: None).verified
