@@ -61,7 +61,7 @@ def restore(
         bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
     ] = False,
     accept_incomplete: Annotated[
-        bool, typer.Option("--accept-incomplete", help="Continue even if sources or images are missing.")
+        bool, typer.Option("--accept-incomplete", help="Continue even if sources are missing.")
     ] = False,
     accept_data_loss: Annotated[
         bool, typer.Option("--accept-data-loss", help="Start workloads with empty volumes if there is no backup.")
@@ -83,51 +83,30 @@ def restore(
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
+    from drkit.cli import restore_options
     from drkit.cli.restore_command import RestoreCommand, run_reap
-    from drkit.cli.restore_options import parse_lifetime, parse_namespace_renames, parse_restore_time, reject_conflicts
     from drkit.common.config.loader import find_config, load_config
-    from drkit.common.errors import UsageError
-    from drkit.restore.plan.planner import RestoreRequest
+    from drkit.restore.request import RestoreRequest
 
-    has_selection = bool(at or only or point != "latest" or mode or namespace or replace or rehearsal)
-    has_cluster_options = bool(
-        mode or namespace or replace or old_is_dead or switch_off or accept_data_loss or rehearsal
-    )
-    has_run_options = bool(plan or resume or old_is_dead or switch_off or accept_data_loss or accept_incomplete)
-    has_run_options = has_run_options or bool(from_vault or expect_point)
-    if reap:
-        if has_selection or into or has_run_options or destroy:
-            raise UsageError("--reap can only be combined with --to")
-        run_reap(load_config(find_config(config_file)), to, as_json=as_json)
-        return
-    if bool(to) == bool(into):
-        raise UsageError("expected either --to TARGET or --into DIR")
-    reject_conflicts(
-        {
-            "--point and --at cannot be combined": point != "latest" and bool(at),
-            "--resume continues the interrupted plan; omit the options that would change it": resume
-            and (has_selection or bool(into)),
-            "--into only extracts archives; omit the cluster options": bool(into) and has_cluster_options,
-            "--destroy can only be combined with --to and --confirm": destroy
-            and (has_selection or bool(into) or has_run_options),
-            "--old-is-dead and --switch-off cannot be combined": old_is_dead and switch_off,
-            f"--mode {mode}: expected etcd or manifests": mode not in {"", "etcd", "manifests"},
-        }
-    )
     request = RestoreRequest(
-        point,
-        parse_restore_time(at),
-        tuple(only or ()),
-        accept_incomplete,
-        mode,
-        parse_namespace_renames(namespace or []),
-        replace,
-        old_is_dead,
-        switch_off,
-        parse_lifetime(rehearsal),
+        replace=replace,
+        switch_off=switch_off,
+        old_is_dead=old_is_dead,
+        point=point,
+        at=restore_options.parse_restore_time(at),
+        only=tuple(only or ()),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
+        mode=mode,
+        namespaces=restore_options.parse_namespace_renames(namespace or []),
+        expires=restore_options.parse_expiry(rehearsal),
+        accept_incomplete=accept_incomplete,
+        accept_data_loss=accept_data_loss,
     )
+    restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
+    if reap:
+        run_reap(load_config(find_config(config_file)), to, as_json=as_json)
+        return
     command = RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm)
     if into is not None:
         command.extract(request, into)
@@ -136,4 +115,4 @@ def restore(
     elif plan:
         command.show_plan(request, resume=resume)
     else:
-        command.execute(request, resume=resume, accept_data_loss=accept_data_loss)
+        command.execute(request, resume=resume)

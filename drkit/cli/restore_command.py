@@ -24,13 +24,15 @@ from drkit.restore.databases.database_actions import DatabaseRestore
 from drkit.restore.engine import attempt, journal, report_output, restore_report
 from drkit.restore.engine.attempt import execute_plan, running_restores
 from drkit.restore.engine.report_output import report_path, save_report
+from drkit.restore.engine.step_details import ResumeDetails
 from drkit.restore.engine.step_graph import parse_plan
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, FENCE
+from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, FENCE, RESUME_WORKLOADS
 from drkit.restore.plan.database_plan import owner_code_warnings
-from drkit.restore.plan.planner import LATEST, RestorePlanner
+from drkit.restore.plan.planner import RestorePlanner, select_sources
+from drkit.restore.request import LATEST, RestoreRequest
 from drkit.restore.servers.infrastructure import resources_for_plan
-from drkit.restore.servers.server_access import TargetMachines, server_steps
+from drkit.restore.servers.server_access import TargetMachines, planned_nodes
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
 from drkit.restore.vault_fallback import VaultFallback
 
@@ -47,7 +49,6 @@ if TYPE_CHECKING:
     from drkit.restore.engine.journal import Journal, RestoreHistory
     from drkit.restore.engine.restore_report import RestoreReport
     from drkit.restore.engine.step_graph import RestorePlan
-    from drkit.restore.plan.planner import RestoreRequest
 
 
 class RestoreCommand:
@@ -60,7 +61,7 @@ class RestoreCommand:
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
         planning = self._create_planner(request)
-        selected = request.select_sources(planning.catalog, request.only, expected_sources_if_any(self._setup.config))
+        selected = select_sources(request, planning.catalog, request.only, expected_sources_if_any(self._setup.config))
         require_configured_vaults(selected.chosen, self._setup.vaults)
         sources = planning.usable_copies(selected.chosen)
         warnings: list[str] = []
@@ -109,7 +110,7 @@ class RestoreCommand:
         self._check_options(request)
         planning = self._create_planner(request)
         if resume:
-            plan = self._interrupted_run()[1]
+            plan = self._interrupted_run(request)[1]
         else:
             plan, selected = self._create_plan(request, planning)
             plan = replace(plan, warnings=_advance_warnings(plan, planning, selected))
@@ -125,7 +126,7 @@ class RestoreCommand:
 
     def _missing_settings(self, plan: RestorePlan, planning: RestorePlanner) -> str:
         """Describe the target settings that are missing to create servers, or return an empty string."""
-        if not server_steps(plan):
+        if not planned_nodes(plan):
             return ""
         topology = planning.load_topology(planning.load_details(planning.resolve_sources(plan)))
         try:
@@ -135,17 +136,17 @@ class RestoreCommand:
             return f"{error.message} ({error.hint})"
         return ""
 
-    def execute(self, request: RestoreRequest, *, resume: bool, accept_data_loss: bool) -> None:
+    def execute(self, request: RestoreRequest, *, resume: bool) -> None:
         """Start a restore, or resume an interrupted one."""
         self._check_options(request)
-        run, interrupted = self._interrupted_run() if resume else (None, None)
+        run, interrupted = self._interrupted_run(request) if resume else (None, None)
         planning = self._create_planner(request)
         if interrupted is not None:
             plan, selected = interrupted, planning.resolve_sources(interrupted)
         else:
             plan, selected = self._create_plan(request, planning)
             self._require_no_unfinished_restore(plan)
-            if not accept_data_loss:
+            if not request.accept_data_loss:
                 _require_volume_backups(plan)
         if any(step.action == FENCE for step in plan.steps):
             confirm_takeover(self._setup.config, request, given=self._confirm)
@@ -154,7 +155,7 @@ class RestoreCommand:
                 progress.warn(warning)
             copies = planning.load_details(selected)
             work = VaultFallback(
-                self._create_restore(plan, copies, request, progress), copies, planning.all_copies(selected), progress
+                self._create_restore(plan, copies, progress), copies, planning.all_copies(selected), progress
             )
             report = execute_plan(plan, work, run, SystemClock(), progress, save_report)
         self._print_report(report)
@@ -207,13 +208,15 @@ class RestoreCommand:
         runs = ((run, journal.read_journal(run)) for run in reversed(journal.list_journals(slug(self._to))))
         return [(run, history) for run, history in runs if history is not None]
 
-    def _interrupted_run(self) -> tuple[Journal, RestorePlan]:
+    def _interrupted_run(self, request: RestoreRequest) -> tuple[Journal, RestorePlan]:
         previous = attempt.find_resumable(self._previous_runs())
         if previous is None:
             raise PreflightFailed(
                 f"no restore to {self._to} was interrupted on this machine", "start one without --resume"
             )
-        return previous[0], parse_plan(previous[1].plan)
+        run, history = previous
+        plan = parse_plan(history.plan)
+        return run, replace(plan, request=plan.request.resumed_with(request))
 
     def _has_own_hosts(self) -> bool:
         target = self._target()
@@ -224,7 +227,7 @@ class RestoreCommand:
 
         If a restore is still running, the target's lock reports that later.
         """
-        if not server_steps(plan) or self._has_own_hosts() or running_restores([self._to]):
+        if not planned_nodes(plan) or self._has_own_hosts() or running_restores([self._to]):
             return
         previous = attempt.find_conflicting(self._previous_runs())
         if previous is None:
@@ -239,18 +242,13 @@ class RestoreCommand:
             "continue it with --resume; or, if its servers are not in use, delete them with --destroy",
         )
 
-    def _create_restore(
-        self, plan: RestorePlan, sources: SourceCopies, request: RestoreRequest, progress: Reporter
-    ) -> RestoreWork:
+    def _create_restore(self, plan: RestorePlan, sources: SourceCopies, progress: Reporter) -> RestoreWork:
         config, vaults = self._setup.config, self._setup.vaults
         target = self._target()
         dsns = {database.name: read_dsn(database, f"clusters.{self._to}.databases") for database in target.databases}
         if plan.mode == "databases":
             return DatabaseRestore(config, vaults, plan, sources, dsns)
-        allowed = (request.accept_incomplete, request.switch_off)
-        return ClusterRestore(
-            RestoreContext(plan, config, vaults, sources, dsns, request.old_is_dead, SystemClock(), progress, *allowed)
-        )
+        return ClusterRestore(RestoreContext(plan, config, vaults, sources, dsns, SystemClock(), progress))
 
     def _print_report(self, report: RestoreReport) -> None:
         if self._as_json:
@@ -273,7 +271,7 @@ def _advance_warnings(plan: RestorePlan, planning: RestorePlanner, selected: lis
 
 
 def _require_volume_backups(plan: RestorePlan) -> None:
-    empty = [volume for step in plan.steps for volume in step.details.get("empty_volumes", ())]
+    empty = [volume for details in plan.details_of(RESUME_WORKLOADS, ResumeDetails) for volume in details.empty_volumes]
     if empty:
         raise PreflightFailed(
             f"no backup of {', '.join(empty)}: workloads would start with empty volumes; nothing was changed",

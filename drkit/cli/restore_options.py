@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.cli.common import reporter, require_cluster_name
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
 from drkit.common.config.time_formats import parse_duration
 from drkit.common.errors import DrkitError, TargetNotEmpty, UsageError
 from drkit.providers import factory
 from drkit.restore import old_cluster, teardown
+from drkit.restore.request import LATEST, RestoreRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable
     from datetime import datetime
 
     from drkit.cli.common import CommandSetup
@@ -21,14 +24,28 @@ if TYPE_CHECKING:
     from drkit.common.progress import Reporter
     from drkit.points.point import Point
     from drkit.restore.engine.journal import RestoreHistory
-    from drkit.restore.plan.planner import RestoreRequest
 
 
 _MIN_LIFETIME_SECONDS = 60.0
 
 
-def reject_conflicts(conflicts: Mapping[str, bool]) -> None:
-    """Raise ``UsageError`` with the first message whose condition is true."""
+def reject_conflicts(
+    request: RestoreRequest, *, to: str, into: Path | None, plan: bool, resume: bool, destroy: bool, reap: bool
+) -> None:
+    """Raise ``UsageError`` if the options contradict each other."""
+    restores = request != RestoreRequest() or into or plan or resume
+    changes_plan = request.shapes_plan or into
+    for_cluster = request.has_cluster_options or request.accept_data_loss
+    conflicts = {
+        "--reap can only be combined with --to": reap and (restores or destroy),
+        "expected either --to TARGET or --into DIR": not reap and bool(to) == bool(into),
+        "--point and --at cannot be combined": request.point != LATEST and request.at,
+        "--resume continues the interrupted plan; omit the options that would change it": resume and changes_plan,
+        "--into only extracts archives; omit the cluster options": into and for_cluster,
+        "--destroy can only be combined with --to and --confirm": destroy and restores,
+        "--old-is-dead and --switch-off cannot be combined": request.old_is_dead and request.switch_off,
+        f"--mode {request.mode}: expected etcd or manifests": request.mode not in {"", "etcd", "manifests"},
+    }
     for message, applies in conflicts.items():
         if applies:
             raise UsageError(message)
@@ -42,15 +59,17 @@ def parse_restore_time(text: str) -> datetime | None:
         raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from error
 
 
-def parse_lifetime(text: str) -> float:
-    """Parse ``--rehearsal`` into seconds. Return 0 if the option is empty."""
+def parse_expiry(text: str) -> str:
+    """Return the time at which a ``--rehearsal`` that starts now expires; empty without the option."""
+    if not text:
+        return ""
     try:
-        duration = parse_duration(text) if text else 0.0
+        duration = parse_duration(text)
     except ValueError as error:
         raise UsageError(f"--rehearsal {text}: {error}") from error
-    if text and duration < _MIN_LIFETIME_SECONDS:
+    if duration < _MIN_LIFETIME_SECONDS:
         raise UsageError(f"--rehearsal {text}: expected at least one minute")
-    return duration
+    return format_timestamp(SystemClock().now() + timedelta(seconds=duration))
 
 
 def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:

@@ -14,17 +14,18 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import Server
 from drkit.common.errors import PreflightFailed
 from drkit.providers.provider import SSH_PORT
-from drkit.restore import needed_images
 from drkit.restore.context import RestoreContext, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_spec
 from drkit.restore.databases.database_actions import DatabaseRestore, PodDatabaseSteps
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import PostgresDetails
+from drkit.restore.image_pulls import report_image_pulls
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
 from drkit.restore.nodes.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
 from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
 from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import ETCD, PARTS
+from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
 from drkit.restore.servers.infrastructure import load_infrastructure
 from drkit.restore.servers.provision import ProvisionSteps
 from drkit.restore.servers.server_access import TargetMachines
@@ -41,9 +42,6 @@ if TYPE_CHECKING:
     from drkit.restore.servers.infrastructure import Infrastructure
 
 
-_OBJECT_ACTIONS = (cluster_plan.APPLY, cluster_plan.OBJECTS)
-
-
 class ClusterRestore:
     """The ``RestoreWork`` that restores a cluster, or selected data into an existing one."""
 
@@ -52,19 +50,36 @@ class ClusterRestore:
 
     @contextmanager
     def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
-        context = self._context
-        external = DatabaseRestore(context.config, context.vaults, context.plan, context.sources, context.dsns)
-        with (
-            external.prepare(restore_id, history) as database_actions,
-            TargetMachines(context.plan, context.config) as machines,
-        ):
-            provider_actions = (
-                _prepare_provider_actions(load_infrastructure(context, machines, restore_id), restore_id, history)
-                if machines.steps
-                else {}
+        """Run the preflight checks, which change nothing, and yield the actions by name.
+
+        Raises:
+            WrongKey: the backed-up token does not decrypt the backed-up datastore.
+            VerificationFailed: an archive does not match its checksum.
+            PreflightFailed: the backup cannot be restored to this target.
+        """
+        context, plan = self._context, self._context.plan
+        with ExitStack() as stack:
+            external = DatabaseRestore(context.config, context.vaults, plan, context.sources, context.dsns)
+            actions = dict(stack.enter_context(external.prepare(restore_id, history)))
+            machines = stack.enter_context(TargetMachines(plan, context.config))
+            setups = NodeSetups(plan, context.vaults, context.sources, machines)
+            backup = BackedUpObjects(context.vaults, context.sources, plan.request, stack)
+            if plan.mode != PARTIAL:
+                infra = load_infrastructure(context, machines, restore_id)
+                actions |= _prepare_provider_actions(infra, restore_id, history)
+                _prefetch(context, setups, backup)
+                _preflight(context, setups, backup)
+            admin_api = AdminApi(
+                _api_host_locator(context, machines, setups, stack), stack, needs_lease=plan.mode == PARTIAL
             )
-            with prepare_cluster_actions(context, machines, resumed=bool(history.records)) as cluster_actions:
-                yield {**database_actions, **provider_actions, **cluster_actions}
+            actions |= {
+                cluster_plan.CHECK_API: StepAction(lambda call: _check_api(admin_api, call)),
+                **NodeSteps(context, machines, setups, admin_api).actions(),
+                **ObjectSteps(context, machines, backup, admin_api).actions(),
+                **PodDatabaseSteps(context, admin_api).actions(),
+                **VolumeSteps(context, machines, admin_api).actions(),
+            }
+            yield report_image_pulls(actions, plan, admin_api.diagnostic_api)
 
 
 def _prepare_provider_actions(
@@ -74,45 +89,8 @@ def _prepare_provider_actions(
     infra = replace(infra, started_steps=frozenset(history.steps))
     provisioning, cutover = ProvisionSteps(infra), CutoverSteps(infra)
     infra.require_servers_exist(history.results)
-    provisioning.preflight(restore_id, confirmed_dead=infra.confirmed_dead, results=history.results)
+    provisioning.preflight(restore_id, results=history.results)
     return {**provisioning.actions(), **cutover.actions()}
-
-
-@contextmanager
-def prepare_cluster_actions(
-    context: RestoreContext, machines: TargetMachines, *, resumed: bool
-) -> Iterator[Mapping[str, StepAction]]:
-    """Run the preflight checks and yield the actions for nodes, objects, databases and volumes.
-
-    Args:
-        resumed: skip the image check, which an earlier attempt has done.
-
-    Raises:
-        WrongKey: the backed-up token does not decrypt the backed-up datastore.
-        VerificationFailed: an archive does not match its checksum.
-        PreflightFailed: the backup cannot be restored to this target.
-    """
-    objects_step = next((step for step in context.plan.steps if step.action in _OBJECT_ACTIONS), None)
-    with ExitStack() as stack:
-        setups = NodeSetups(context.plan, context.vaults, context.sources, machines)
-        backup = BackedUpObjects(context.vaults, context.sources, objects_step.details if objects_step else {}, stack)
-        admin_api = AdminApi(
-            _api_host_locator(context, machines, setups, stack), stack, needs_lease=context.plan.mode == PARTS
-        )
-        if context.plan.mode != PARTS:
-            _prefetch(context, setups, backup)
-            _preflight(context, setups, backup)
-            if not resumed and MANIFESTS_SOURCE in context.sources:
-                files = setups.old_nodes()[machines.first].files
-                accepted = context.accept_incomplete
-                needed_images.see(backup.load(), setups.topology, files, context.reporter, accepted=accepted)
-        yield {
-            cluster_plan.CHECK_API: StepAction(lambda call: _check_api(admin_api, call)),
-            **NodeSteps(context, machines, setups, admin_api).actions(),
-            **ObjectSteps(context, machines, backup, admin_api).actions(),
-            **PodDatabaseSteps(context, admin_api).actions(),
-            **VolumeSteps(context, machines, admin_api).actions(),
-        }
 
 
 def _check_api(admin_api: AdminApi, call: StepCall) -> None:
@@ -123,8 +101,8 @@ def _api_host_locator(
     context: RestoreContext, machines: TargetMachines, setups: NodeSetups, stack: ExitStack
 ) -> Callable[[StepCall], ApiHost]:
     """Return a function that locates the first server: a new one, or an existing one for a partial restore."""
-    if context.plan.mode != PARTS:
-        first = machines.first if machines.steps else ""
+    if context.plan.mode != PARTIAL:
+        first = machines.first if machines.planned else ""
         # The SSH host key identifies the machine at an address only without jump host and port forwarding.
         direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
         return lambda call: ApiHost(
@@ -178,7 +156,7 @@ def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObje
     problems = []
     for step in context.plan.steps if MANIFESTS_SOURCE in context.sources else ():
         if step.action == cluster_plan.POSTGRES:
-            cluster = parse_cluster_name(step.details["cluster"])
+            cluster = parse_cluster_name(step.details_as(PostgresDetails).cluster)
             conflicts = cnpg_spec.find_incompatibilities(
                 backup.find_cnpg_cluster(cluster), planned_databases(context, cluster)
             )

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.restore.engine.step_details import DatabaseDetails
 from drkit.restore.plan import cluster_plan
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from drkit.cluster.volume_claims import Claim
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
@@ -31,9 +31,6 @@ class RestoreContext:
     Attributes:
         sources: the sources that the plan reads, with full details, by name.
         dsns: the connection strings of the target's external databases, by name.
-        old_is_dead: ``--old-is-dead`` was given for this attempt. The plan records it for the first attempt.
-        accept_incomplete: continue even if something, such as an image, is unavailable.
-        switch_off: the remaining servers of the old cluster may be powered off.
     """
 
     plan: RestorePlan
@@ -41,23 +38,14 @@ class RestoreContext:
     vaults: Mapping[str, Vault]
     sources: Mapping[str, SourceEntry]
     dsns: Mapping[str, Dsn]
-    old_is_dead: bool
     clock: Clock
     reporter: Reporter
-    accept_incomplete: bool = False
-    switch_off: bool = False
 
 
 def database_hosts(context: RestoreContext) -> tuple[str, ...]:
     """Return the remote host names in the connection strings of the target's databases."""
     hosts = (dsn.parameters.get("host", "") for dsn in context.dsns.values())
     return tuple(sorted({host for host in hosts if host and not host.startswith("/") and host not in _LOOPBACK_HOSTS}))
-
-
-def volume_claims(details: Mapping[str, Any]) -> frozenset[Claim]:
-    """Return the claims that a step's details list for restoring."""
-    parts = (claim.partition("/") for claim in details.get("volumes", ()))
-    return frozenset((namespace, name) for namespace, _, name in parts)
 
 
 def parse_cluster_name(text: str) -> PostgresCluster:
@@ -68,6 +56,5 @@ def parse_cluster_name(text: str) -> PostgresCluster:
 
 def planned_databases(context: RestoreContext, postgres: PostgresCluster) -> dict[str, Mapping[str, Any]]:
     """Return the descriptor details of the databases that the plan restores into a cluster, by name."""
-    action = f"{cluster_plan.POD_PREFIX}load"
-    steps = [step for step in context.plan.steps if step.action == action and step.details["cluster"] == str(postgres)]
-    return {step.details["database"]: context.sources[step.details["source"]].details for step in steps}
+    loads = context.plan.details_of(f"{cluster_plan.POD_PREFIX}load", DatabaseDetails)
+    return {load.database: context.sources[load.source].details for load in loads if load.cluster == str(postgres)}

@@ -14,6 +14,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.providers.provider import HEALTHY, DnsRecordSet
 from drkit.restore import old_cluster
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import DnsDetails
 from drkit.restore.nodes.node_replacement import ip_family
 from drkit.restore.plan import cluster_plan
 
@@ -54,14 +55,16 @@ class CutoverSteps:
     def fence(self, call: StepCall) -> dict[str, Any]:
         """Ensure that the old cluster is off. Even without traffic, it would keep running jobs and backups.
 
+        ``RestoreRequest`` explains how ``--replace``, ``--switch-off`` and ``--old-is-dead`` affect this step.
+
         Raises:
             PreflightFailed: the old cluster is alive and cannot be powered off, or its state is unknown.
             ProviderFailed: powering off a server failed.
         """
         infra = self._infra
-        if infra.confirmed_dead:
+        if infra.request.old_is_dead:
             call.note("the old cluster was not checked or fenced (--old-is-dead)")
-            return {"vouched": True}
+            return {"old_is_dead": True}
         # Check before powering anything off: partial fencing would leave users without any working cluster.
         state = infra.require_old_cluster_dead(call.results)
         try:
@@ -75,7 +78,7 @@ class CutoverSteps:
         powered_off = [server.name for server in fenced if server.exists and server.off]
         return {
             "silent": [str(endpoint) for endpoint in state.endpoints if endpoint not in responding],
-            "held": powered_off,
+            "powered_off": powered_off,
         }
 
     def balancer(self, call: StepCall) -> dict[str, Any]:
@@ -110,7 +113,7 @@ class CutoverSteps:
         return {
             "name": load_balancer.name,
             "addresses": list(load_balancer.addresses),
-            "became": load_balancer.outcome,
+            "outcome": load_balancer.outcome,
             "targets": list(load_balancer.targets),
         }
 
@@ -146,7 +149,7 @@ class CutoverSteps:
         outcomes: dict[str, str] = {}
         commands = {entry.name: entry.command for entry in self._configured_names() if isinstance(entry, DnsName)}
         by_type = dict(_group_by_record_type(addresses))
-        for name in call.step.details["names"]:
+        for name in call.step.details_as(DnsDetails).names:
             for kind, values in by_type.items():
                 outcomes[f"{name} {kind}"] = self._update_record(
                     call, DnsRecordSet(name, kind, values), commands.get(name)
@@ -187,7 +190,7 @@ class CutoverSteps:
         balancer_addresses = call.results.get(cluster_plan.BALANCER, {}).get("addresses")
         if balancer_addresses:
             return tuple(balancer_addresses)
-        machines = [self._infra.machines.machine(name, call) for name in self._infra.machines.steps]
+        machines = [self._infra.machines.machine(name, call) for name in self._infra.machines.planned]
         ingress_nodes = [machine for machine in machines if machine.role == "agent"] or machines
         return tuple(address for machine in ingress_nodes for address in machine.external or machine.internal)
 

@@ -18,6 +18,7 @@ from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import PipeReader
 from drkit.points.archive_reader import ChecksumReader, open_checked
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import VolumeDetails
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
 
@@ -58,7 +59,7 @@ class VolumeSteps:
 
     def _load(self, call: StepCall) -> dict[str, Any]:
         api, claim = self._admin_api.api(call), _claim(call)
-        source = self._context.sources[call.step.details["source"]]
+        source = self._context.sources[call.step.details.source]
         location = self._bind_claim(api, claim, call)
         name, node = self._find_host(api, location, call)
         archive = f"{location.path}.{call.restore}.tar"
@@ -73,7 +74,7 @@ class VolumeSteps:
     def _verify(self, call: StepCall) -> dict[str, Any]:
         """Read the volume back as a backup would, and raise ``VerificationFailed`` if it differs."""
         api, claim = self._admin_api.api(call), _claim(call)
-        source = self._context.sources[call.step.details["source"]]
+        source = self._context.sources[call.step.details.source]
         location = self._bind_claim(api, claim, call)
         _, node = self._find_host(api, location, call)
         actual = list_volume(node, location.path)
@@ -119,15 +120,15 @@ class VolumeSteps:
             process.pause(_POLL_SECONDS)
 
     def _select_node(self, api: KubeApi, call: StepCall) -> str:
-        old = call.step.details["node"]
-        successor = next((name for name, step in self._machines.steps.items() if step.details["node"] == old), None)
+        old = call.step.details_as(VolumeDetails).node
+        successor = next((name for name, planned in self._machines.planned.items() if planned.node == old), None)
         preferred = "" if successor is None else self._machines.machine(successor, call).name
         return choose_node(_list_items(api, inventory.NODES), preferred)
 
     def _find_host(self, api: KubeApi, location: volume_claims.VolumePath, call: StepCall) -> tuple[str, Node]:
         """Return the name of the node that hosts the volume, and a connection to it."""
         node_name = volume_claims.node_names(_list_items(api, inventory.NODES)).get(location.node, location.node)
-        for name in self._machines.steps:
+        for name in self._machines.planned:
             if self._machines.machine(name, call).name == node_name:
                 return node_name, self._machines.node(name, call)
         raise RestoreFailed(f"the volume is on {node_name}, which this restore did not create")
@@ -195,7 +196,7 @@ def _report_progress(blocks: Iterator[bytes], call: StepCall, size: int) -> Iter
 
 
 def _claim(call: StepCall) -> Claim:
-    namespace, _, name = call.step.details["claim"].partition("/")
+    namespace, _, name = call.step.details_as(VolumeDetails).claim.partition("/")
     return namespace, name
 
 

@@ -23,6 +23,7 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import execute_plan
 from drkit.restore.engine.executor import StepAction, StepCall
 from drkit.restore.engine.report_output import save_report
+from drkit.restore.engine.step_details import NodeDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step, parse_plan
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
@@ -63,7 +64,7 @@ class ProvisioningWork:
         ):
 
             def serve(call: StepCall) -> None:
-                shell(machines.node(call.step.details["name"], call), _SERVE, PAGE)
+                shell(machines.node(call.step.details_as(NodeDetails).name, call), _SERVE, PAGE)
 
             yield {**actions, "serve": StepAction(serve)}
 
@@ -83,7 +84,9 @@ def build_plan(config: Config) -> RestorePlan:
     )
     steps = [step for step in cluster_plan.build_cluster_steps(spec) if step.action in PROVIDER_ACTIONS]
     marks = [step for step in steps if step.action == cluster_plan.MARK]
-    serve_steps = [Step(f"serve {mark.details['name']}", "serve", "", (mark.id,), mark.details) for mark in marks]
+    serve_steps = [
+        Step(f"serve {mark.details_as(NodeDetails).name}", "serve", "", (mark.id,), mark.details) for mark in marks
+    ]
     position = steps.index(marks[-1]) + 1
     steps[position:position] = serve_steps
     last: tuple[str, ...] = tuple(step.id for step in serve_steps)
@@ -106,9 +109,7 @@ def main() -> None:
     history = None if newest is None else journal.read_journal(newest)
     restore_plan = build_plan(config) if history is None else parse_plan(history.plan)
     reporter = PlainReporter()
-    context = RestoreContext(
-        restore_plan, config, {}, {}, {}, old_is_dead=False, clock=SystemClock(), reporter=reporter
-    )
+    context = RestoreContext(restore_plan, config, {}, {}, {}, clock=SystemClock(), reporter=reporter)
     execute_plan(restore_plan, ProvisioningWork(context), newest, SystemClock(), reporter, save_report)
 
 

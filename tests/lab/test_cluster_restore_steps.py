@@ -28,11 +28,13 @@ from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_details import PendingDataDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
 from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
 from drkit.restore.objects.suspend_workloads import suspend
+from drkit.restore.request import RestoreRequest
 from tests.lab import sample_objects
 from tests.lab.planes import Plane, plane
 
@@ -132,7 +134,7 @@ class FakeJournal:
         self.records.append(record)
 
     def texts(self, kind: str) -> list[str]:
-        return [record["value"] for record in self.records if record["told"] == kind]
+        return [record["value"] for record in self.records if record["message_type"] == kind]
 
 
 @dataclass
@@ -142,9 +144,9 @@ class ActionRunner:
     actions: dict[str, StepAction]
     journal: FakeJournal
 
-    def run(self, action: str, **details: Any) -> dict[str, Any]:
+    def run(self, action: str) -> dict[str, Any]:
         with PlainReporter().task(action) as task:
-            step = Step(action, action, "", details=details)
+            step = Step(action, action, "", details=PendingDataDetails())
             call = StepCall(step, cast("Any", self.journal), is_retry=False, results={}, task=task)
             return dict(self.actions[action].run(call) or {})
 
@@ -161,22 +163,20 @@ class FakeVault:
 
 
 @contextmanager
-def action_runner(exported: Exported, cluster: Plane, **details: Any) -> Iterator[ActionRunner]:
+def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[ActionRunner]:
     """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
     digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
     entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", size=size, sha256=digest)
     entry.details.update(exported.details)
     config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
-    plan = RestorePlan("new", (), (), mode="manifests")
+    plan = RestorePlan("new", (), (), mode="manifests", request=RestoreRequest(**options))
     vaults: dict[str, Vault] = {"cluster": cast("Vault", FakeVault(exported.archive))}
     sources = {"manifests": entry}
-    context = RestoreContext(
-        plan, config, vaults, sources, {}, old_is_dead=True, clock=SystemClock(), reporter=PlainReporter()
-    )
-    machines = cast("TargetMachines", SimpleNamespace(steps={}))
+    context = RestoreContext(plan, config, vaults, sources, {}, clock=SystemClock(), reporter=PlainReporter())
+    machines = cast("TargetMachines", SimpleNamespace(planned={}))
     api = cast("AdminApi", SimpleNamespace(api=lambda _: cluster.api))
     with ExitStack() as stack:
-        sealed = BackedUpObjects(vaults, sources, details, stack)
+        sealed = BackedUpObjects(vaults, sources, plan.request, stack)
         startup = NodeSteps(context, machines, cast("NodeSetups", None), api)
         yield ActionRunner(
             {**startup.actions(), **ObjectSteps(context, machines, sealed, api).actions()}, FakeJournal([])
@@ -202,10 +202,10 @@ def test_database_clients_stay_suspended_until_released(sealed: Exported, new: P
         new.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
         assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [0]
         released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
-        assert sorted(runner.run("resume-workloads")["released"]) == released
+        assert sorted(runner.run("resume-workloads")["resumed"]) == released
         assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [1]
         assert replicas(new) == {"web": 3, "static": 2}
-        assert runner.run("resume-workloads")["released"] == []
+        assert runner.run("resume-workloads")["resumed"] == []
         compared = runner.run("objects")
         assert compared["objects"]["apps/deployments"] == 2
         assert runner.journal.texts("warning") == []
@@ -271,7 +271,7 @@ def test_cluster_of_another_restore_is_refused(sealed: Exported, new: Plane) -> 
 
 
 def test_namespace_is_restored_under_another_name(sealed: Exported, new: Plane) -> None:
-    with action_runner(sealed, new, namespaces={"shop": "store"}) as runner:
+    with action_runner(sealed, new, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")
         assert replicas(new, "store") == {"web": 0, "static": 2}
         assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}

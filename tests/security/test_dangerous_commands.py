@@ -63,8 +63,8 @@ class User:
         desired = old_cluster.requested_resources(self.topology, restore_id=restore, agents=[])
         if expires:
             desired = for_rehearsal(desired, expires)
-        step = {"action": "server", "details": {"expires": expires} if expires else {}}
-        restore_journal = journal.create_journal("new", restore, {"steps": [step]})
+        step = {"action": "server"}
+        restore_journal = journal.create_journal("new", restore, {"steps": [step], "request": {"expires": expires}})
         for record in records:
             restore_journal.write(**record)
         provider = fast_provider(self.api)

@@ -26,7 +26,7 @@ from tests import old_cluster
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.kubeconfigs import kubeconfig
 from tests.contract.node_suite import shell_host
-from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore
+from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
 from tests.security.restores import project, reconfigured, website
 from tests.unit.restore.test_resolve_spec import make_backup, reference_sources, resolve_restore
 
@@ -53,7 +53,7 @@ def begun(api: HetznerStandIn, tmp_path: Path) -> Restore:
     """Begin the restore of a cluster behind a jump host, without permission to power the old servers off."""
     started = start_restore(api, tmp_path, 22)
     infrastructure = reconfigured(started.shared, cluster=PRIVATE)
-    return replace(started, shared=replace(infrastructure, context=replace(infrastructure.context, switch_off=False)))
+    return replace(started, shared=with_options(infrastructure, switch_off=False))
 
 
 def test_servers_missing_from_another_project_are_not_dead(api: HetznerStandIn, begun: Restore) -> None:
@@ -102,7 +102,7 @@ def test_only_gateway_errors_count_as_no_answer(api: HetznerStandIn, begun: Rest
 
 def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStandIn, begun: Restore) -> None:
     """Minutes pass between fencing and the DNS change, so the old cluster is checked again."""
-    cutover = CutoverSteps(replace(begun.shared, context=replace(begun.shared.context, switch_off=True)))
+    cutover = CutoverSteps(with_options(begun.shared, switch_off=True))
     begun.results["fence"] = cutover.fence(begun.call("fence"))
     old_cluster.not_none(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.project_state(api)
@@ -119,11 +119,11 @@ def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, be
     with website() as cdn:
         infrastructure = reconfigured(begun.shared, health=[HealthUrl(url=cdn)])
         infrastructure.require_old_cluster_dead(
-            {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "adopted"}}
+            {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "adopted"}}
         )
         with pytest.raises(PreflightFailed, match="not dead"):
             infrastructure.require_old_cluster_dead(
-                {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "became": "made"}}
+                {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "made"}}
             )
         replace(infrastructure, started_steps=frozenset({"dns"})).require_old_cluster_dead(begun.results)
 

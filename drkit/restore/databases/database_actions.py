@@ -19,6 +19,7 @@ from drkit.restore.databases.staging_database import application_name
 from drkit.restore.databases.target_database import TargetDatabase
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import DatabaseDetails, RolesDetails
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
 
@@ -60,7 +61,9 @@ class DatabaseRestore:
 
     @contextmanager
     def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
-        missing = sorted({step.details["database"] for step in self._steps(database_plan.LOAD)} - self._dsns.keys())
+        missing = sorted(
+            {step.details_as(DatabaseDetails).database for step in self._steps(database_plan.LOAD)} - self._dsns.keys()
+        )
         if missing:
             raise PreflightFailed(
                 f"target {self._plan.target} no longer has database {', '.join(missing)}, which the plan restores",
@@ -101,7 +104,7 @@ class DatabaseRestore:
 
     def _create_roles(self, call: StepCall) -> dict[str, Any]:
         needed = {role for load in self._steps(database_plan.LOAD) for role in self._source(load).details["roles"]}
-        all_roles = bool(call.step.details["all"])
+        all_roles = call.step.details_as(RolesDetails).all
         servers = {
             tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service")): self._destination(dsn)
             for dsn in self._dsns.values()
@@ -133,10 +136,12 @@ class DatabaseRestore:
         return [step for step in self._plan.steps if step.action == action]
 
     def _source(self, step: Step) -> SourceEntry:
-        return self._sources[step.details["source"]]
+        return self._sources[step.details.source]
 
     def _target_database(self, step: Step) -> TargetDatabase:
-        return TargetDatabase(self._destination(self._dsns[step.details["database"]]), self._source(step))
+        return TargetDatabase(
+            self._destination(self._dsns[step.details_as(DatabaseDetails).database]), self._source(step)
+        )
 
     def _destination(self, dsn: Dsn) -> NetworkDatabase:
         return NetworkDatabase(dsn, None, tuple(self._config.postgresql.bin_dirs))
@@ -186,9 +191,10 @@ class PodDatabaseSteps:
         return {f"{POD_PREFIX}{name}": action for name, action in by_name.items()}
 
     def _create_roles(self, call: StepCall) -> dict[str, Any]:
-        source = self._context.sources[call.step.details["source"]]
+        source = self._context.sources[call.step.details.source]
         text = read_globals(self._context.vaults[source.vault], source)
-        return {"roles_made": load_and_verify.create_roles(self._destination(call, "postgres"), text, None)}
+        server = self._destination(call, call.step.details_as(RolesDetails).cluster, "postgres")
+        return {"roles_made": load_and_verify.create_roles(server, text, None)}
 
     def _create(self, call: StepCall) -> None:
         database = self._target_database(call)
@@ -204,9 +210,11 @@ class PodDatabaseSteps:
         load_and_verify.load_dump(database, origin, sessions=self._sessions, resumed=call.is_retry)
 
     def _target_database(self, call: StepCall) -> TargetDatabase:
-        details = call.step.details
-        return TargetDatabase(self._destination(call, details["database"]), self._context.sources[details["source"]])
+        details = call.step.details_as(DatabaseDetails)
+        return TargetDatabase(
+            self._destination(call, details.cluster, details.database), self._context.sources[details.source]
+        )
 
-    def _destination(self, call: StepCall, database: str) -> PrimaryDestination:
-        cluster = parse_cluster_name(call.step.details["cluster"])
+    def _destination(self, call: StepCall, cluster_name: str, database: str) -> PrimaryDestination:
+        cluster = parse_cluster_name(cluster_name)
         return PrimaryDestination(self._admin_api.api(call), cluster, database, application_name(call.restore))

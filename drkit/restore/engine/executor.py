@@ -117,7 +117,7 @@ class StepCall:
         self._attempt.write(copies=vaults)
 
     def _record(self, kind: str, value: Any) -> None:
-        self._attempt.write(step=self.step.id, told=kind, value=value)
+        self._attempt.write(step=self.step.id, message_type=kind, value=value)
 
 
 @dataclass(frozen=True)
@@ -283,7 +283,7 @@ class PlanExecutor:
                     raise
                 message = f"{error.message}; trying again in {seconds:.0f} s"
                 self._reporter.warn(f"{step.id}: {message}")
-                self._attempt.write(step=step.id, told=NOTE, value=message)
+                self._attempt.write(step=step.id, message_type=NOTE, value=message)
                 if self._wait_for_failure(seconds):
                     raise
             is_retry = True

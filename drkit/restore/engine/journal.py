@@ -40,7 +40,7 @@ REMOVED = "removed"
 _SCANNED_JOURNALS = 50
 _UNMASKED_KEYS = frozenset({"plan", "step", "status", "copies"})
 """Resuming depends on these values. Masking could corrupt them: a database name may equal a password."""
-_UNMASKED_RESULT_KEYS = frozenset({"provider_name", "stands_for"})
+_UNMASKED_RESULT_KEYS = frozenset({"provider_name", "node_name"})
 """Resuming needs these values to find a server again."""
 
 
@@ -110,8 +110,7 @@ class RestoreHistory:
     @property
     def expires(self) -> str:
         """The expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore."""
-        all_details = (step.get("details") or {} for step in self.plan.get("steps") or ())
-        return next((str(details["expires"]) for details in all_details if "expires" in details), "")
+        return str((self.plan.get("request") or {}).get("expires", ""))
 
     @property
     def attempts(self) -> int:

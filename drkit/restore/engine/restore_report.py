@@ -126,6 +126,7 @@ class RestoreReport:
             "target": self.plan.target,
             "restore": self.restore,
             "mode": self.plan.mode,
+            "request": self.plan.as_json()["request"],
             "started": self.started,
             "point": self.point,
             "draws_on": [asdict(source) for source in self.plan.draws_on],
@@ -230,7 +231,7 @@ class _StepMessages:
     """The messages that steps wrote to the journal, without duplicates."""
 
     def __init__(self, records: Iterable[dict[str, Any]]) -> None:
-        self._messages = [(record["told"], record["value"]) for record in records if "told" in record]
+        self._messages = [(record["message_type"], record["value"]) for record in records if "message_type" in record]
 
     def texts(self, kind: str) -> list[str]:
         return list(dict.fromkeys(value for message_kind, value in self._messages if message_kind == kind))
@@ -312,7 +313,7 @@ def estimate_plan(
 
 
 def _estimate_step(step: Step, samples: Iterable[DurationSample]) -> float | None:
-    size = _effective_size(step.details.get("size", 0))
+    size = _effective_size(step.details.size)
     nearest = sorted(
         (sample for sample in samples if sample.action == step.action),
         key=lambda sample: abs(math.log(_effective_size(sample.size) / size)),
@@ -338,7 +339,7 @@ def collect_samples(histories: Iterable[RestoreHistory]) -> list[DurationSample]
             continue
         result = build_report(restore_plan, history, "")
         retried = {run.id for run in result.aborted}
-        sizes = {step.id: int(step.details.get("size", 0)) for step in restore_plan.steps}
+        sizes = {step.id: step.details.size for step in restore_plan.steps}
         collected += [
             DurationSample(run.action, sizes[run.id], run.seconds) for run in result.steps if run.id not in retried
         ]

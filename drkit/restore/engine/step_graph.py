@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict, dataclass, field, fields
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from pydantic import TypeAdapter
 
 from drkit.common.errors import PreflightFailed
+from drkit.restore.engine.step_details import StepDetails
+from drkit.restore.request import RestoreRequest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+
+_Details = TypeVar("_Details", bound=StepDetails)
 
 
 @dataclass(frozen=True)
@@ -17,15 +25,20 @@ class Step:
 
     Attributes:
         needs: the ids of the steps that must finish first.
-        details: the action's arguments as JSON data. They appear in journals and reports, so they must not contain
-            secrets. Estimates use the key ``size``, in bytes.
+        details: the action's arguments.
     """
 
     id: str
     action: str
     title: str
     needs: tuple[str, ...] = ()
-    details: Mapping[str, Any] = field(default_factory=dict)
+    details: StepDetails = field(default_factory=StepDetails)
+
+    def details_as(self, expected: type[_Details]) -> _Details:
+        """Return the details, which must have the type that the step's action takes."""
+        if not isinstance(self.details, expected):
+            raise TypeError(f"step {self.id} has {type(self.details).__name__}, not {expected.__name__}")
+        return self.details
 
 
 @dataclass(frozen=True)
@@ -47,13 +60,21 @@ class RestorePlan:
     draws_on: tuple[PlannedSource, ...]
     warnings: tuple[str, ...] = ()
     mode: str = "databases"
-    """One of ``etcd``, ``manifests``, ``parts`` and ``databases``."""
+    """One of ``etcd``, ``manifests``, ``partial`` and ``databases``."""
+    request: RestoreRequest = field(default_factory=RestoreRequest, kw_only=True)
 
     def __post_init__(self) -> None:
         validate_steps(self.steps)
 
     def as_json(self) -> dict[str, Any]:
-        return asdict(self)
+        document: dict[str, Any] = _adapter(dict).dump_python(asdict(self), mode="json")
+        for step, entry in zip(self.steps, document["steps"], strict=True):
+            entry["type"] = type(step.details).__name__
+        return document
+
+    def details_of(self, action: str, expected: type[_Details]) -> list[_Details]:
+        """Return the details of every step with this action, in plan order."""
+        return [step.details_as(expected) for step in self.steps if step.action == action]
 
 
 def parse_plan(document: Mapping[str, Any]) -> RestorePlan:
@@ -63,16 +84,38 @@ def parse_plan(document: Mapping[str, Any]) -> RestorePlan:
         PreflightFailed: an incompatible version of drkit wrote the plan.
     """
     try:
-        steps = [Step(**{**step, "needs": tuple(step["needs"])}) for step in document["steps"]]
-        sources = [PlannedSource(**source) for source in document["draws_on"]]
         return RestorePlan(
-            document["target"], tuple(steps), tuple(sources), tuple(document["warnings"]), mode=document["mode"]
+            document["target"],
+            tuple(_parse_step(step) for step in document["steps"]),
+            tuple(PlannedSource(**source) for source in document["draws_on"]),
+            tuple(document["warnings"]),
+            mode=document["mode"],
+            request=_parse_value(RestoreRequest, document["request"]),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise PreflightFailed(
             "cannot read the journal of the interrupted restore: another version of drkit wrote it",
             "start a new restore without --resume",
         ) from error
+
+
+def _parse_step(entry: Mapping[str, Any]) -> Step:
+    kinds: list[type] = [StepDetails, *StepDetails.__subclasses__()]
+    types = {kind.__name__: kind for kind in kinds}
+    details = _parse_value(types[entry["type"]], entry["details"])
+    return Step(entry["id"], entry["action"], entry["title"], tuple(entry["needs"]), details)
+
+
+def _parse_value(kind: type, document: Mapping[str, Any]) -> Any:
+    # Ignoring an option that this version does not know would resume a different restore.
+    if unknown := set(document) - {known.name for known in fields(kind)}:
+        raise ValueError(f"unknown keys: {sorted(unknown)}")
+    return _adapter(kind).validate_python(document)
+
+
+@cache
+def _adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
 
 
 def validate_steps(steps: Sequence[Step]) -> None:

@@ -21,6 +21,7 @@ from drkit.common import process
 from drkit.common.errors import ClusterBusy, KubeUnreachable, RestoreFailed
 from drkit.restore.nodes import install_k3s, stale_objects
 from drkit.restore.objects.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
+from drkit.restore.plan import cluster_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -95,6 +96,13 @@ class AdminApi:
                     "wait until no other drill or restore is using the cluster",
                 )
             return self._api
+
+    def diagnostic_api(self, call: StepCall) -> HttpApi | None:
+        """Return a client that gives up quickly and needs no lease, or None if the API has not come up yet."""
+        if self._api is None and cluster_plan.LABELS not in call.results:
+            return None
+        with self._lock:
+            return connect(open_api_access(self._locate(call), self._stack)[0], FAIL_FAST_LIMITS)
 
 
 def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple[str, int] | None]:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.kubeconfig import ApiAccess
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.sections import K3sInstallation
-    from drkit.restore.nodes.node_replacement import Role
+    from drkit.restore.engine.step_details import Role
     from drkit.restore.nodes.rewrite_config import NodeSetup
 
 

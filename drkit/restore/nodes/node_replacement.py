@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from drkit.backup.datastore.detect import bootstrap_key_for
 from drkit.cluster import k3s, referenced_files
@@ -17,10 +17,9 @@ from drkit.common.redaction import register_secret
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from drkit.restore.engine.step_details import Role
     from drkit.restore.nodes.config_editor import K3sConfigEditor
 
-
-Role = Literal["server", "agent"]
 
 PACKAGED_MANIFESTS = frozenset(
     {"ccm.yaml", "coredns.yaml", "local-storage.yaml", "rolebindings.yaml", "runtimes.yaml", "traefik.yaml"}

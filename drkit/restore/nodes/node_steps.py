@@ -12,9 +12,10 @@ from drkit.cluster import k3s, referenced_files
 from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.common.errors import RestoreFailed
 from drkit.points.archive_reader import TOPOLOGY, open_checked, read_topology
-from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases, volume_claims
+from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_recreate
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import NodeDetails, PendingDataDetails
 from drkit.restore.nodes import cluster_api, install_k3s, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_replacement import (
@@ -34,9 +35,9 @@ from drkit.restore.nodes.restore_datastore import (
     start_api_only,
 )
 from drkit.restore.nodes.rewrite_config import rewrite_node_config
-from drkit.restore.objects.rehearsal_isolation import rehearsal_expiry
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
+from drkit.restore.servers.server_access import planned_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
     from drkit.points.descriptor import SourceEntry
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
-    from drkit.restore.engine.step_graph import RestorePlan, Step
+    from drkit.restore.engine.step_graph import RestorePlan
     from drkit.restore.nodes.cluster_api import AdminApi
     from drkit.restore.nodes.node_replacement import NewNode
     from drkit.restore.nodes.rewrite_config import NodeSetup
@@ -73,7 +74,7 @@ class NodeSetups:
         sources: Mapping[str, SourceEntry],
         machines: TargetMachines,
     ) -> None:
-        self._steps = files_steps(plan)
+        self._planned = planned_nodes(plan, cluster_plan.FILES)
         self._vaults, self._sources, self._machines = vaults, sources, machines
         self._fresh = plan.mode == MANIFESTS
         self._lock = threading.RLock()
@@ -92,18 +93,18 @@ class NodeSetups:
             if not self._old_nodes:
                 with ThreadPoolExecutor(_PARALLEL_READS, "files") as pool:
                     future = pool.submit(read_topology, self._vaults, self._sources.get(TOPOLOGY))
-                    sources = {str(step.details["source"]) for step in self._steps.values() if "source" in step.details}
+                    sources = {planned.source for planned in self._planned.values() if planned.source}
                     archives = dict(zip(sources, pool.map(self._read_archive, sources), strict=True))
                 self.topology = future.result()
                 self._old_nodes = {
-                    name: find_predecessor(step, self.topology, archives) for name, step in self._steps.items()
+                    name: find_predecessor(planned, self.topology, archives) for name, planned in self._planned.items()
                 }
             return self._old_nodes
 
     def token(self) -> str:
         """Return the token that decrypts the datastore's bootstrap data, or raise ``WrongKey``."""
         old_nodes = self.old_nodes()
-        servers = [old_nodes[name] for name, step in self._steps.items() if step.details["role"] == SERVER]
+        servers = [old_nodes[name] for name, planned in self._planned.items() if planned.role == SERVER]
         return find_cluster_token(servers, self._sources[DATASTORE].details["bootstrap"])
 
     def settings(self) -> k3s.K3sSettings:
@@ -118,7 +119,7 @@ class NodeSetups:
         for name, old in self.old_nodes().items():
             contents = {path: file.content for path, file in old.files.items()}
             missing = referenced_files.find_referenced_files(
-                contents, install_k3s.UNITS[self._steps[name].details["role"]]
+                contents, install_k3s.UNITS[self._planned[name].role]
             ).missing
             warnings += [referenced_files.missing_message(old.name, reference.path) for reference in missing]
         return warnings
@@ -142,8 +143,8 @@ class NodeSetups:
         return self._fresh and not self.for_node(self._machines.first, call).flannel
 
     def _rebuild_settings(self, call: StepCall) -> RebuildSettings:
-        new_nodes = {name: self._machines.machine(name, call) for name in self._steps}
-        pairs = pair_nodes(self._steps, self.old_nodes(), new_nodes)
+        new_nodes = {name: self._machines.machine(name, call) for name in self._planned}
+        pairs = pair_nodes(self._planned, self.old_nodes(), new_nodes)
         if self._fresh:
             token = install_k3s.ensure_new_token(self._machines.node(self._machines.first, call))
             return RebuildSettings(pairs, self._uses_embedded_etcd(), token, fresh=True)
@@ -151,7 +152,7 @@ class NodeSetups:
         return RebuildSettings(pairs, kind == "embedded-etcd", self.token())
 
     def _uses_embedded_etcd(self) -> bool:
-        servers = sum(step.details["role"] == SERVER for step in self._steps.values())
+        servers = sum(planned.role == SERVER for planned in self._planned.values())
         original = self.settings()
         return servers > 1 or original.cluster_init or bool(original.server)
 
@@ -184,19 +185,19 @@ class NodeSteps:
         }
 
     def _install_k3s(self, call: StepCall) -> None:
-        details = call.step.details
+        details = call.step.details_as(NodeDetails)
         source = self._context.config.clusters[self._context.plan.target].k3s
-        install_k3s.ensure_k3s(self._machines.node(details["name"], call), details["role"], details["version"], source)
+        install_k3s.ensure_k3s(self._machines.node(details.name, call), details.role, details.version, source)
 
     def _write_files(self, call: StepCall) -> None:
-        name = call.step.details["name"]
+        name = call.step.details_as(NodeDetails).name
         setup = self._setups.for_node(name, call)
         install_k3s.write_node_files(self._machines.node(name, call), setup)
         for message in setup.notes:
             call.note(message)
 
     def _restore_datastore(self, call: StepCall) -> None:
-        name = call.step.details["name"]
+        name = call.step.details_as(NodeDetails).name
         node, settings = self._machines.node(name, call), self._setups.for_node(name, call).settings
         source = self._context.sources[DATASTORE]
         archive = DatastoreArchive(self._context.vaults[source.vault], source)
@@ -222,17 +223,15 @@ class NodeSteps:
         """Suspend workloads before deleting the CloudNativePG Clusters, which identify the database clients."""
         if call.is_retry:
             self._first_start(call)  # k3s is not enabled yet, so it is down if the server has rebooted
-        api, cnpg_clusters = (
-            self._admin_api.api(call),
-            [parse_cluster_name(name) for name in call.step.details["clusters"]],
-        )
+        api, pending = self._admin_api.api(call), call.step.details_as(PendingDataDetails)
+        cnpg_clusters = [parse_cluster_name(name) for name in pending.clusters]
         backup_time = datetime.fromisoformat(self._context.sources[DATASTORE].ended)
         cluster_api.require_restored_datastore(api, backup_time)
         claims = list_items(api, cnpg_recreate.CLAIMS.path)
         cnpg_claims = frozenset(
             claim for postgres in cnpg_clusters for claim in cnpg_recreate.find_cluster_claims(postgres, claims)
         )
-        restored_claims = volume_claims(call.step.details)
+        restored_claims = pending.claims
         request = stale_objects.CleanupRequest(
             call.restore, backup_time, cnpg_claims, database_hosts(self._context), restored_claims=restored_claims
         )
@@ -251,17 +250,17 @@ class NodeSteps:
                 call.warn(f"{postgres}: {warning}")
 
     def _start(self, call: StepCall) -> None:
-        name = call.step.details["name"]
+        name = call.step.details_as(NodeDetails).name
         start_all_components(self._machines.node(name, call), self._setups.for_node(name, call).settings)
 
     def _join(self, call: StepCall) -> None:
-        name = call.step.details["name"]
-        install_k3s.enable_k3s(self._machines.node(name, call), call.step.details["role"])
+        name = call.step.details_as(NodeDetails).name
+        install_k3s.enable_k3s(self._machines.node(name, call), call.step.details_as(NodeDetails).role)
         self._wait_for_nodes(call, [self._machines.machine(name, call).name])
 
     def _set_labels(self, call: StepCall) -> None:
         api = self._admin_api.api(call)
-        nodes = {name: self._machines.machine(name, call).name for name in self._machines.steps}
+        nodes = {name: self._machines.machine(name, call).name for name in self._machines.planned}
         self._wait_for_nodes(call, nodes.values())
         for name, node in nodes.items():
             cluster_api.set_labels(api, node, self._setups.for_node(name, call).labels)
@@ -278,15 +277,15 @@ class NodeSteps:
 
     def _resume_workloads(self, call: StepCall) -> dict[str, Any]:
         resumed = cluster_api.resume_workloads(self._admin_api.api(call))
-        if rehearsal_expiry(call.step.details) is not None:
+        if self._context.plan.request.expires:
             # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
-            return {"released": resumed}
-        for name, step in self._machines.steps.items():
-            if step.details["role"] == SERVER:
+            return {"resumed": resumed}
+        for name, planned in self._machines.planned.items():
+            if planned.role == SERVER:
                 install_k3s.remove_skip_files(
                     self._machines.node(name, call), self._setups.for_node(name, call).settings, SKIP_FILE_CONTENT
                 )
-        return {"released": resumed}
+        return {"resumed": resumed}
 
 
 def external_etcd_hint(setups: NodeSetups) -> str:
@@ -294,32 +293,27 @@ def external_etcd_hint(setups: NodeSetups) -> str:
     return f"drkit restore --only datastore --into DIR\n{external_etcd_commands(setups.settings(), 'DIR/datastore')}"
 
 
-def files_steps(plan: RestorePlan) -> dict[str, Step]:
-    """Return the plan's ``files`` steps by machine name."""
-    return {step.details["name"]: step for step in plan.steps if step.action == cluster_plan.FILES}
-
-
 def find_predecessor(
-    step: Step, topology: Mapping[str, Any], archives: Mapping[str, Mapping[str, NodeFile]]
+    planned: NodeDetails, topology: Mapping[str, Any], archives: Mapping[str, Mapping[str, NodeFile]]
 ) -> OldNode:
     """Return the old node that a machine replaces or, for an additional machine, its template.
 
     Args:
-        step: the machine's ``files`` step.
+        planned: the details of the machine's ``files`` step.
         archives: the backed-up files, by source name.
     """
-    source, node = str(step.details.get("source", "")), str(step.details["node"])
+    source, node = planned.source, planned.node
     files = archives.get(source, {})
     if node:
         return find_old_node(topology, node, files)
     template = find_old_node(topology, source.partition("/")[2], files)
-    return OldNode(step.details["name"], internal=template.internal, external=template.external, files=files)
+    return OldNode(planned.name, internal=template.internal, external=template.external, files=files)
 
 
 def pair_nodes(
-    steps: Mapping[str, Step], old_nodes: Mapping[str, OldNode], new_nodes: Mapping[str, NewNode]
+    planned: Mapping[str, NodeDetails], old_nodes: Mapping[str, OldNode], new_nodes: Mapping[str, NewNode]
 ) -> tuple[tuple[OldNode, NewNode], ...]:
     """Pair each old node with its replacement."""
     # Additional machines come first, so that their template's addresses end up mapped to its real replacement.
-    order = sorted(steps, key=lambda name: bool(steps[name].details["node"]))
+    order = sorted(planned, key=lambda name: bool(planned[name].node))
     return tuple((old_nodes[name], new_nodes[name]) for name in order)

@@ -12,14 +12,16 @@ from drkit.cluster.manifests.apply_order import ApplyPhase
 from drkit.cluster.patches import apply as patches_apply
 from drkit.cluster.patches.apply import select_drifted
 from drkit.common import process
+from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.text_format import join_truncated
 from drkit.points.archive_reader import ChecksumReader, open_checked
 from drkit.providers import naming
-from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases, volume_claims
+from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_recreate
 from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import PendingDataDetails, PostgresDetails
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
@@ -33,7 +35,6 @@ from drkit.restore.objects.rehearsal_isolation import (
     create_namespaces,
     find_backup_secrets,
     namespace_labels,
-    rehearsal_expiry,
 )
 from drkit.restore.objects.rename_namespace import find_mentions, rename_in_objects
 from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity, select_workloads, suspend
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from drkit.restore.objects.apply import Transform
     from drkit.restore.objects.object_selection import SpooledObjects
     from drkit.restore.objects.object_verification import ObjectVerification
+    from drkit.restore.request import RestoreRequest
     from drkit.restore.servers.server_access import TargetMachines
     from drkit.vault.vault import Vault
 
@@ -83,7 +85,7 @@ class BackedUpObjects:
     """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe.
 
     Args:
-        details: the ``parts`` and ``namespaces`` of the step that applies or verifies the objects.
+        request: selects the objects and renames their namespaces.
         stack: releases the objects' temporary storage.
     """
 
@@ -91,12 +93,12 @@ class BackedUpObjects:
         self,
         vaults: Mapping[str, Vault],
         sources: Mapping[str, SourceEntry],
-        details: Mapping[str, Any],
+        request: RestoreRequest,
         stack: ExitStack,
     ) -> None:
         self._vaults, self._sources, self._stack = vaults, sources, stack
-        self._selectors = tuple(parse_selector(f"{SOURCE}/{selector}") for selector in details.get("parts", ()))
-        self.namespaces: Mapping[str, str] = details.get("namespaces", {})
+        self._selectors = tuple(parse_selector(f"{SOURCE}/{selector}") for selector in request.objects)
+        self.namespaces: Mapping[str, str] = dict(request.namespaces)
         """A map from old to new namespace names."""
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
@@ -233,16 +235,16 @@ class ObjectSteps:
         }
 
     def _apply(self, call: StepCall) -> dict[str, Any]:
-        api, details = self._admin_api.api(call), call.step.details
-        expires = rehearsal_expiry(details)
+        api, details = self._admin_api.api(call), call.step.details_as(PendingDataDetails)
+        expires = self._context.plan.request.expires
         admit = self._admission_filter(call)
         transform: Transform = admit
         if self._fresh:
             _claim_cluster(api, call.restore)
-            suspended = self._backup.workloads_to_suspend(database_hosts(self._context), volume_claims(details))
+            suspended = self._backup.workloads_to_suspend(database_hosts(self._context), details.claims)
             transform = SuspendTransform(suspended, admit)
-        elif expires is not None:
-            labels = namespace_labels(call.restore, expires)
+        elif expires:
+            labels = namespace_labels(call.restore, parse_timestamp(expires))
             create_namespaces(api, self._backup.namespaces.values(), labels)
             transform = NamespaceLabelTransform(labels, admit)
         for message in self._backup.old_namespace_warnings()[:_MAX_LISTED]:
@@ -258,7 +260,7 @@ class ObjectSteps:
 
     def _admission_filter(self, call: StepCall) -> Transform:
         """Return the rehearsal filter, or the identity function for a real restore."""
-        expires = call.step.details.get("expires")
+        expires = self._context.plan.request.expires
         return (
             self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
             if expires
@@ -266,7 +268,7 @@ class ObjectSteps:
         )
 
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:
-        api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details["cluster"])
+        api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details_as(PostgresDetails).cluster)
         if not self._fresh:
             return {"primary": cnpg_recreate.create_cluster(api, postgres, call.restore).pod}
         secrets = [
@@ -320,7 +322,7 @@ class ObjectSteps:
             VerificationFailed: an object is missing.
         """
         api = self._admin_api.api(call)
-        names = [self._machines.machine(name, call).name for name in self._machines.steps]
+        names = [self._machines.machine(name, call).name for name in self._machines.planned]
         cluster_api.wait_for_nodes(api, names, NODE_READY_SECONDS)
         comparison = self._compare_until_complete(api, call)
         missing = [f"{result.kind} {name}" for result in comparison.kinds for name in result.missing]
@@ -352,7 +354,7 @@ class ObjectSteps:
 
     def _compare_until_complete(self, api: KubeApi, call: StepCall) -> ObjectVerification:
         objects, started = self._backup.load(), time.monotonic()
-        unmodified = not self._backup.namespaces and rehearsal_expiry(call.step.details) is None
+        unmodified = not self._backup.namespaces and not self._context.plan.request.expires
         details, admit = self._backup.source.details if unmodified else None, self._admission_filter(call)
         while True:
             comparison = verify_objects(api, objects, details, lambda obj: self._comparable(obj, admit))

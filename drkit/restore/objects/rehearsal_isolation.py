@@ -26,7 +26,6 @@ from ruamel.yaml.error import YAMLError
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import APPLICATION, get_if_exists
 from drkit.common import safe_yaml
-from drkit.common.clock import parse_timestamp
 from drkit.common.errors import TargetNotEmpty
 from drkit.providers.provider import REMOVED, ResourceResult
 from drkit.restore.objects.suspend_workloads import (
@@ -197,12 +196,6 @@ def _is_expired(namespace: Object, now: datetime) -> bool:
     expires = values.get(EXPIRES_LABEL, "")
     is_rehearsal = bool(values.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
     return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
-
-
-def rehearsal_expiry(details: Mapping[str, Any]) -> datetime | None:
-    """Return the expiry time in a step's details, or None if the restore is not a rehearsal."""
-    text = details.get("expires")
-    return parse_timestamp(text) if text else None
 
 
 def _name(obj: Object) -> NamespacedName:

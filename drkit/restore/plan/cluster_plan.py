@@ -5,13 +5,25 @@ Only a step's ``needs`` determine when it runs. The order of the list is for dis
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.restore.engine.executor import ConcurrencyGroup
+from drkit.restore.engine.step_details import (
+    DatabaseDetails,
+    DnsDetails,
+    NodeDetails,
+    PendingDataDetails,
+    PostgresDetails,
+    ResumeDetails,
+    RolesDetails,
+    StepDetails,
+    VolumeDetails,
+)
 from drkit.restore.engine.step_graph import Step
 from drkit.restore.plan import database_plan
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, PARTS, SERVER, SSH
+from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, PARTIAL, SERVER, SSH
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -135,15 +147,23 @@ class _StepBuilder:
     """Adds steps in display order. Each method returns the ids that later steps depend on."""
 
     def __init__(self, spec: RebuildSpec) -> None:
-        self._spec = spec
+        self._spec, self._request = spec, spec.request
+        self._nodes = {
+            machine.name: NodeDetails(name=machine.name, role=role, node=machine.node, version=spec.version)
+            for role, machine in spec.machines
+        }
+        self._pending_data = PendingDataDetails(
+            clusters=tuple(cluster.name for cluster in spec.clusters),
+            volumes=tuple(volume.claim for volume in spec.volumes),
+        )
         self._steps: list[Step] = []
 
     def build(self) -> tuple[Step, ...]:
         spec = self._spec
         # The old servers' names can be reused only once those servers are off.
-        fenced = self._add_fence(()) if spec.replace else ()
+        fenced = self._add_fence(()) if self._request.replace else ()
         ready: tuple[str, ...] = ()
-        if spec.mode != PARTS:
+        if spec.mode != PARTIAL:
             ready = self._add_nodes(fenced)
         elif spec.manifests is not None or spec.clusters or spec.volumes:
             ready = (self._add(CHECK_API, "check that the API server responds"),)
@@ -154,7 +174,7 @@ class _StepBuilder:
         if applies or (spec.mode == ETCD and spec.clusters):
             title = "restore owner references, so that operators recognize their objects"
             verified = (self._add(OWNERS, title, (*ready, *verified)),)
-        if spec.mode != PARTS:
+        if spec.mode != PARTIAL:
             self._add_cutover(ready, verified, fenced)
         return tuple(self._steps)
 
@@ -164,9 +184,9 @@ class _StepBuilder:
         title: str,
         needs: Iterable[str] = (),
         name: str = "",
-        details: Mapping[str, Any] | None = None,
+        details: StepDetails | None = None,
     ) -> str:
-        step = Step(f"{action} {name}".strip(), action, title, tuple(dict.fromkeys(needs)), details or {})
+        step = Step(f"{action} {name}".strip(), action, title, tuple(dict.fromkeys(needs)), details or StepDetails())
         self._steps.append(step)
         return step.id
 
@@ -185,24 +205,21 @@ class _StepBuilder:
         title = "wait for SSH and pin the host key"
         if spec.provider != SSH:
             network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
-            before = (self._add(NETWORK, network_title, fenced, details={"provider": spec.provider}),)
+            before = (self._add(NETWORK, network_title, fenced),)
             title = f"create or adopt the server; {title}"
-        details_by_name = {
-            machine.name: {"name": machine.name, "role": role, "node": machine.node} for role, machine in spec.machines
-        }
-        for name, details in details_by_name.items():
-            self._add(PROVISION, title, before, name, {**details, "replace": spec.replace, **spec.rehearsal})
-        for name, details in details_by_name.items():
+        for name, details in self._nodes.items():
+            self._add(PROVISION, title, before, name, details)
+        for name, details in self._nodes.items():
             title = "claim the machine for this restore; fails if k3s has run on it"
             self._add(MARK, title, (f"{PROVISION} {name}",), name, details)
-        for name, details in details_by_name.items():
+        for name, details in self._nodes.items():
             title = f"install k3s {spec.version or 'of the same version'} without starting it"
-            self._add(K3S, title, (f"{MARK} {name}",), name, {**details, "version": spec.version})
+            self._add(K3S, title, (f"{MARK} {name}",), name, details)
         for _, machine in spec.machines:
-            self._add_files(machine, details_by_name[machine.name])
-        return {name: (f"{FILES} {name}",) for name in details_by_name}
+            self._add_files(machine)
+        return {name: (f"{FILES} {name}",) for name in self._nodes}
 
-    def _add_files(self, machine: MachineSpec, details: Mapping[str, Any]) -> None:
+    def _add_files(self, machine: MachineSpec) -> None:
         fresh = self._spec.mode == MANIFESTS
         token = "rewritten" if fresh else "token, rewritten"
         title = f"copy {token} configuration, registries, environment files and custom manifests"
@@ -210,27 +227,25 @@ class _StepBuilder:
         marked = (f"{MARK} {other.name}" for _, other in self._spec.machines)
         # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
         needs = (*marked, f"{K3S} {machine.name}")
-        archive = machine.files.details if machine.files else {}
-        self._add(FILES, title, needs, machine.name, {**details, **archive, "fresh_identity": fresh})
+        details = self._nodes[machine.name]
+        if machine.files:
+            details = replace(details, source=machine.files.source, size=machine.files.size)
+        self._add(FILES, title, needs, machine.name, details)
 
     def _add_first_server(self, name: str, prepared: Mapping[str, tuple[str, ...]]) -> str:
-        spec, common = self._spec, {"name": name}
+        spec, node = self._spec, self._nodes[name]
         if spec.mode == MANIFESTS:
-            return self._add(START, "start k3s with a fresh identity", prepared[name], name, common)
+            return self._add(START, "start k3s with a fresh identity", prepared[name], name, node)
         datastore = spec.datastore
         if datastore is None:
             raise ValueError("mode etcd without a datastore")
-        details = {**common, **datastore.archive.details, "datastore": datastore.kind.value}
+        details = replace(node, source=datastore.archive.source, size=datastore.archive.size)
         restored = self._add(DATASTORE, _DATASTORE_TITLES[datastore.kind], prepared[name], name, details)
         title = "start only the API server, without scheduler, controller manager and kubelet"
-        api_started = self._add(FIRST_START, title, (restored,), name, common)
+        api_started = self._add(FIRST_START, title, (restored,), name, node)
         title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
-        cleanup = {
-            "clusters": [cluster.name for cluster in spec.clusters],
-            "volumes": [volume.claim for volume in spec.volumes],
-        }
-        cleaned = self._add(REMOVE_STALE_OBJECTS, title, (api_started,), details=cleanup)
-        return self._add(START, "restart k3s with all components", (cleaned,), name, common)
+        cleaned = self._add(REMOVE_STALE_OBJECTS, title, (api_started,), details=self._pending_data)
+        return self._add(START, "restart k3s with all components", (cleaned,), name, node)
 
     def _add_joins(
         self,
@@ -246,23 +261,20 @@ class _StepBuilder:
         for machine in machines:
             needs = (*(joined[-1:] if sequential and joined else after), *prepared[machine.name])
             title = "join the cluster with the node's labels and taints; wait until Ready"
-            joined += (self._add(JOIN, title, needs, machine.name, {"name": machine.name, "role": role}),)
+            joined += (self._add(JOIN, title, needs, machine.name, self._nodes[machine.name]),)
         return joined or after
 
     def _add_apply(self, ready: tuple[str, ...]) -> str:
         spec = self._spec
         assert spec.manifests is not None  # noqa: S101 - checked by the caller
-        details = {
-            "parts": list(spec.parts),
-            "namespaces": dict(spec.namespaces),
-            "volumes": [volume.claim for volume in spec.volumes],
-            **spec.rehearsal,
-        }
+        details = replace(self._pending_data, source=spec.manifests.source, size=spec.manifests.size)
         title = (
-            "apply the manifests, workloads suspended" if spec.mode == MANIFESTS else f"apply {', '.join(spec.parts)}"
+            "apply the manifests, workloads suspended"
+            if spec.mode == MANIFESTS
+            else f"apply {', '.join(self._request.objects)}"
         )
         # The id "objects" is taken by the final verification.
-        self._steps.append(Step("objects apply", APPLY, title, ready, {**spec.manifests.details, **details}))
+        self._steps.append(Step("objects apply", APPLY, title, ready, details))
         return "objects apply"
 
     def _add_databases(self, ready: tuple[str, ...]) -> tuple[str, ...]:
@@ -270,9 +282,9 @@ class _StepBuilder:
         last_ids: list[str] = []
         for cluster in spec.clusters:
             before = ready
-            if spec.mode != PARTS:
+            if spec.mode != PARTIAL:
                 title = "recreate the CloudNativePG cluster and wait for its primary"
-                details = {"cluster": cluster.name, **spec.rehearsal}
+                details = PostgresDetails(cluster=cluster.name)
                 before = (self._add(POSTGRES, title, ready, cluster.name, details),)
             last_ids += self._add_pod_databases(cluster, before) or before
         roles = [database_plan.roles_step(source, all_roles=spec.all_roles) for source in spec.dsn_roles]
@@ -289,7 +301,9 @@ class _StepBuilder:
     def _add_volumes(self, ready: tuple[str, ...]) -> tuple[str, ...]:
         last_ids = []
         for volume in self._spec.volumes:
-            details = {"claim": volume.claim, "node": volume.node, **volume.archive.details}
+            details = VolumeDetails(
+                claim=volume.claim, node=volume.node, source=volume.archive.source, size=volume.archive.size
+            )
             title = "provision the volume on the replacement node and unpack its files"
             loaded = self._add(LOAD_VOLUME, title, ready, volume.claim, details)
             title = "read the files back; compare names, contents, owners, modes, times and attributes"
@@ -297,15 +311,13 @@ class _StepBuilder:
         return tuple(last_ids)
 
     def _add_pod_databases(self, cluster: CnpgClusterSpec, before: tuple[str, ...]) -> tuple[str, ...]:
-        common = {"cluster": cluster.name}
         if cluster.roles is not None:
-            details = {**common, **cluster.roles.details, "all": True}
             roles = Step(
                 f"{database_plan.ROLES} {cluster.name}",
                 f"{POD_PREFIX}{database_plan.ROLES}",
                 "create missing roles",
                 before,
-                details,
+                RolesDetails(cluster=cluster.name, source=cluster.roles.source, size=cluster.roles.size, all=True),
             )
             self._steps.append(roles)
             before = (roles.id,)
@@ -315,34 +327,34 @@ class _StepBuilder:
             for step in database_plan.build_database_steps(
                 archive.source, f"{cluster.name}/{database.name}", archive.size, before
             ):
-                details = {**step.details, **common, "database": database.name}
+                details = replace(step.details_as(DatabaseDetails), cluster=cluster.name, database=database.name)
                 self._steps.append(Step(step.id, f"{POD_PREFIX}{step.action}", step.title, step.needs, details))
             last_ids.append(self._steps[-1].id)
         return tuple(last_ids)
 
     def _add_fence(self, needs: tuple[str, ...]) -> tuple[str, ...]:
-        confirmed = self._spec.old_is_dead
-        check_title, skip_title = "check that the old cluster is dead, or power it off", "skip fencing (--old-is-dead)"
-        details = {"vouched": confirmed, "switch_off": self._spec.switch_off}
-        return (self._add(FENCE, skip_title if confirmed else check_title, needs, details=details),)
+        if self._request.old_is_dead:
+            return (self._add(FENCE, "skip fencing (--old-is-dead)", needs),)
+        return (self._add(FENCE, "check that the old cluster is dead, or power it off", needs),)
 
     def _add_cutover(self, ready: tuple[str, ...], verified: tuple[str, ...], fenced: tuple[str, ...]) -> None:
         """Add the steps that resume workloads and admit traffic: after all verification, and DNS last."""
         spec = self._spec
         before = (*ready, *verified)
-        if not spec.expires:
+        if not self._request.expires:
             # A rehearsal runs next to the live cluster and must not fence it.
             before = (*before, *fenced) if fenced else self._add_fence(before)
         title = "resume suspended applications, poolers and CronJobs"
-        if spec.expires:
-            title = f"resume applications and poolers, but not CronJobs; the rehearsal expires at {spec.expires}"
-        volumes = {"empty_volumes": list(spec.empty_volumes), **spec.rehearsal}
-        resumed = self._add(RESUME_WORKLOADS, title, before, details=volumes)
+        if self._request.expires:
+            title = (
+                f"resume applications and poolers, but not CronJobs; the rehearsal expires at {self._request.expires}"
+            )
+        resumed = self._add(RESUME_WORKLOADS, title, before, details=ResumeDetails(empty_volumes=spec.empty_volumes))
         if spec.patches:
             self._add(PATCHES, "apply the declared patches again", (resumed,))
         if spec.manifests is not None:
             title = "compare object counts with the backup; check that nodes and operators are ready"
-            details = {**spec.manifests.details, "namespaces": dict(spec.namespaces), **spec.rehearsal}
+            details = StepDetails(source=spec.manifests.source, size=spec.manifests.size)
             self._add(OBJECTS, title, (resumed,), details=details)
         serving, via = (resumed,), ""
         if spec.balancer:
@@ -354,4 +366,4 @@ class _StepBuilder:
             needed = {need for step in self._steps for need in step.needs}
             last = [step.id for step in self._steps if step.id not in needed]
             title = "update DNS records; the report keeps the old values"
-            self._add(DNS, title, last, details={"names": list(spec.dns)})
+            self._add(DNS, title, last, details=DnsDetails(names=spec.dns))

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
+from drkit.restore.engine.step_details import DatabaseDetails, RolesDetails
 from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
-from drkit.restore.plan.rebuild_spec import PARTS
+from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -103,12 +104,12 @@ def owner_code_warnings(restore_plan: RestorePlan, sources: Iterable[SourceEntry
     PostgreSQL evaluates constraints and generated columns as the user who loads the rows. ``SET ROLE`` is no
     protection, because that code can reset it.
     """
-    by_dsn = {step.details["source"] for step in restore_plan.steps if step.action == LOAD}
+    by_dsn = {step.details.source for step in restore_plan.steps if step.action == LOAD}
     names = [
         source.name
         for source in sources
         if source.kind == "database"
-        and (restore_plan.mode == PARTS or source.name in by_dsn)
+        and (restore_plan.mode == PARTIAL or source.name in by_dsn)
         and len(source.details.get("roles", ())) > 1  # the bootstrap superuser is always one
     ]
     if not names:
@@ -132,7 +133,7 @@ def planned_sources(sources: Iterable[SelectedSource], now: datetime) -> tuple[P
 
 def roles_step(source: str, *, all_roles: bool, needs: tuple[str, ...] = ()) -> Step:
     """Return the step that creates a source's roles: all of them, or those that the databases need."""
-    return Step(f"{ROLES} {source}", ROLES, "create missing roles", needs, {"source": source, "all": all_roles})
+    return Step(f"{ROLES} {source}", ROLES, "create missing roles", needs, RolesDetails(source=source, all=all_roles))
 
 
 def build_database_steps(source: str, database: str, size: int, needs: tuple[str, ...]) -> list[Step]:
@@ -152,7 +153,7 @@ def build_database_steps(source: str, database: str, size: int, needs: tuple[str
         RENAME_DATABASE: (f"{ANALYZE} {database}", f"{VERIFY} {database}"),
         SETTINGS: (f"{RENAME_DATABASE} {database}",),
     }
-    details = {"database": database, "source": source, "size": size}
+    details = DatabaseDetails(database=database, source=source, size=size)
     return [
         Step(f"{action} {database}", action, title, dependencies[action], details) for action, title in _TITLES.items()
     ]

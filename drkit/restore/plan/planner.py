@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from datetime import timedelta
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.points import removed_sources
@@ -26,7 +24,8 @@ from drkit.points.selection import (
 )
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.plan import cluster_plan, database_plan, resolve_spec
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, RebuildOptions, choose_mode
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, choose_mode
+from drkit.restore.request import LATEST, RestoreRequest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -40,8 +39,6 @@ if TYPE_CHECKING:
     from drkit.vault.vault import Vault
 
 
-LATEST = "latest"
-_OBJECT_PREFIX = "manifests/"
 _ANCHOR_SOURCES = {ETCD: "datastore", MANIFESTS: "manifests"}
 """The source from which each mode rebuilds the cluster."""
 _FAILED_VOLUME = {"size": "", "storage_class": "", "used_by": ("a workload whose volume backup never succeeded",)}
@@ -50,93 +47,46 @@ _ALIGNED_KINDS = frozenset({"manifests", "server-files", "topology"})
 """Source kinds that are taken from the anchor's recovery point if it has them."""
 
 
-@dataclass(frozen=True)
-class RestoreRequest:
-    """The command-line options of a restore.
+def select_sources(
+    request: RestoreRequest, catalog: Catalog, only: tuple[str, ...], configured: ExpectedSources | None = None
+) -> RecoverySet:
+    """Select the sources to restore, with a warning for each catalog problem that may hide newer backups.
 
-    Attributes:
-        point: a recovery point id, or ``latest``.
-        at: use the newest backup of each source at or before this time.
-        only: source kinds and names. Entries that start with ``manifests/`` select individual objects.
-        accept_incomplete: accept an incomplete recovery point and unavailable images.
-        mode: ``etcd``, ``manifests``, or empty to choose automatically.
-        namespaces: pairs of old and new namespace names.
-        switch_off: the remaining servers of the old cluster may be powered off.
-        lifetime: the lifetime of a rehearsal in seconds; 0 for a real restore.
-        from_vault: the only vault to read from, for the sources that are backed up to it.
-        expect_points: recovery points that the vaults must list.
+    If ``configured`` is given, sources that were removed from the cluster or the configuration are skipped.
+
+    Raises:
+        NoSuchPoint: no source matches.
+        PreflightFailed: the recovery point is incomplete and ``accept_incomplete`` is not set.
     """
+    if request.point == LATEST:
+        if not catalog.points:
+            catalog.find(LATEST)  # raises the error that explains the empty catalog
+        selection = select_newest(catalog.points, at=request.at, only=only, expected=configured)
+        problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
+        warnings = (f"there may be newer backups: {problem}" for problem in problems)
+        missing = missing_point_warnings(catalog.missing, selection.chosen, request.at, only)
+        return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
+    return select_point(catalog.find(request.point), only=only, accept_incomplete=request.accept_incomplete)
 
-    point: str = LATEST
-    at: datetime | None = None
-    only: tuple[str, ...] = ()
-    accept_incomplete: bool = False
-    mode: str = ""
-    namespaces: tuple[tuple[str, str], ...] = ()
-    replace: bool = False
-    old_is_dead: bool = False
-    switch_off: bool = False
-    lifetime: float = 0.0
-    from_vault: str = field(default="", kw_only=True)
-    expect_points: tuple[str, ...] = field(default=(), kw_only=True)
 
-    @property
-    def has_cluster_options(self) -> bool:
-        """Whether an option is given that applies only to the restore of a cluster."""
-        return any((self.replace, self.old_is_dead, self.switch_off, self.mode, self.namespaces, self.lifetime))
+def _available_sources(request: RestoreRequest, catalog: Catalog) -> RecoverySet:
+    """Return all usable sources, including supporting ones such as roles that were not requested.
 
-    @property
-    def parts(self) -> tuple[str, ...]:
-        """The selectors of individually requested objects."""
-        return tuple(
-            selector.removeprefix(_OBJECT_PREFIX) for selector in self.only if selector.startswith(_OBJECT_PREFIX)
-        )
-
-    @property
-    def sources(self) -> tuple[str, ...]:
-        """The requested source kinds and names, with object selectors reduced to ``manifests``."""
-        names = ("manifests" if selector.startswith(_OBJECT_PREFIX) else selector for selector in self.only)
-        return tuple(dict.fromkeys(names))
-
-    def select_sources(
-        self, catalog: Catalog, only: tuple[str, ...], configured: ExpectedSources | None = None
-    ) -> RecoverySet:
-        """Select the sources to restore, with a warning for each catalog problem that may hide newer backups.
-
-        If ``configured`` is given, sources that were removed from the cluster or the configuration are skipped.
-
-        Raises:
-            NoSuchPoint: no source matches.
-            PreflightFailed: the recovery point is incomplete and ``accept_incomplete`` is not set.
-        """
-        if self.point == LATEST:
-            if not catalog.points:
-                catalog.find(LATEST)  # raises the error that explains the empty catalog
-            selection = select_newest(catalog.points, at=self.at, only=only, expected=configured)
-            problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
-            warnings = (f"there may be newer backups: {problem}" for problem in problems)
-            missing = missing_point_warnings(catalog.missing, selection.chosen, self.at, only)
-            return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
-        return select_point(catalog.find(self.point), only=only, accept_incomplete=self.accept_incomplete)
-
-    def available_sources(self, catalog: Catalog) -> RecoverySet:
-        """Return all usable sources, including supporting ones such as roles that were not requested.
-
-        Raises:
-            NoSuchPoint: there are no sources.
-            PreflightFailed: a required source is incomplete and ``accept_incomplete`` is not set.
-        """
-        if self.point == LATEST or self.accept_incomplete or not self.only:
-            return self.select_sources(catalog, ())
-        point = catalog.find(self.point)
-        complete = {source.name for source in point.complete_sources}
-        requested = self.select_sources(catalog, self.sources).chosen
-        roles = tuple(source.name for source in point.sources if source.kind == "globals")
-        if roles and any(item.source.kind == "database" for item in requested):
-            # A dump needs its owners, and only the full descriptor shows which roles belong to it, so require all.
-            select_point(point, only=roles, accept_incomplete=False)
-        selection = select_point(point, accept_incomplete=True)
-        return RecoverySet(tuple(item for item in selection.chosen if item.source.name in complete), ())
+    Raises:
+        NoSuchPoint: there are no sources.
+        PreflightFailed: a required source is incomplete and ``accept_incomplete`` is not set.
+    """
+    if request.point == LATEST or request.accept_incomplete or not request.only:
+        return select_sources(request, catalog, ())
+    point = catalog.find(request.point)
+    complete = {source.name for source in point.complete_sources}
+    requested = select_sources(request, catalog, request.sources).chosen
+    roles = tuple(source.name for source in point.sources if source.kind == "globals")
+    if roles and any(item.source.kind == "database" for item in requested):
+        # A dump needs its owners, and only the full descriptor shows which roles belong to it, so require all.
+        select_point(point, only=roles, accept_incomplete=False)
+    selection = select_point(point, accept_incomplete=True)
+    return RecoverySet(tuple(item for item in selection.chosen if item.source.name in complete), ())
 
 
 @dataclass
@@ -197,7 +147,7 @@ class RestorePlanner:
         if not request.only and (source.servers or source.kubeconfig):
             # If the cluster's backup is missing, fail rather than report success for its databases alone.
             return True
-        selected = request.select_sources(self.catalog, request.sources, expected_sources_if_any(self.config)).chosen
+        selected = select_sources(request, self.catalog, request.sources, expected_sources_if_any(self.config)).chosen
         return any(chosen.source.kind not in {"database", "globals"} for chosen in selected)
 
     def plan_databases(self, request: RestoreRequest, target: str) -> tuple[RestorePlan, list[SelectedSource]]:
@@ -207,7 +157,7 @@ class RestorePlanner:
             NoSuchPoint: no source matches the request.
             PreflightFailed: there is no database to restore, or no matching database in the target.
         """
-        selection = request.select_sources(self.catalog, request.only, expected_sources_if_any(self.config))
+        selection = select_sources(request, self.catalog, request.only, expected_sources_if_any(self.config))
         kinds = {item.source.kind for item in selection.chosen}
         if "database" not in kinds and not (request.only and "globals" in kinds):
             raise PreflightFailed(
@@ -217,7 +167,7 @@ class RestorePlanner:
         points, names = {item.point.id for item in selection.chosen}, {item.source.name for item in selection.chosen}
         servers = [
             item
-            for item in request.available_sources(self.catalog).chosen
+            for item in _available_sources(request, self.catalog).chosen
             if item.source.kind == "globals" and item.point.id in points
         ]
         # With a single roles source there is no need to read descriptors to find the right one.
@@ -232,30 +182,20 @@ class RestorePlanner:
             [item for item in needed if backup_group(item.source.kind) == DATABASES], self.config.vaults
         )
         database_names = [database.name for database in self.config.clusters[target].databases]
-        return database_plan.build_database_plan(target, database_names, selection, roles, self.now), needed
+        plan = database_plan.build_database_plan(target, database_names, selection, roles, self.now)
+        return replace(plan, request=request), needed
 
     def plan_cluster(self, request: RestoreRequest, target: str) -> tuple[RestorePlan, list[SelectedSource]]:
         """Return the plan for a cluster restore and the sources that it reads.
 
         Raises:
-            DrkitError: see ``resolve_rebuild`` and ``RestoreRequest.select_sources``.
+            DrkitError: see ``resolve_rebuild`` and ``select_sources``.
             VerificationFailed: the topology does not match its checksum.
         """
-        selection = request.select_sources(self.catalog, request.sources, expected_sources_if_any(self.config))
-        options = RebuildOptions(
-            request.mode,
-            frozenset(item.source.name for item in selection.chosen),
-            only=bool(request.only),
-            parts=request.parts,
-            namespaces=request.namespaces,
-            replace=request.replace,
-            old_is_dead=request.old_is_dead,
-            switch_off=request.switch_off,
-            expires=format_timestamp(self.now + timedelta(seconds=request.lifetime)) if request.lifetime else "",
-        )
-        mode = choose_mode({item.source.kind for item in selection.chosen}, options)
+        selection = select_sources(request, self.catalog, request.sources, expected_sources_if_any(self.config))
+        mode = choose_mode({item.source.kind for item in selection.chosen}, request)
         available = align_with_source(
-            request.available_sources(self.catalog), _ANCHOR_SOURCES.get(mode, ""), _ALIGNED_KINDS
+            _available_sources(request, self.catalog), _ANCHOR_SOURCES.get(mode, ""), _ALIGNED_KINDS
         )
         by_name = {item.source.name: item for item in available.chosen}
         detailed = self.load_details(available.chosen)
@@ -265,7 +205,9 @@ class RestorePlanner:
             self.load_topology(detailed),
             self._uncovered_volumes(by_name),
         )
-        resolved = resolve_spec.resolve_rebuild(target, self.config, backup, options)
+        resolved = resolve_spec.resolve_rebuild(
+            target, self.config, backup, request, frozenset(item.source.name for item in selection.chosen)
+        )
         needed = [by_name[name] for name in resolved.sources]
         require_configured_vaults(needed, self.config.vaults)
         warnings = (*selection.warnings, *resolved.warnings)
@@ -276,6 +218,7 @@ class RestorePlanner:
                 database_plan.planned_sources(needed, self.now),
                 warnings,
                 resolved.spec.mode,
+                request=request,
             )
         except ValueError as error:
             # An external database of the target may have the same name as a CloudNativePG database.

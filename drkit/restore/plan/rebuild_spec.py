@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
 
 from drkit.common.errors import NoSuchPoint, UsageError
+from drkit.restore.request import RestoreRequest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from drkit.backup.datastore.detect import DatastoreType
     from drkit.points.descriptor import SourceEntry
+    from drkit.restore.engine.step_details import Role
 
 
-ETCD, MANIFESTS, PARTS = "etcd", "manifests", "parts"
+ETCD, MANIFESTS, PARTIAL = "etcd", "manifests", "partial"
 """Restore modes: from the datastore, from manifests with a fresh identity, or into an existing cluster."""
 SSH, HETZNER, LAB = "ssh", "hetzner", "lab"
 """The providers."""
-SERVER, AGENT = "server", "agent"
+SERVER: Final = "server"
+AGENT: Final = "agent"
 
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 _PARTIAL_RESTORE_KINDS = frozenset({"database", "globals", "manifests"})
@@ -30,11 +33,6 @@ class ArchiveSpec:
 
     source: str
     size: int = 0
-
-    @property
-    def details(self) -> dict[str, Any]:
-        """The entries for a step's details."""
-        return {"source": self.source, "size": self.size}
 
 
 @dataclass(frozen=True)
@@ -86,31 +84,26 @@ class CnpgClusterSpec:
     roles: ArchiveSpec | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RebuildSpec:
     """Everything that determines the steps of a cluster restore.
 
     Attributes:
-        mode: ``etcd``, ``manifests`` or ``parts``.
+        mode: ``etcd``, ``manifests`` or ``partial``.
         provider: ``hetzner``, ``lab``, or ``ssh`` for existing servers.
         servers: the k3s servers. All other nodes join the first one.
         version: the k3s version; empty if unknown.
         manifests: the objects to apply or, in etcd mode, to verify against.
-        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``; empty for all.
-        namespaces: pairs of old and new namespace names.
         databases: the external databases, which are reached through connection strings.
         dsn_roles: the sources with the roles of the external databases.
         all_roles: create all of those roles, not only the needed ones.
-        replace: the new servers take over the old servers' names.
-        old_is_dead: skip checking and fencing the old cluster.
-        switch_off: the remaining servers of the old cluster may be powered off.
         empty_volumes: the volumes (``NAMESPACE/CLAIM``) and PostgreSQL clusters that have no backup.
-        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
         balancer: whether to plan this step; likewise ``health`` and ``patches``.
         dns: the DNS names to update.
     """
 
     target: str
+    request: RestoreRequest = field(default_factory=RestoreRequest)
     mode: str
     provider: str = SSH
     servers: tuple[MachineSpec, ...] = ()
@@ -118,56 +111,21 @@ class RebuildSpec:
     version: str = ""
     datastore: DatastoreRestoreSpec | None = None
     manifests: ArchiveSpec | None = None
-    parts: tuple[str, ...] = ()
-    namespaces: tuple[tuple[str, str], ...] = ()
     clusters: tuple[CnpgClusterSpec, ...] = ()
     databases: tuple[DatabaseSpec, ...] = ()
     dsn_roles: tuple[str, ...] = ()
     all_roles: bool = False
-    replace: bool = False
-    old_is_dead: bool = False
-    switch_off: bool = False
     empty_volumes: tuple[str, ...] = ()
     volumes: tuple[VolumeSpec, ...] = ()
-    expires: str = ""
     balancer: bool = False
     dns: tuple[str, ...] = ()
     health: bool = False
     patches: bool = False
 
     @property
-    def rehearsal(self) -> dict[str, str]:
-        """Additional details for the steps that behave differently in a rehearsal."""
-        return {"expires": self.expires} if self.expires else {}
-
-    @property
-    def machines(self) -> tuple[tuple[str, MachineSpec], ...]:
+    def machines(self) -> tuple[tuple[Role, MachineSpec], ...]:
         """The role and specification of each machine."""
         return (*((SERVER, machine) for machine in self.servers), *((AGENT, machine) for machine in self.agents))
-
-
-@dataclass(frozen=True)
-class RebuildOptions:
-    """The user's options for a cluster restore, with source names resolved.
-
-    Attributes:
-        mode: ``etcd``, ``manifests``, or empty for the first of these that the backup supports.
-        selected: the names of the sources that ``--only`` matches; all sources without it.
-        only: whether ``--only`` was given.
-        parts: the objects to apply, as ``NAMESPACE/KIND/NAME``.
-        namespaces: pairs of old and new namespace names.
-        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
-    """
-
-    mode: str
-    selected: frozenset[str]
-    only: bool = False
-    parts: tuple[str, ...] = ()
-    namespaces: tuple[tuple[str, str], ...] = ()
-    replace: bool = False
-    old_is_dead: bool = False
-    switch_off: bool = False
-    expires: str = ""
 
 
 @dataclass(frozen=True)
@@ -193,7 +151,7 @@ class BackupContents:
         )
 
 
-def choose_mode(kinds: set[str], options: RebuildOptions) -> str:
+def choose_mode(kinds: set[str], request: RestoreRequest) -> str:
     """Return the restore mode for the selected source kinds and the user's options.
 
     Raises:
@@ -201,39 +159,39 @@ def choose_mode(kinds: set[str], options: RebuildOptions) -> str:
         NoSuchPoint: the source that the mode needs was not backed up.
     """
     possible = [mode for mode, kind in ((ETCD, "datastore"), (MANIFESTS, "manifests")) if kind in kinds]
-    if options.parts and MANIFESTS in possible:
+    if request.objects and MANIFESTS in possible:
         possible.remove(MANIFESTS)
-    if options.expires and ETCD in possible:
-        _reject_etcd_rehearsal(options)
+    if request.expires and ETCD in possible:
+        _reject_etcd_rehearsal(request)
         possible.remove(ETCD)
-    if options.only and not possible:
-        _check_partial_restore(kinds, options)
-        return PARTS
-    mode = options.mode or next(iter(possible), "")
+    if request.only and not possible:
+        _check_partial_restore(kinds, request)
+        return PARTIAL
+    mode = request.mode or next(iter(possible), "")
     if mode not in possible:
         required = {ETCD: "a datastore", MANIFESTS: "manifests"}.get(mode, "a datastore or manifests")
-        if options.only:
+        if request.only:
             raise UsageError(f"--mode {mode} needs {required}, which --only excludes")
         hint = f"restore with --mode {possible[0]}" if possible else "list the sources: drkit points show"
         raise NoSuchPoint(f"{f'mode {mode}' if mode else 'a cluster'} needs {required}, and none was backed up", hint)
-    if options.parts:
+    if request.objects:
         raise UsageError("--only: individual objects cannot be combined with a full cluster restore")
-    if options.namespaces and mode == ETCD:
+    if request.namespaces and mode == ETCD:
         raise UsageError("--namespace: in mode etcd every object keeps its name; use --mode manifests")
     return mode
 
 
-def _reject_etcd_rehearsal(options: RebuildOptions) -> None:
-    if options.mode == ETCD:
+def _reject_etcd_rehearsal(request: RestoreRequest) -> None:
+    if request.mode == ETCD:
         raise UsageError(
             "--rehearsal: mode etcd would duplicate the live cluster's identity, tokens and Secrets;"
             " use --mode manifests, or rehearse in a lab: drkit lab rehearse --mode etcd"
         )
 
 
-def _check_partial_restore(kinds: set[str], options: RebuildOptions) -> None:
-    if options.mode:
-        raise UsageError(f"--mode {options.mode} restores a full cluster, but --only selects a subset")
+def _check_partial_restore(kinds: set[str], request: RestoreRequest) -> None:
+    if request.mode:
+        raise UsageError(f"--mode {request.mode} restores a full cluster, but --only selects a subset")
     unsupported = sorted(kinds - _PARTIAL_RESTORE_KINDS)
     if unsupported:
         raise UsageError(f"--only {unsupported[0]}: on its own, this source can only be extracted with --into DIR")

@@ -15,7 +15,7 @@ from drkit.restore.plan.rebuild_spec import (
     ETCD,
     HETZNER,
     LAB,
-    PARTS,
+    PARTIAL,
     SSH,
     ArchiveSpec,
     CnpgClusterSpec,
@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
     from drkit.points.descriptor import SourceEntry
-    from drkit.restore.plan.rebuild_spec import BackupContents, RebuildOptions
+    from drkit.restore.plan.rebuild_spec import BackupContents
+    from drkit.restore.request import RestoreRequest
 
 
 _CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
@@ -51,8 +52,13 @@ class ResolvedRebuild:
     warnings: tuple[str, ...]
 
 
-def resolve_rebuild(name: str, config: Config, backup: BackupContents, options: RebuildOptions) -> ResolvedRebuild:
+def resolve_rebuild(
+    name: str, config: Config, backup: BackupContents, request: RestoreRequest, selected: frozenset[str]
+) -> ResolvedRebuild:
     """Decide what to restore to the target called ``name``.
+
+    Args:
+        selected: the names of the sources that ``--only`` matches; all sources without it.
 
     Raises:
         UsageError: the options contradict each other.
@@ -60,22 +66,25 @@ def resolve_rebuild(name: str, config: Config, backup: BackupContents, options: 
         NoSuchPoint: a source that the mode needs was not backed up.
         PreflightFailed: the target cannot accept a requested source.
     """
-    return _Resolver(name, config, backup, options).resolve()
+    return _Resolver(name, config, backup, request, selected).resolve()
 
 
 class _Resolver:
-    def __init__(self, name: str, config: Config, backup: BackupContents, options: RebuildOptions) -> None:
-        self._name, self._config, self._backup, self._options = name, config, backup, options
+    def __init__(
+        self, name: str, config: Config, backup: BackupContents, request: RestoreRequest, selected: frozenset[str]
+    ) -> None:
+        self._name, self._config, self._backup, self._request = name, config, backup, request
+        self._selected = selected
         self._target: Target = config.clusters[name]
-        self._mode = choose_mode({backup.sources[source].kind for source in options.selected}, options)
+        self._mode = choose_mode({backup.sources[source].kind for source in self._selected}, request)
         self._warnings: list[str] = []
         self._used: list[str] = []
 
     def resolve(self) -> ResolvedRebuild:
-        options, target, is_full = self._options, self._target, self._mode != PARTS
+        request, target, is_full = self._request, self._target, self._mode != PARTIAL
         # A rehearsal gets no traffic and changes nothing that belongs to the live cluster.
-        takes_traffic = is_full and not options.expires
-        if options.expires:
+        takes_traffic = is_full and not request.expires
+        if request.expires:
             self._check_rehearsal()
         datastore = self._datastore() if self._mode == ETCD else None
         servers, agents = self._machines() if is_full else ((), ())
@@ -99,18 +108,13 @@ class _Resolver:
             version=self._version(),
             datastore=datastore,
             manifests=manifests,
-            parts=options.parts,
-            namespaces=options.namespaces,
+            request=request,
             clusters=clusters,
             databases=external,
             dsn_roles=roles,
-            all_roles=bool(options.selected & set(roles)),
-            replace=options.replace,
-            old_is_dead=options.old_is_dead,
-            switch_off=options.switch_off,
+            all_roles=bool(self._selected & set(roles)),
             volumes=self._volumes() if is_full else (),
             empty_volumes=(*self._empty_volumes(), *self._empty_databases(clusters)) if is_full else (),
-            expires=options.expires,
             balancer=takes_traffic and self._has_balancer(),
             dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
             health=takes_traffic and bool(self._config.health),
@@ -120,19 +124,19 @@ class _Resolver:
 
     def _check_rehearsal(self) -> None:
         """Check that a rehearsal cannot interfere with the live cluster."""
-        options, renamed = self._options, dict(self._options.namespaces)
-        if options.replace:
+        request, renamed = self._request, dict(self._request.namespaces)
+        if request.replace:
             raise UsageError("--rehearsal: --replace would take the names of the live cluster's servers")
-        if self._mode != PARTS:
+        if self._mode != PARTIAL:
             if _resolve_provider(self._name, self._target) == HETZNER and self._target.network is None:
                 self._warnings.append(
                     "the rehearsal uses the private network from the backup, which the live cluster may share;"
                     f" to use another one, set clusters.{self._name}.network"
                 )
             return
-        used = {name.partition("/")[0] for name in options.parts}
+        used = {name.partition("/")[0] for name in request.objects}
         sources = self._backup.sources
-        clusters = (cnpg_cluster_name(sources[name]) for name in options.selected if name in sources)
+        clusters = (cnpg_cluster_name(sources[name]) for name in self._selected if name in sources)
         used |= {name.partition("/")[0] for name in clusters if name}
         not_renamed = sorted(used - renamed.keys())
         if not_renamed:
@@ -171,7 +175,7 @@ class _Resolver:
             if not available:
                 self._warnings.append("no manifests were backed up: object counts are not compared")
             return self._use_archive("manifests") if available else None
-        return self._use_archive("manifests") if "manifests" in self._options.selected else None
+        return self._use_archive("manifests") if "manifests" in self._selected else None
 
     def _machines(self) -> tuple[tuple[MachineSpec, ...], tuple[MachineSpec, ...]]:
         old_servers, old_agents = old_node_names(self._backup)
@@ -233,17 +237,17 @@ class _Resolver:
             )
 
     def _clusters(self) -> tuple[CnpgClusterSpec, ...]:
-        renamed = dict(self._options.namespaces)
+        renamed = dict(self._request.namespaces)
         by_cluster: dict[str, list[DatabaseSpec]] = {}
         for source in self._backup.of_kind("database"):
             cluster = cnpg_cluster_name(source)
             if cluster is None:
                 continue
-            if source.name not in self._options.selected:
+            if source.name not in self._selected:
                 self._warn_skipped(source.name)
                 continue
             members = by_cluster.setdefault(cluster, [])
-            if self._options.only or not _is_empty_maintenance(source):
+            if self._request.only or not _is_empty_maintenance(source):
                 members.append(DatabaseSpec(source.name.split("/", 3)[3], self._use_archive(source.name)))
         specs = []
         for cluster, members in by_cluster.items():
@@ -254,14 +258,14 @@ class _Resolver:
         return tuple(specs)
 
     def _warn_skipped(self, source: str) -> None:
-        if self._mode != PARTS:
+        if self._mode != PARTIAL:
             self._warnings.append(f"{source} is skipped, and its cluster is not recreated for it")
 
     def _volumes(self) -> tuple[VolumeSpec, ...]:
-        renamed = dict(self._options.namespaces)
+        renamed = dict(self._request.namespaces)
         specs = []
         for source in self._backup.of_kind("volumes"):
-            if source.name not in self._options.selected:
+            if source.name not in self._selected:
                 self._warnings.append(f"{source.name} is skipped: its volume will be empty")
                 continue
             _, namespace, claim = source.name.split("/", 2)
@@ -274,14 +278,14 @@ class _Resolver:
         names = [database.name for database in self._target.databases]
         matched: dict[str, DatabaseSpec] = {}
         for source in self._backup.of_kind("database"):
-            if cnpg_cluster_name(source) is not None or source.name not in self._options.selected:
+            if cnpg_cluster_name(source) is not None or source.name not in self._selected:
                 continue
             match = database_plan.match_database(source.name, names)
             if match in matched:
                 raise PreflightFailed(f"more than one source would go to {match} of target {self._name}")
             if match is not None:
                 matched[match] = DatabaseSpec(match, self._use_archive(source.name))
-            elif self._options.only:
+            elif self._request.only:
                 raise PreflightFailed(
                     f"target {self._name} has no database for {source.name} (it has: {', '.join(names) or 'none'})",
                     f"add it to clusters.{self._name}.databases, or choose what to restore with --only",
@@ -318,7 +322,7 @@ class _Resolver:
 
     def _empty_databases(self, restored: Collection[CnpgClusterSpec]) -> tuple[str, ...]:
         """Warn about CloudNativePG clusters that are in the manifests but have no database backup."""
-        if self._options.only or "manifests" not in self._backup.sources:
+        if self._request.only or "manifests" not in self._backup.sources:
             return ()
         kinds = self._backup.sources["manifests"].details.get("kinds", {}).values()
         total = sum(kind["objects"] for kind in kinds if (kind["group"], kind["plural"]) == _CNPG_CLUSTERS)

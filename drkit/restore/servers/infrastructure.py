@@ -17,7 +17,7 @@ from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.restore import old_cluster
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import AGENT, ETCD, SERVER, SSH
-from drkit.restore.servers.server_access import server_from_result, server_steps
+from drkit.restore.servers.server_access import planned_nodes, server_from_result
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from drkit.providers.provider import Provider
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.restore.request import RestoreRequest
     from drkit.restore.servers.server_access import TargetMachines
 
 
@@ -48,9 +49,8 @@ class Infrastructure:
     started_steps: frozenset[str] = frozenset()
 
     @property
-    def replace(self) -> bool:
-        """Whether new servers take over the names of the old ones."""
-        return self.desired.replace
+    def request(self) -> RestoreRequest:
+        return self.context.plan.request
 
     def provider_name(self, machine: str) -> str:
         """Return the provider's name for a machine of the plan."""
@@ -58,7 +58,7 @@ class Infrastructure:
 
     def old_addresses(self, machine: str) -> list[str]:
         """Return the Kubernetes addresses of the old node that a machine replaces."""
-        node = self.machines.steps[machine].details["node"]
+        node = self.machines.planned[machine].node
         matches = (entry for entry in self.topology.get("nodes") or () if entry["name"] == node)
         old_node: Mapping[str, Any] = next(matches, {})
         addresses = old_node.get("addresses") or ()
@@ -67,19 +67,8 @@ class Infrastructure:
     def old_interface_addresses(self, machine: str) -> set[str]:
         """Return the addresses on the old node's interfaces, which Kubernetes may not have listed."""
         return host_facts.host_addresses(
-            (self.topology.get("hosts") or {}).get(self.machines.steps[machine].details["node"], {})
+            (self.topology.get("hosts") or {}).get(self.machines.planned[machine].node, {})
         )
-
-    @property
-    def may_switch_off(self) -> bool:
-        """Whether the user allowed powering off the old cluster, now or when the restore began."""
-        fences = (step for step in self.context.plan.steps if step.action == cluster_plan.FENCE)
-        return self.replace or self.context.switch_off or any(step.details.get("switch_off") for step in fences)
-
-    @property
-    def confirmed_dead(self) -> bool:
-        """Whether the user gave ``--old-is-dead``, now or when the restore began."""
-        return self.context.old_is_dead or was_confirmed_dead(self.context.plan)
 
     def probe_old_cluster(self, results: Mapping[str, Mapping[str, Any]]) -> old_cluster.OldClusterState:
         """Collect evidence about the old cluster without changing anything.
@@ -120,11 +109,13 @@ class Infrastructure:
         if cluster_plan.DNS in started:
             return True
         has_new_address = (
-            results.get(cluster_plan.BALANCER, {}).get("became") == CREATED and not self.desired.floating_ips
+            results.get(cluster_plan.BALANCER, {}).get("outcome") == CREATED and not self.desired.floating_ips
         )
         if cluster_plan.BALANCER in started and not has_new_address:
             return True
-        inherits_address = address_reused or self.replace or (balancer is not None and balancer.managed_by_cluster)
+        inherits_address = (
+            address_reused or self.desired.replace or (balancer is not None and balancer.managed_by_cluster)
+        )
         return inherits_address and f"{cluster_plan.START} {self.machines.first}" in started
 
     def require_still_dead(self, results: Mapping[str, Mapping[str, Any]]) -> None:
@@ -133,16 +124,16 @@ class Infrastructure:
         Raises:
             PreflightFailed: the old cluster is alive.
         """
-        if self.confirmed_dead:
+        if self.request.old_is_dead:
             return
-        fenced = results.get(cluster_plan.FENCE, {}).get("held", ())
+        fenced = results.get(cluster_plan.FENCE, {}).get("powered_off", ())
         objection = old_cluster.objection_to_cutover(self.probe_old_cluster(results), fenced)
         if objection is not None:
             raise PreflightFailed(*objection)
 
     def require_servers_exist(self, results: Mapping[str, Mapping[str, Any]]) -> None:
         """Raise ``PreflightFailed`` if a server that an earlier attempt created no longer exists."""
-        created = {name: results.get(f"{cluster_plan.PROVISION} {name}") for name in self.machines.steps}
+        created = {name: results.get(f"{cluster_plan.PROVISION} {name}") for name in self.machines.planned}
         present = self.provider.server_addresses(self.desired) if any(created.values()) else frozenset()
         missing = [
             name for name, result in created.items() if result and server_from_result(result).address not in present
@@ -165,18 +156,11 @@ class Infrastructure:
             PreflightFailed: the old cluster is alive, or its state is unknown.
         """
         state = self.probe_old_cluster(results)
-        objection = old_cluster.objection_to_restore(state, may_switch_off=self.may_switch_off, must_be_off=must_be_off)
+        may_switch_off = self.request.replace or self.request.switch_off
+        objection = old_cluster.objection_to_restore(state, may_switch_off=may_switch_off, must_be_off=must_be_off)
         if objection is not None:
             raise PreflightFailed(*objection)
         return state
-
-
-def was_confirmed_dead(plan: RestorePlan) -> bool:
-    """Return whether the user gave ``--old-is-dead`` when the restore began.
-
-    An earlier attempt's own check does not count: the old servers may have been powered on since.
-    """
-    return any(step.details["vouched"] for step in plan.steps if step.action == cluster_plan.FENCE)
 
 
 def load_infrastructure(context: RestoreContext, machines: TargetMachines, restore_id: str) -> Infrastructure:
@@ -207,8 +191,8 @@ def resources_for_plan(
     Raises:
         ConfigurationError: the target's configuration is incomplete.
     """
-    steps = server_steps(plan)
-    by_role = {role: [name for name, step in steps.items() if step.details["role"] == role] for role in (SERVER, AGENT)}
+    nodes = planned_nodes(plan)
+    by_role = {role: [name for name, node in nodes.items() if node.role == role] for role in (SERVER, AGENT)}
     # Take the machine names from the plan, because the target may omit them and rely on the backup.
     overrides = {"provider": target.provider or SSH, "servers": by_role[SERVER], "agents": by_role[AGENT]}
     desired = plan_resources(
@@ -217,11 +201,11 @@ def resources_for_plan(
         restore_id,
         keys,
         section=f"clusters.{plan.target}",
-        replace=any(step.details["replace"] for step in steps.values()),
-        replaced_nodes={name: step.details["node"] for name, step in steps.items()},
+        replace=plan.request.replace,
+        replaced_nodes={name: node.node for name, node in nodes.items()},
     )
     if plan.mode != ETCD:
         # Claims that are applied from manifests provision new volumes.
         desired = replace(desired, volumes=())
-    expires = next((str(step.details["expires"]) for step in steps.values() if "expires" in step.details), "")
+    expires = plan.request.expires
     return for_rehearsal(desired, expires) if expires else desired

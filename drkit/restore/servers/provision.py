@@ -16,6 +16,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.providers import first_boot
 from drkit.providers.provider import ADOPTED
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_details import NodeDetails
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.node_replacement import NewNode, ip_family
 from drkit.restore.plan import cluster_plan
@@ -52,13 +53,10 @@ class ProvisionSteps:
             cluster_plan.MARK: StepAction(self.mark),
         }
 
-    def preflight(
-        self, restore_id: str, *, confirmed_dead: bool, results: Mapping[str, Mapping[str, Any]] | None = None
-    ) -> None:
+    def preflight(self, restore_id: str, *, results: Mapping[str, Mapping[str, Any]] | None = None) -> None:
         """Check that the resources are available and that the old cluster is not in the way.
 
         Args:
-            confirmed_dead: skip the check of the old cluster.
             results: the step results of earlier attempts.
 
         Raises:
@@ -74,20 +72,18 @@ class ProvisionSteps:
         if infra.provider.name == SSH:
             self._check_existing_hosts(restore_id)
         balancer = infra.desired.balancer
-        if not (confirmed_dead or infra.desired.expires):
+        if not (infra.request.old_is_dead or infra.desired.expires):
             # In all other cases the fence step powers the old servers off in time.
-            must_be_off = not infra.replace and balancer is not None and balancer.managed_by_cluster
+            must_be_off = not infra.desired.replace and balancer is not None and balancer.managed_by_cluster
             infra.require_old_cluster_dead(results or {}, must_be_off=must_be_off)
 
     def _check_existing_hosts(self, restore_id: str) -> None:
         infra = self._infra
-        planned = (step for step in infra.context.plan.steps if step.action == cluster_plan.K3S)
-        versions = {step.details["name"]: str(step.details["version"]) for step in planned}
-        for name, step in infra.machines.steps.items():
+        for name, planned in infra.machines.planned.items():
             node = infra.machines.connect(name, infra.provider.ensure_server(infra.desired, infra.provider_name(name)))
             try:
                 install_k3s.require_unclaimed(node, restore_id)
-                install_k3s.check_k3s_version(node, step.details["role"], versions.get(name, ""))
+                install_k3s.check_k3s_version(node, planned.role, planned.version)
             except (NodeUnreachable, DeadlineExceeded) as error:
                 hint = error.hint if isinstance(error, NodeUnreachable) else ""
                 raise PreflightFailed(f"{error}; nothing was changed", hint) from error
@@ -104,14 +100,15 @@ class ProvisionSteps:
                     " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"
                 )
         return {
-            "things": [
-                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+            "resources": [
+                {"kind": resource.kind, "name": resource.name, "outcome": resource.outcome} for resource in resources
             ]
         }
 
     def server(self, call: StepCall) -> dict[str, Any]:
         """Create or adopt one server, wait for SSH, pin its host key and determine its addresses."""
-        infra, name = self._infra, call.step.details["name"]
+        planned = call.step.details_as(NodeDetails)
+        infra, name = self._infra, planned.name
         created = infra.provider.ensure_server(infra.desired, infra.provider_name(name))
         node = infra.machines.connect(name, created)
         deadline = time.monotonic() + BOOT_SECONDS
@@ -121,14 +118,12 @@ class ProvisionSteps:
             infra.machines.connect(name, server)
 
         trusted = first_boot.replace_bootstrap_key(infra.provider, created, node, trust)
-        machine = _wait_for_addresses(node, call.step.details["role"], trusted, deadline)
+        machine = _wait_for_addresses(node, planned.role, trusted, deadline)
         old_addresses = infra.old_addresses(name)
-        for line in address_reminders(call.step.details["node"], old_addresses, machine.addresses):
+        for line in address_reminders(planned.node, old_addresses, machine.addresses):
             call.reissue(line)
         all_old_addresses = {*old_addresses, *infra.old_interface_addresses(name)}
-        for line in firewall_warnings(
-            infra.desired.firewalls, call.step.details["node"], all_old_addresses, machine.addresses
-        ):
+        for line in firewall_warnings(infra.desired.firewalls, planned.node, all_old_addresses, machine.addresses):
             call.warn(line)
         if name == infra.machines.first:
             for line in api_reminders(infra.context.plan.mode, machine.addresses):
@@ -137,7 +132,7 @@ class ProvisionSteps:
 
     def mark(self, call: StepCall) -> None:
         """Claim a machine for this restore, unless k3s has run on it before."""
-        install_k3s.write_marker(self._infra.machines.node(call.step.details["name"], call), call.restore)
+        install_k3s.write_marker(self._infra.machines.node(call.step.details_as(NodeDetails).name, call), call.restore)
 
 
 def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:

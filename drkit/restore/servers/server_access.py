@@ -19,6 +19,7 @@ from drkit.common.config.sections import SshConfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.providers.provider import SSH_PORT, ProvisionedServer
+from drkit.restore.engine.step_details import NodeDetails
 from drkit.restore.nodes.node_replacement import NewNode
 from drkit.restore.plan import cluster_plan
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config
     from drkit.restore.engine.executor import StepCall
-    from drkit.restore.engine.step_graph import RestorePlan, Step
+    from drkit.restore.engine.step_graph import RestorePlan
 
 
 _KEYGEN_SECONDS = 30.0
@@ -41,7 +42,7 @@ class TargetMachines:
     """The machines of a restore. A thread-safe context manager that closes their SSH connections on exit."""
 
     def __init__(self, plan: RestorePlan, config: Config) -> None:
-        self._steps = server_steps(plan)
+        self._planned = planned_nodes(plan)
         target = config.clusters[plan.target]
         self._section = f"clusters.{plan.target}"
         self._creates_servers = target.creates_servers
@@ -60,14 +61,14 @@ class TargetMachines:
         self._cleanup.close()
 
     @property
-    def steps(self) -> Mapping[str, Step]:
-        """The ``server`` steps by machine name, starting with the first server."""
-        return self._steps
+    def planned(self) -> Mapping[str, NodeDetails]:
+        """The plan's machines by name, starting with the first server."""
+        return self._planned
 
     @property
     def first(self) -> str:
         """The name of the first server, which the others join."""
-        return next(iter(self._steps))
+        return next(iter(self._planned))
 
     def public_keys(self) -> tuple[str, ...]:
         """Return the public keys to authorize on new servers, or raise ``ConfigurationError``."""
@@ -83,11 +84,11 @@ class TargetMachines:
 
     def machine(self, name: str, call: StepCall) -> NewNode:
         """Return a machine's node settings. Its own and the first server's ``server`` steps must be done."""
-        return node_from_results(self._steps, name, call.results)
+        return node_from_results(self._planned, name, call.results)
 
     def addresses(self, results: Mapping[str, Mapping[str, Any]]) -> frozenset[str]:
         """Return all addresses of the machines provisioned so far."""
-        steps = (f"{cluster_plan.PROVISION} {name}" for name in self._steps)
+        steps = (f"{cluster_plan.PROVISION} {name}" for name in self._planned)
         servers = [server_from_result(results[step]) for step in steps if step in results]
         return frozenset(address for server in servers for address in (server.address, *server.public, *server.private))
 
@@ -136,18 +137,20 @@ class TargetMachines:
         return copy.read_text()
 
 
-def server_steps(plan: RestorePlan) -> dict[str, Step]:
-    """Return the plan's ``server`` steps by machine name, starting with the first server."""
-    return {step.details["name"]: step for step in plan.steps if step.action == cluster_plan.PROVISION}
+def planned_nodes(plan: RestorePlan, action: str = cluster_plan.PROVISION) -> dict[str, NodeDetails]:
+    """Return the details of an action that runs on every machine, by machine name, starting with the first server."""
+    return {node.name: node for node in plan.details_of(action, NodeDetails)}
 
 
-def node_from_results(steps: Mapping[str, Step], name: str, results: Mapping[str, Mapping[str, Any]]) -> NewNode:
+def node_from_results(
+    planned: Mapping[str, NodeDetails], name: str, results: Mapping[str, Mapping[str, Any]]
+) -> NewNode:
     """Build a machine's node settings from its own and the first server's step results."""
-    first = next(iter(steps))
+    first = next(iter(planned))
     result, first_result = results[f"{cluster_plan.PROVISION} {name}"], results[f"{cluster_plan.PROVISION} {first}"]
     return NewNode(
         result["provider_name"],
-        steps[name].details["role"],
+        planned[name].role,
         tuple(result["internal"]),
         tuple(result["external"]),
         result["interface"],
@@ -212,7 +215,7 @@ def server_to_result(server: ProvisionedServer, machine: NewNode) -> dict[str, A
     """Serialize the result of a ``server`` step."""
     return {
         "provider_name": server.name,
-        "stands_for": server.node_name,
+        "node_name": server.node_name,
         "address": server.address,
         "public": list(server.public),
         "private": list(server.private),
@@ -230,7 +233,7 @@ def server_from_result(result: Mapping[str, Any]) -> ProvisionedServer:
     """Return the server described by the result of a ``server`` step."""
     return ProvisionedServer(
         result["provider_name"],
-        result["stands_for"],
+        result["node_name"],
         result["address"],
         tuple(result["public"]),
         tuple(result["private"]),

@@ -18,6 +18,7 @@ from drkit.providers.provider import REMOVED, RETAINED
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.engine import journal
 from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_restores, reap_target
 from tests.http_sink import Sink, sink
 from tests.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
@@ -146,9 +147,11 @@ class SchedulerHost:
 
     def begin_rehearsal(self, target: str, expires: datetime) -> Journal:
         """Create the journal of a rehearsal."""
-        step = Step("machine", "machine make", "make it", (), {"expires": format_timestamp(expires)})
+        step = Step("machine", "machine make", "make it")
         return journal.create_journal(
-            target, f"{expires:%Y%m%dt%H%M%Sz}-abc123", RestorePlan(target, (step,), (), ()).as_json()
+            target,
+            f"{expires:%Y%m%dt%H%M%Sz}-abc123",
+            RestorePlan(target, (step,), (), (), request=RestoreRequest(expires=format_timestamp(expires))).as_json(),
         )
 
     def pop_notifications(self) -> list[tuple[str, str]]:

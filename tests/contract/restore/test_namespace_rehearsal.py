@@ -15,6 +15,7 @@ from drkit.common.errors import TargetNotEmpty
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_details import PendingDataDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
 from drkit.restore.objects.rehearsal_isolation import (
@@ -25,7 +26,8 @@ from drkit.restore.objects.rehearsal_isolation import (
     reap_namespaces,
 )
 from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import PARTS
+from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.restore.request import RestoreRequest
 from drkit.restore.servers.server_access import TargetMachines
 from drkit.schedule.cronjobs.pods import labels as own_labels
 from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
@@ -123,10 +125,12 @@ class _MemoryTarget:
 
 def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str:
     """Restore a subset of ``docfast`` into ``docfast-copy`` and return the restore ID."""
-    details = {"parts": [part], "namespaces": {"docfast": "docfast-copy"}, "expires": format_timestamp(expires)}
-    step = Step("objects apply", cluster_plan.APPLY, "apply", (), details)
+    request = RestoreRequest(
+        only=(f"manifests/{part}",), namespaces=(("docfast", "docfast-copy"),), expires=format_timestamp(expires)
+    )
+    step = Step("objects apply", cluster_plan.APPLY, "apply", (), PendingDataDetails())
     sources = {source.name: source for source in site.backup().sources}
-    plan, clock = RestorePlan("here", (step,), (), (), PARTS), SystemClock()
+    plan, clock = RestorePlan("here", (step,), (), (), PARTIAL, request=request), SystemClock()
     restore_journal = journal.create_journal("here", "20260301t120000z-abc123", plan.as_json())
     attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
     context = RestoreContext(
@@ -135,12 +139,11 @@ def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str
         {"cluster": site.vault},
         sources,
         {},
-        old_is_dead=False,
         clock=clock,
         reporter=RecordingReporter(),
     )
     with ExitStack() as stack, TargetMachines(plan, site.config) as machines:
-        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, details, stack)
+        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, request, stack)
         actions = ObjectSteps(context, machines, sealed, cast("AdminApi", _MemoryTarget(site.api))).actions()
         with RecordingReporter().task("apply") as task:
             actions[cluster_plan.APPLY].run(StepCall(step, attempt, is_retry=False, results={}, task=task))

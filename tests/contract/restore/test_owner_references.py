@@ -16,6 +16,7 @@ from drkit.restore.context import RestoreContext
 from drkit.restore.databases.cnpg_recreate import remove_old_cluster
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
+from drkit.restore.request import RestoreRequest
 from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
 from tests.contract.cluster_site import ClusterSite, cluster_site
 from tests.lab.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
@@ -70,7 +71,7 @@ def metadata_of(api: MemoryApi, kind: Resource) -> Object:
 
 
 @contextmanager
-def restoring(site: ClusterSite, mode: str = "manifests", **details: Any) -> Iterator[ActionRunner]:
+def restoring(site: ClusterSite, mode: str = "manifests", **options: Any) -> Iterator[ActionRunner]:
     """Back up the objects and yield the actions of a restore; mode ``manifests`` starts from an empty cluster."""
     sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
     if mode == "manifests":
@@ -82,13 +83,12 @@ def restoring(site: ClusterSite, mode: str = "manifests", **details: Any) -> Ite
         {"cluster": site.vault},
         sources,
         {},
-        old_is_dead=True,
         clock=SystemClock(),
         reporter=RecordingReporter(),
     )
-    target: Any = SimpleNamespace(steps={}, api=lambda _: api)
+    target: Any = SimpleNamespace(planned={}, api=lambda _: api)
     with ExitStack() as stack:
-        sealed = BackedUpObjects(context.vaults, sources, details, stack)
+        sealed = BackedUpObjects(context.vaults, sources, RestoreRequest(**options), stack)
         yield ActionRunner(ObjectSteps(context, target, sealed, target).actions(), FakeJournal([]))
 
 
@@ -118,7 +118,7 @@ def test_plain_references_of_any_kind_are_restored(site: ClusterSite) -> None:
     assert found == [metadata_of(site.api, kind)["uid"] for kind in (SEALED, EXTERNAL)]
 
 
-@pytest.mark.parametrize("mode", ["manifests", "etcd", "parts"])
+@pytest.mark.parametrize("mode", ["manifests", "etcd", "partial"])
 def test_pooler_secret_belongs_to_the_new_cluster_after_the_load(site: ClusterSite, mode: str) -> None:
     """CloudNativePG integrates a pooler only if the Cluster owns its Secret, and must not do so during the load."""
     add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
@@ -164,7 +164,7 @@ def test_conflict_with_the_operator_is_retried(site: ClusterSite, monkeypatch: p
 def test_current_controller_is_kept(site: ClusterSite) -> None:
     """A Secret that another operator has taken over since the backup gets no second controller."""
     add(site.api, SECRETS, "web", add(site.api, SEALED, "web"))
-    with restoring(site, "parts") as work:
+    with restoring(site, "partial") as work:
         current = add(site.api, EXTERNAL, "web", uid="new")
         add(site.api, SECRETS, "web", current)
         work.run("owners")
@@ -174,7 +174,7 @@ def test_current_controller_is_kept(site: ClusterSite) -> None:
 def test_owner_that_is_being_deleted_gets_no_dependents(site: ClusterSite) -> None:
     """The garbage collector would delete the restored Secret with it."""
     add(site.api, SECRETS, "web", add(site.api, SEALED, "web"))
-    with restoring(site, "parts") as work:
+    with restoring(site, "partial") as work:
         add(site.api, SECRETS, "web")
         metadata_of(site.api, SEALED)["deletionTimestamp"] = "2026-03-01T12:00:00Z"
         work.run("owners")
@@ -184,7 +184,7 @@ def test_owner_that_is_being_deleted_gets_no_dependents(site: ClusterSite) -> No
 def test_renamed_copy_belongs_only_to_copies(site: ClusterSite) -> None:
     """A cluster-scoped owner did not generate the copy and might prune it."""
     add(site.api, SECRETS, "web", add(site.api, SEALED, "web"), {**add(site.api, BUNDLES, "ca"), "controller": False})
-    with restoring(site, "parts", parts=["shop"], namespaces={"shop": "copy"}) as work:
+    with restoring(site, "partial", only=("manifests/shop",), namespaces=(("shop", "copy"),)) as work:
         work.run("apply")
     secret, owner = metadata_of(site.api, SECRETS), metadata_of(site.api, SEALED)
     assert secret["namespace"] == owner["namespace"] == "copy"

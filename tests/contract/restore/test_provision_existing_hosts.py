@@ -21,6 +21,7 @@ from drkit.restore.servers import provision
 from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
 from drkit.restore.servers.provision import ProvisionSteps
 from drkit.restore.servers.server_access import TargetMachines
+from tests.contract.restore.test_traffic_cutover import with_options
 from tests.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
@@ -42,11 +43,9 @@ def shared(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Infrastru
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("ADDRESS", address))
     (tmp_path / "known_hosts").touch()
     config = load_config(tmp_path / "drkit.yaml")
-    spec = RebuildSpec("hosts", MANIFESTS, servers=(MachineSpec("s1"),), version="v1.34.4+k3s1")
+    spec = RebuildSpec(target="hosts", mode=MANIFESTS, servers=(MachineSpec("s1"),), version="v1.34.4+k3s1")
     plan = RestorePlan("hosts", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS)
-    context = RestoreContext(
-        plan, config, {}, {}, {}, old_is_dead=False, clock=SystemClock(), reporter=RecordingReporter()
-    )
+    context = RestoreContext(plan, config, {}, {}, {}, clock=SystemClock(), reporter=RecordingReporter())
     with TargetMachines(plan, config) as machines:
         yield load_infrastructure(context, machines, "restore-1")
 
@@ -56,7 +55,7 @@ def server_call(shared: Infrastructure, result: dict[str, Any]) -> StepCall:
     clock = SystemClock()
     restore_journal = journal.create_journal("hosts", "restore-1", shared.context.plan.as_json())
     attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
-    step = shared.machines.steps["s1"]
+    step = next(step for step in shared.context.plan.steps if step.id == "server s1")
     return StepCall(
         step, attempt, is_retry=False, results={step.id: result} if result else {}, task=RecordingReporter()
     )
@@ -65,7 +64,7 @@ def server_call(shared: Infrastructure, result: dict[str, Any]) -> StepCall:
 def test_host_keeps_its_name_and_its_address_is_detected(shared: Infrastructure) -> None:
     work = ProvisionSteps(shared)
     # The new host is the old machine after a reinstall.
-    work.preflight("restore-1", confirmed_dead=False)
+    work.preflight("restore-1")
     result = work.server(server_call(shared, {}))
     call = server_call(shared, result)
     machine = shared.machines.machine("s1", call)
@@ -79,7 +78,7 @@ def test_host_keeps_its_name_and_its_address_is_detected(shared: Infrastructure)
 @pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
 def test_unreachable_host_fails_preflight(shared: Infrastructure) -> None:
     with pytest.raises(PreflightFailed, match=r"(?s)s1.*nothing was changed"):
-        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
 
 
 @pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
@@ -99,15 +98,15 @@ def test_incompatible_k3s_version_fails_preflight(
     (tmp_path / "k3s").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     if will_do:
-        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
         return
     with pytest.raises(PreflightFailed, match=re.escape(f"s1 has k3s {version}, but the backup is from v1.34.4")):
-        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
 
 
 @pytest.mark.parametrize("shared", ["127.0.0.2"], indirect=True)
 def test_live_cluster_fails_preflight_unless_confirmed_dead(shared: Infrastructure) -> None:
     with pytest.raises(PreflightFailed, match=r"old at 127\.0\.0\.1:6443") as refused:
-        ProvisionSteps(shared).preflight("restore-1", confirmed_dead=False)
+        ProvisionSteps(shared).preflight("restore-1")
     assert "--old-is-dead" in refused.value.hint
-    ProvisionSteps(shared).preflight("restore-1", confirmed_dead=True)
+    ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")

@@ -17,8 +17,8 @@ from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT, OldNode
 from drkit.restore.nodes.node_steps import NodeSetups
 from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import RebuildOptions
 from drkit.restore.plan.resolve_spec import resolve_rebuild
+from drkit.restore.request import RestoreRequest
 from tests.contract.memory_vault import MemoryVault, store_source
 from tests.directory_node import DirectoryNode
 from tests.lab.node_access import read_source
@@ -128,7 +128,7 @@ def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -
     assert f"k3s-mgr: a setting names {FILE}" in warning
     sealed = test_resolve_spec.make_backup([*test_resolve_spec.reference_sources()[:2], entry])
     config = test_resolve_spec.config(provider="hetzner")
-    derived = resolve_rebuild("new-cluster", config, sealed, RebuildOptions("etcd", frozenset(sealed.sources)))
+    derived = resolve_rebuild("new-cluster", config, sealed, RestoreRequest(mode="etcd"), frozenset(sealed.sources))
     assert warning in derived.warnings
     plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), ())
     assert NodeSetups(plan, {"cluster": vault}, sealed.sources, cast("Any", None)).missing_files() == [warning]

@@ -152,7 +152,7 @@ def test_only_plans_a_single_database_or_object(owner: RestoreCli) -> None:
     assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "pod-roles", "pod-create"]
     plan = owner.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
     assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
-    assert plan["steps"][1]["details"]["parts"] == ["docfast/Deployment/web"]
+    assert plan["steps"][1]["title"] == "apply docfast/Deployment/web"
 
 
 def test_target_without_servers_gets_a_database_plan(owner: RestoreCli) -> None:

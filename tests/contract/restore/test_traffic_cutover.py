@@ -31,6 +31,7 @@ from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.node_replacement import NewNode
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.request import RestoreRequest
 from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
 from drkit.restore.servers.provision import ProvisionSteps
 from drkit.restore.servers.server_access import TargetMachines, server_to_result
@@ -77,7 +78,7 @@ class Restore:
     def messages(self) -> list[tuple[str, Any]]:
         """The messages that the steps have written to the journal."""
         lines = [json.loads(line) for line in self.attempt.journal.path.read_text().splitlines()]
-        return [(entry["told"], entry["value"]) for entry in lines if "told" in entry]
+        return [(entry["message_type"], entry["value"]) for entry in lines if "message_type" in entry]
 
 
 @pytest.fixture
@@ -102,6 +103,12 @@ def port() -> Iterator[int]:
         yield int(listening.getsockname()[1])
 
 
+def with_options(infra: Infrastructure, **options: Any) -> Infrastructure:
+    """Return the same restore as if it had been started with these options only."""
+    plan = replace(infra.context.plan, request=RestoreRequest(**options))
+    return replace(infra, context=replace(infra.context, plan=plan))
+
+
 def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
     """Return a restore whose servers are already created."""
     document = create_old_cluster(api)
@@ -109,20 +116,20 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
     config = load_config(tmp_path / "drkit.yaml")
     spec = RebuildSpec(
-        "new",
-        MANIFESTS,
-        HETZNER,
+        target="new",
+        mode=MANIFESTS,
+        provider=HETZNER,
         servers=(MachineSpec("k3s-mgr", "k3s-mgr"),),
         agents=(MachineSpec("k3s-w1", "k3s-w1"), MachineSpec("k3s-w2", "k3s-w2")),
         balancer=True,
         health=True,
         dns=("docfast.dev", "shop.example.org", "www.example.org"),
     )
-    plan = RestorePlan("new", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS)
-    clock = SystemClock()
-    context = RestoreContext(
-        plan, config, {}, {}, {}, old_is_dead=False, clock=clock, reporter=RecordingReporter(), switch_off=True
+    plan = RestorePlan(
+        "new", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS, request=RestoreRequest(switch_off=True)
     )
+    clock = SystemClock()
+    context = RestoreContext(plan, config, {}, {}, {}, clock=clock, reporter=RecordingReporter())
     restore_journal = journal.create_journal("new", "restore-1", plan.as_json())
     found = load_infrastructure(context, TargetMachines(plan, config), restore_journal.restore)
     # Use this topology as if it came from the backup.
@@ -157,7 +164,7 @@ def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn
     assert "--old-is-dead" in refused.value.hint
     assert old_cluster.project_state(api) == before
     with pytest.raises(PreflightFailed, match="elsewhere at 127"):
-        ProvisionSteps(case.shared).preflight("restore-1", confirmed_dead=False)
+        ProvisionSteps(case.shared).preflight("restore-1")
 
 
 def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
@@ -165,7 +172,7 @@ def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path:
     case = start_restore(api, tmp_path, port)
     found = case.cutover().fence(case.call("fence"))
     assert {old_cluster.project_state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
-    assert found["held"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
+    assert found["powered_off"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
     assert any(kind == "warning" and "still answers" in value for kind, value in case.messages)
     assert old_cluster.project_state(api)["balancers"]["k3s-lb"][0] == []
 
@@ -176,12 +183,12 @@ def test_live_cluster_is_not_powered_off_without_consent(
 ) -> None:
     """A server counts as live if the provider reports it running, even if it does not respond."""
     case = start_restore(api, tmp_path, port)
-    without_consent = replace(case.shared, context=replace(case.shared.context, switch_off=False))
+    without_consent = with_options(case.shared)
     if silent:
         monkeypatch.setattr(restore_old_cluster, "probe_endpoints", lambda _: ())
     before = old_cluster.project_state(api)
     for work in (
-        lambda: ProvisionSteps(without_consent).preflight("restore-1", confirmed_dead=False),
+        lambda: ProvisionSteps(without_consent).preflight("restore-1"),
         lambda: CutoverSteps(without_consent).fence(case.call("fence")),
     ):
         with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
@@ -196,16 +203,16 @@ def test_live_cluster_with_a_managed_load_balancer_fails_preflight(
 ) -> None:
     """The new cloud controller would take over the load balancer before the data is restored."""
     case = start_restore(api, tmp_path, port)
-    ProvisionSteps(case.shared).preflight("restore-1", confirmed_dead=False)
+    ProvisionSteps(case.shared).preflight("restore-1")
     hcloud_client = client(api)
     balancer = hcloud_client.load_balancers.get_by_name("k3s-lb")
     assert balancer is not None
     hcloud_client.load_balancers.update(balancer, labels={"hcloud-ccm/service-uid": "0b9d4c1e"})
     managed = replace(case.shared, desired=old_cluster.requested_resources(old_cluster.topology(api)))
     with pytest.raises(PreflightFailed, match="k3s-mgr at 127") as refused:
-        ProvisionSteps(managed).preflight("restore-1", confirmed_dead=False)
+        ProvisionSteps(managed).preflight("restore-1")
     assert "--old-is-dead" in refused.value.hint
-    ProvisionSteps(managed).preflight("restore-1", confirmed_dead=True)
+    ProvisionSteps(with_options(managed, old_is_dead=True)).preflight("restore-1")
 
 
 def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(
@@ -226,18 +233,6 @@ def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
     assert case.shared.provider.server_addresses(case.shared.desired) >= case.shared.machines.addresses(case.results)
     monkeypatch.setattr(type(case.shared.provider), "server_addresses", lambda *_: frozenset({"127.0.0.1"}))
     assert case.shared.probe_old_cluster({}).responding == ()
-
-
-def test_consent_to_power_off_carries_over_to_a_resumed_restore(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
-    case = start_restore(api, tmp_path, port)
-    without_consent = replace(case.shared, context=replace(case.shared.context, switch_off=False))
-    assert not without_consent.may_switch_off
-    steps = [
-        replace(step, details={**step.details, "switch_off": True}) if step.action == "fence" else step
-        for step in without_consent.context.plan.steps
-    ]
-    plan = replace(without_consent.context.plan, steps=tuple(steps))
-    assert replace(without_consent, context=replace(without_consent.context, plan=plan)).may_switch_off
 
 
 def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
@@ -268,10 +263,9 @@ def test_recreated_network_warns_about_the_cloud_controller_secret(
 
 def test_old_is_dead_skips_fencing(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     case = start_restore(api, tmp_path, port, name="elsewhere")
-    confirmed = RestoreContext(**{**vars(case.shared.context), "old_is_dead": True})
-    shared = Infrastructure(confirmed, case.shared.machines, case.shared.provider, case.shared.desired, {})
+    shared = with_options(case.shared, old_is_dead=True)
     before = old_cluster.project_state(api)
-    assert CutoverSteps(shared).fence(case.call("fence")) == {"vouched": True}
+    assert CutoverSteps(shared).fence(case.call("fence")) == {"old_is_dead": True}
     assert old_cluster.project_state(api) == before
 
 
@@ -289,7 +283,7 @@ def test_the_load_balancer_waits_for_health(
     assert server is not None
     machines.running.discard(server.id)
     found = case.cutover().balancer(case.call("balancer"))
-    assert found["became"] == "adopted"
+    assert found["outcome"] == "adopted"
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
 
 

@@ -34,6 +34,7 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import execute_plan
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.report_output import save_report
+from drkit.restore.engine.step_details import NodeDetails, StepDetails, VolumeDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.nodes.node_steps import NodeSetups
 from drkit.restore.nodes.restore_datastore import DatastoreArchive, _upload
@@ -62,10 +63,10 @@ if TYPE_CHECKING:
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
-_OF_VOLUME = {"claim": "docfast/uploads", "source": VOLUME, "node": "old-w1"}
+_OF_VOLUME = VolumeDetails(claim="docfast/uploads", source=VOLUME, node="old-w1")
 STEPS = (
-    Step("files", FILES, "", (), {"name": "w1", "node": "k3s-w1", "source": SERVER_FILES}),
-    Step("datastore", DATASTORE, "", (), {"source": "datastore"}),
+    Step("files", FILES, "", (), NodeDetails(name="w1", role="agent", node="k3s-w1", source=SERVER_FILES)),
+    Step("datastore", DATASTORE, "", (), StepDetails(source="datastore")),
     Step("load-volume", LOAD_VOLUME, "", (), _OF_VOLUME),
     Step("roles", "roles", "", ("files", "datastore", "load-volume")),
     Step("verify", VERIFY_VOLUME, "", ("roles",), _OF_VOLUME),
@@ -160,7 +161,7 @@ class Readers:
         new: Any = SimpleNamespace(api=lambda _: connect(self.scene.cluster.api.access))
         with ExitStack() as stack:
             assert NodeSetups(PLAN, vaults, self.sources, machines).old_nodes()["w1"].files
-            assert BackedUpObjects(vaults, self.sources, {}, stack).load().entries
+            assert BackedUpObjects(vaults, self.sources, PLAN.request, stack).load().entries
             actions = {
                 FILES: StepAction(lambda _: None),
                 DATASTORE: StepAction(self._datastore),

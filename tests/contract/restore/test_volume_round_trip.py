@@ -24,6 +24,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore import volume_steps
 from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_details import NodeDetails, VolumeDetails
 from drkit.restore.engine.step_graph import Step
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
 from tests.contract.api_server import MemoryApi, memory_api, resource
@@ -129,8 +130,8 @@ class Machines:
     replacement: Node
 
     @property
-    def steps(self) -> dict[str, Step]:
-        return {"w1": Step("server w1", "server", "", (), {"name": "w1", "node": "old-w1"})}
+    def planned(self) -> dict[str, NodeDetails]:
+        return {"w1": NodeDetails(name="w1", role="agent", node="old-w1")}
 
     def machine(self, _: str, __: StepCall) -> Any:
         return self.replacement
@@ -148,7 +149,7 @@ class Restore:
         loader = volume_steps.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
         self._actions = loader.actions()
         attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"})})
-        details = {"claim": "/".join(NAME), "source": entry.name, "node": "old-w1"}
+        details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1")
         step = Step("load-volume docfast/uploads", LOAD_VOLUME, "", (), details)
         self._call = StepCall(step, cast("Any", attempt), is_retry=False, results={}, task=RecordingReporter())
 

@@ -11,14 +11,15 @@ from drkit.providers.provider import ProvisionedServer
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.config_editor import K3sConfigEditor
 from drkit.restore.nodes.node_replacement import RebuildSettings
-from drkit.restore.nodes.node_steps import files_steps, find_predecessor, pair_nodes
+from drkit.restore.nodes.node_steps import find_predecessor, pair_nodes
 from drkit.restore.nodes.rewrite_config import rewrite_node_config
 from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, SERVER, BackupContents, RebuildOptions
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, SERVER, BackupContents
 from drkit.restore.plan.resolve_spec import resolve_rebuild
+from drkit.restore.request import RestoreRequest
 from drkit.restore.servers.infrastructure import resources_for_plan
 from drkit.restore.servers.provision import build_new_node
-from drkit.restore.servers.server_access import node_from_results, server_steps, server_to_result
+from drkit.restore.servers.server_access import node_from_results, planned_nodes, server_to_result
 from tests.unit.builders import source
 
 if TYPE_CHECKING:
@@ -156,7 +157,7 @@ def simulate_restore(
     """Simulate a restore to a target that configures only the provider."""
     plan, target = _plan_restore(nodes, document, datastore, mode)
     desired = resources_for_plan(plan, target, document, "restore-1", [_KEY])
-    steps = server_steps(plan)
+    steps = planned_nodes(plan)
     results = {
         f"{cluster_plan.PROVISION} {server.node_name}": _server_step_result(
             server, number, network=desired.network is not None
@@ -165,11 +166,17 @@ def simulate_restore(
     }
     machines = {name: node_from_results(steps, name, results) for name in steps}
     archives = {f"server-files/{node.name}": node.archived_files for node in nodes}
-    old_nodes = {name: find_predecessor(step, document, archives) for name, step in files_steps(plan).items()}
+    old_nodes = {
+        name: find_predecessor(step, document, archives)
+        for name, step in planned_nodes(plan, cluster_plan.FILES).items()
+    }
     fresh = mode == MANIFESTS
     etcd = datastore == "embedded-etcd"
     rebuild = RebuildSettings(
-        pair_nodes(files_steps(plan), old_nodes, machines), etcd, _FRESH if fresh else TOKEN, fresh=fresh
+        pair_nodes(planned_nodes(plan, cluster_plan.FILES), old_nodes, machines),
+        etcd,
+        _FRESH if fresh else TOKEN,
+        fresh=fresh,
     )
     rewritten = {name: rewrite_node_config(old_nodes[name], machines[name], rebuild) for name in steps}
     return Restored(plan, desired, rewritten, {name: machine.role for name, machine in machines.items()})
@@ -194,7 +201,7 @@ def _plan_restore(
     sealed = BackupContents(
         {entry.name: entry for entry in sources}, {entry.name: _POINT for entry in sources}, document
     )
-    derived = resolve_rebuild("new-cluster", config, sealed, RebuildOptions(mode, frozenset(sealed.sources)))
+    derived = resolve_rebuild("new-cluster", config, sealed, RestoreRequest(mode=mode), frozenset(sealed.sources))
     assert not derived.warnings
     plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), (), mode=derived.spec.mode)
     return plan, config.clusters["new-cluster"]

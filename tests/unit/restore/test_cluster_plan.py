@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -11,12 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.backup.datastore.detect import DatastoreType
+from drkit.common.errors import PreflightFailed
+from drkit.restore.engine.step_details import NodeDetails
 from drkit.restore.engine.step_graph import RestorePlan, parse_plan, sort_steps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import (
     ETCD,
     MANIFESTS,
-    PARTS,
+    PARTIAL,
     ArchiveSpec,
     CnpgClusterSpec,
     DatabaseSpec,
@@ -25,7 +29,7 @@ from drkit.restore.plan.rebuild_spec import (
     RebuildSpec,
     VolumeSpec,
 )
-from drkit.restore.servers.infrastructure import was_confirmed_dead
+from drkit.restore.request import RestoreRequest
 
 if TYPE_CHECKING:
     from drkit.restore.engine.step_graph import Step
@@ -62,7 +66,7 @@ def reference(mode: str = ETCD) -> RebuildSpec:
 @st.composite
 def restore_specs(draw: st.DrawFn) -> RebuildSpec:
     """Generate any valid restore specification."""
-    mode = draw(st.sampled_from([ETCD, MANIFESTS, PARTS]))
+    mode = draw(st.sampled_from([ETCD, MANIFESTS, PARTIAL]))
     names = draw(st.lists(st.sampled_from([f"n{number}" for number in range(8)]), min_size=1, unique=True))
     count = draw(st.integers(1, len(names)))
     kind = draw(st.sampled_from(list(DatastoreType)))
@@ -78,26 +82,28 @@ def restore_specs(draw: st.DrawFn) -> RebuildSpec:
         target="new-cluster",
         mode=mode,
         provider=draw(st.sampled_from(["hetzner", "lab", "ssh"])),
-        servers=() if mode == PARTS else tuple(MachineSpec(name, "", FILES) for name in names[:count]),
-        agents=() if mode == PARTS else tuple(MachineSpec(name) for name in names[count:]),
+        servers=() if mode == PARTIAL else tuple(MachineSpec(name, "", FILES) for name in names[:count]),
+        agents=() if mode == PARTIAL else tuple(MachineSpec(name) for name in names[count:]),
         datastore=DatastoreRestoreSpec(kind, ArchiveSpec("datastore", 9)) if mode == ETCD else None,
         manifests=manifests if mode == MANIFESTS else draw(st.sampled_from([None, manifests])),
-        parts=("docfast/Deployment/web",) if mode == PARTS else (),
         clusters=tuple(_cluster(name, *databases) for name, databases in clusters.items()),
         databases=tuple(DatabaseSpec(name, ArchiveSpec(f"database/{name}", 3)) for name in dsn_databases),
         dsn_roles=("globals/billing",) if dsn_databases else (),
         volumes=()
-        if mode == PARTS
+        if mode == PARTIAL
         else tuple(
             VolumeSpec(f"docfast/{name}", ArchiveSpec(f"volumes/docfast/{name}", 5), "k3s-w1")
             for name in draw(st.lists(st.sampled_from(["uploads", "cache"]), unique=True))
         ),
-        replace=draw(st.booleans()),
-        old_is_dead=draw(st.booleans()),
-        balancer=mode != PARTS and draw(st.booleans()),
-        dns=("docfast.dev",) if mode != PARTS and draw(st.booleans()) else (),
-        health=mode != PARTS and draw(st.booleans()),
-        patches=mode != PARTS and draw(st.booleans()),
+        request=RestoreRequest(
+            only=("manifests/docfast/Deployment/web",) if mode == PARTIAL else (),
+            replace=draw(st.booleans()),
+            old_is_dead=draw(st.booleans()),
+        ),
+        balancer=mode != PARTIAL and draw(st.booleans()),
+        dns=("docfast.dev",) if mode != PARTIAL and draw(st.booleans()) else (),
+        health=mode != PARTIAL and draw(st.booleans()),
+        patches=mode != PARTIAL and draw(st.booleans()),
     )
 
 
@@ -139,7 +145,7 @@ def test_workloads_resume_only_after_verification_and_fencing(wanted: RebuildSpe
         assert set(step_ids(steps, cluster_plan.POSTGRES)) <= done[released]
         assert set(step_ids(steps, cluster_plan.VERIFY_VOLUME)) <= done[released]
         assert len(step_ids(steps, cluster_plan.VERIFY_VOLUME)) == len(wanted.volumes)
-    assert len(step_ids(steps, cluster_plan.RESUME_WORKLOADS)) == (wanted.mode != PARTS)
+    assert len(step_ids(steps, cluster_plan.RESUME_WORKLOADS)) == (wanted.mode != PARTIAL)
 
 
 @given(restore_specs())
@@ -157,7 +163,7 @@ def test_k3s_starts_only_on_a_fully_prepared_machine(wanted: RebuildSpec) -> Non
         starts = [
             step.id
             for step in steps
-            if step.action in {"datastore", "start", "join"} and step.details["name"] == machine.name
+            if step.action in {"datastore", "start", "join"} and step.details_as(NodeDetails).name == machine.name
         ]
         assert starts
         for step in starts:
@@ -191,7 +197,7 @@ def test_only_cnpg_databases_wait_for_their_primary(wanted: RebuildSpec) -> None
     done = prerequisites(steps)
     for step in steps:
         if step.action.startswith(cluster_plan.POD_PREFIX):
-            primary = f"postgres {step.details['cluster']}" if wanted.mode != PARTS else "check-api"
+            primary = f"postgres {vars(step.details)['cluster']}" if wanted.mode != PARTIAL else "check-api"
             assert primary in done[step.id]
         elif step.action == "create":
             assert not {step_id for step_id in done[step.id] if step_id.startswith(("server", "start", "postgres"))}
@@ -203,21 +209,28 @@ def test_replace_fences_the_old_cluster_before_creating_servers(wanted: RebuildS
     done = prerequisites(steps)
     fences = step_ids(steps, cluster_plan.FENCE)
     creations = step_ids(steps, cluster_plan.PROVISION)
-    assert all((set(fences) <= done[step]) is bool(wanted.replace) for step in creations) or not creations
-    assert all(step.details["vouched"] is wanted.old_is_dead for step in steps if step.id in fences)
+    assert all((set(fences) <= done[step]) is bool(wanted.request.replace) for step in creations) or not creations
+    assert all(("--old-is-dead" in step.title) is wanted.request.old_is_dead for step in steps if step.id in fences)
 
 
-def test_old_is_dead_confirmation_survives_resume() -> None:
-    confirmed, unconfirmed = (
-        parse_plan(
-            RestorePlan(
-                "new-cluster", cluster_plan.build_cluster_steps(replace(reference(), old_is_dead=flag)), ()
-            ).as_json()
-        )
-        for flag in (True, False)
-    )
-    assert was_confirmed_dead(confirmed)
-    assert not was_confirmed_dead(unconfirmed)
+@given(restore_specs())
+def test_request_and_details_survive_the_journal(spec: RebuildSpec) -> None:
+    request = replace(spec.request, at=datetime(2026, 3, 1, tzinfo=UTC), namespaces=(("a", "b"),))
+    plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(spec), (), request=request)
+    assert parse_plan(json.loads(json.dumps(plan.as_json()))) == plan
+
+
+def test_journal_with_an_unknown_option_is_not_resumed() -> None:
+    document = RestorePlan("new-cluster", (), ()).as_json()
+    document["request"]["of_a_later_version"] = True
+    with pytest.raises(PreflightFailed, match="another version"):
+        parse_plan(document)
+
+
+@pytest.mark.parametrize("given_once", [RestoreRequest(old_is_dead=True), RestoreRequest(switch_off=True)])
+def test_switch_applies_whether_given_at_the_start_or_on_resume(given_once: RestoreRequest) -> None:
+    assert given_once.resumed_with(RestoreRequest()) == given_once
+    assert RestoreRequest(mode=ETCD).resumed_with(given_once) == replace(given_once, mode=ETCD)
 
 
 def test_steps_of_reference_cluster_in_etcd_mode() -> None:
@@ -259,7 +272,7 @@ def test_manifests_mode_applies_objects_before_creating_databases() -> None:
     done = prerequisites(steps)
     assert "labels" in done["objects apply"]
     assert "objects apply" in done["postgres postgres/main-db"]
-    assert next(step for step in steps if step.id == "files k3s-mgr").details["fresh_identity"] is True
+    assert next(step for step in steps if step.id == "files k3s-mgr").title.startswith("copy rewritten")
 
 
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
@@ -275,9 +288,9 @@ def test_owners_are_restored_between_load_and_release(mode: str) -> None:
 def test_partial_restore_touches_no_machines() -> None:
     spec = RebuildSpec(
         target="new-cluster",
-        mode=PARTS,
+        mode=PARTIAL,
         manifests=ArchiveSpec("manifests"),
-        parts=("docfast/Deployment/web",),
+        request=RestoreRequest(only=("manifests/docfast/Deployment/web",)),
         clusters=(_cluster("postgres/main-db", "docfast"),),
     )
     ids = [step.id for step in cluster_plan.build_cluster_steps(spec)]
@@ -289,22 +302,12 @@ def test_partial_restore_touches_no_machines() -> None:
 
 def test_etcd_mode_requires_a_datastore() -> None:
     with pytest.raises(ValueError, match="without a datastore"):
-        cluster_plan.build_cluster_steps(RebuildSpec("x", ETCD, servers=(MachineSpec("a"),)))
+        cluster_plan.build_cluster_steps(RebuildSpec(target="x", mode=ETCD, servers=(MachineSpec("a"),)))
 
 
-def test_rehearsal_skips_fencing_and_passes_its_expiry_to_steps() -> None:
+def test_rehearsal_skips_fencing_and_shows_its_expiry() -> None:
     expires = "2026-03-02T12:00:00Z"
-    spec = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, expires=expires)
+    spec = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, request=RestoreRequest(expires=expires))
     steps = cluster_plan.build_cluster_steps(spec)
     assert cluster_plan.FENCE not in {step.action for step in steps}
-    with_expiry = {step.action for step in steps if step.details.get("expires") == expires}
-    assert with_expiry == {
-        *(
-            cluster_plan.PROVISION,
-            cluster_plan.APPLY,
-            cluster_plan.POSTGRES,
-            cluster_plan.RESUME_WORKLOADS,
-            cluster_plan.OBJECTS,
-        )
-    }
-    assert all("expires" not in step.details for step in cluster_plan.build_cluster_steps(reference(MANIFESTS)))
+    assert [step.action for step in steps if expires in step.title] == [cluster_plan.RESUME_WORKLOADS]

@@ -13,6 +13,7 @@ from drkit.postgres.connection import APPLICATION
 from drkit.postgres.database_access import CUSTOM_FORMAT
 from drkit.restore.databases import database_actions
 from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_details import DatabaseDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import POD_PREFIX
@@ -73,7 +74,7 @@ def test_non_empty_database_is_refused_again_on_resume(monkeypatch: pytest.Monke
     """Existing tables must not be mistaken for a partial load."""
     monkeypatch.setattr(database_actions, "PrimaryDestination", lambda *_: _DatabaseInUse())
     sealed = source("database/postgres/main-db/shop", details=DETAILS)
-    details = {"cluster": "postgres/main-db", "database": "shop", "source": sealed.name}
+    details = DatabaseDetails(cluster="postgres/main-db", database="shop", source=sealed.name)
     step = Step("create postgres/main-db/shop", f"{POD_PREFIX}{database_plan.CREATE}", "", (), details)
     context = SimpleNamespace(plan=RestorePlan("lives", (step,), ()), sources={sealed.name: sealed})
     databases = database_actions.PodDatabaseSteps(

@@ -23,8 +23,10 @@ from drkit.postgres.connection import parse_dsn
 from drkit.restore import extract_files
 from drkit.restore.databases.database_actions import DatabaseRestore
 from drkit.restore.engine import journal
+from drkit.restore.engine.step_details import RolesDetails
 from drkit.restore.plan import database_plan
-from drkit.restore.plan.planner import RestorePlanner, RestoreRequest
+from drkit.restore.plan.planner import RestorePlanner
+from drkit.restore.request import RestoreRequest
 from tests.contract.memory_vault import MemoryVault
 from tests.contract.streams import stream
 from tests.unit.builders import NOON, failed, point, source, verifier
@@ -54,7 +56,7 @@ def _plan(databases: list[str], *names: str, roles: tuple[str, ...] = ("globals/
 
 def _load_details(restore_plan: RestorePlan, key: str) -> set[str]:
     """Return the values of one detail across all load steps."""
-    return {step.details[key] for step in restore_plan.steps if step.action == database_plan.LOAD}
+    return {getattr(step.details, key) for step in restore_plan.steps if step.action == database_plan.LOAD}
 
 
 def _read(log: journal.Journal) -> journal.RestoreHistory:
@@ -158,8 +160,8 @@ def test_database_is_matched_by_full_name_then_by_last_component() -> None:
 def test_plan_lists_its_sources_with_their_age() -> None:
     restore_plan = _plan(["a"], "database/a")
     assert [(entry.source, entry.age) for entry in restore_plan.draws_on] == [("globals/a", 3600), ("database/a", 3600)]
-    assert not restore_plan.steps[0].details["all"]
-    assert _plan(["a"], "database/a", "globals/a").steps[0].details["all"]
+    assert not restore_plan.steps[0].details_as(RolesDetails).all
+    assert _plan(["a"], "database/a", "globals/a").steps[0].details_as(RolesDetails).all
 
 
 def test_plan_is_refused_if_database_was_removed_from_target() -> None:

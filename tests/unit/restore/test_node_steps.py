@@ -9,6 +9,7 @@ import pytest
 
 from drkit.common.errors import KubeUnreachable
 from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_details import PendingDataDetails
 from drkit.restore.engine.step_graph import Step
 from drkit.restore.nodes import restore_datastore
 from drkit.restore.nodes.node_steps import NodeSteps
@@ -27,7 +28,7 @@ def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pyte
     setups = SimpleNamespace(for_node=lambda *_: SimpleNamespace(settings=None))
     new = SimpleNamespace(api=unreachable)
     startup = NodeSteps(cast("Any", None), cast("Any", machines), cast("Any", setups), cast("Any", new))
-    step = Step("remove-stale-objects", REMOVE_STALE_OBJECTS, "", (), {"clusters": []})
+    step = Step("remove-stale-objects", REMOVE_STALE_OBJECTS, "", (), PendingDataDetails())
     for begun_before in (False, True):
         call = StepCall(step, cast("Any", None), is_retry=begun_before, results={}, task=cast("Any", None))
         with pytest.raises(KubeUnreachable):

@@ -15,13 +15,14 @@ def previous_restore(
     name: str, *statuses: str, builds: bool = True, expires: str = ""
 ) -> tuple[Journal, RestoreHistory]:
     """Return a restore whose journal has these statuses, first of its step and then of the restore."""
-    details = {"expires": expires} if expires else {}
-    steps = [{"id": "server a" if builds else "load a", "action": "server" if builds else "load", "details": details}]
+    steps = [{"id": "server a" if builds else "load a", "action": "server" if builds else "load"}]
     records: list[dict[str, Any]] = [
         {"step": steps[0]["id"], "status": status} if status in {STARTED, DONE} else {"status": status}
         for status in statuses
     ]
-    return Journal(Path(f"{name}.jsonl")), RestoreHistory({"steps": steps, "draws_on": []}, tuple(records))
+    return Journal(Path(f"{name}.jsonl")), RestoreHistory(
+        {"steps": steps, "draws_on": [], "request": {"expires": expires}}, tuple(records)
+    )
 
 
 def name(found: tuple[Journal, RestoreHistory] | None) -> str:

@@ -17,7 +17,6 @@ from drkit.restore.objects.rehearsal_isolation import (
     expired_namespaces,
     find_backup_secrets,
     namespace_labels,
-    rehearsal_expiry,
 )
 from drkit.restore.objects.suspend_workloads import object_identity, resume
 from drkit.schedule.cronjobs.pods import labels as own_labels
@@ -235,8 +234,3 @@ def test_only_expired_rehearsal_namespaces_are_selected() -> None:
         }
     ]
     assert [namespace["metadata"]["name"] for namespace in expired_namespaces(namespaces, NOW)] == ["over", "now"]
-
-
-def test_expiry_is_read_from_step_details() -> None:
-    assert rehearsal_expiry({"expires": "2026-03-01T12:00:00Z"}) == NOW
-    assert rehearsal_expiry({}) is None

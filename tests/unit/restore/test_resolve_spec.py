@@ -14,8 +14,9 @@ from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, PARTS, BackupContents, RebuildOptions, assign_old_nodes
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, PARTIAL, BackupContents, assign_old_nodes
 from drkit.restore.plan.resolve_spec import resolve_rebuild
+from drkit.restore.request import RestoreRequest
 from tests.unit.builders import source
 
 if TYPE_CHECKING:
@@ -86,12 +87,13 @@ def resolve_restore(
     mode: str = "",
     only: tuple[str, ...] | None = None,
     target: dict[str, Any] | None = None,
+    objects: tuple[str, ...] = (),
     **more: Any,
 ) -> ResolvedRebuild:
     """Resolve a restore of the backup, selecting all sources unless ``only`` is given."""
     picked = frozenset(backup.sources if only is None else only)
-    choices = RebuildOptions(mode, picked, only=only is not None, **more)
-    return resolve_rebuild("new-cluster", config(**(REFERENCE if target is None else target)), backup, choices)
+    request = RestoreRequest(mode=mode, only=(*(only or ()), *(f"manifests/{name}" for name in objects)), **more)
+    return resolve_rebuild("new-cluster", config(**(REFERENCE if target is None else target)), backup, request, picked)
 
 
 def test_reference_cluster_is_restored_unchanged() -> None:
@@ -230,10 +232,10 @@ def test_machines_default_to_the_backed_up_nodes() -> None:
 def test_partial_restore_needs_no_machines() -> None:
     backup = make_backup(reference_sources())
     spec = resolve_restore(backup, only=(f"database/{MAIN}/docfast",)).spec
-    assert (spec.mode, spec.machines, spec.manifests) == (PARTS, (), None)
+    assert (spec.mode, spec.machines, spec.manifests) == (PARTIAL, (), None)
     assert [db.name for db in spec.clusters[0].databases] == ["docfast"]
-    spec = resolve_restore(backup, only=("manifests",), parts=("docfast/Deployment/web",)).spec
-    assert (spec.mode, spec.parts) == (PARTS, ("docfast/Deployment/web",))
+    spec = resolve_restore(backup, only=("manifests",), objects=("docfast/Deployment/web",)).spec
+    assert (spec.mode, spec.request.objects) == (PARTIAL, ("docfast/Deployment/web",))
     with pytest.raises(UsageError, match="--into"):
         resolve_restore(backup, only=("server-files/k3s-mgr",))
     with pytest.raises(UsageError, match="restores a full cluster"):
@@ -247,7 +249,7 @@ def test_conflicting_options_are_refused() -> None:
     with pytest.raises(UsageError, match="--only excludes"):
         resolve_restore(backup, MANIFESTS, only=("datastore",))
     with pytest.raises(UsageError, match="cannot be combined"):
-        resolve_restore(backup, only=("datastore", "manifests"), parts=("docfast/Deployment/web",))
+        resolve_restore(backup, only=("datastore", "manifests"), objects=("docfast/Deployment/web",))
     with pytest.raises(UsageError, match="--namespace"):
         resolve_restore(backup, ETCD, namespaces=(("postgres", "data"),))
     with pytest.raises(PreflightFailed, match="no database for database/billing"):
@@ -285,7 +287,7 @@ def test_any_backup_yields_a_valid_plan_or_a_drkit_error(names: set[str], mode: 
     except DrkitError:
         return
     plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(resolved.spec), ())
-    used = {step.details["source"] for step in plan.steps if step.details.get("source")}
+    used = {step.details.source for step in plan.steps if step.details.source}
     assert used <= set(resolved.sources) <= names
 
 
@@ -295,7 +297,7 @@ EXPIRES = "2026-03-02T12:00:00Z"
 def test_rehearsal_receives_no_traffic() -> None:
     spec = resolve_restore(make_backup(reference_sources()), expires=EXPIRES).spec
     assert spec.mode == MANIFESTS
-    assert (spec.expires, spec.balancer, spec.dns, spec.health) == (EXPIRES, False, (), False)
+    assert (spec.request.expires, spec.balancer, spec.dns, spec.health) == (EXPIRES, False, (), False)
     assert [cluster.name for cluster in spec.clusters] == [MAIN]
 
 
@@ -316,14 +318,14 @@ def test_partial_rehearsal_requires_a_new_namespace() -> None:
     target = {"provider": "ssh", "servers": [{"name": "k3s-mgr", "address": "192.0.2.10"}]}
     options: dict[str, Any] = {
         "only": ("manifests",),
-        "parts": ("docfast/Secret/a",),
+        "objects": ("docfast/Secret/a",),
         "target": target,
         "expires": EXPIRES,
     }
     with pytest.raises(UsageError, match="--namespace docfast=NEW"):
         resolve_restore(backup, **options)
     spec = resolve_restore(backup, **options, namespaces=(("docfast", "docfast-copy"),)).spec
-    assert (spec.mode, spec.expires) == (PARTS, EXPIRES)
+    assert (spec.mode, spec.request.expires) == (PARTIAL, EXPIRES)
     database = f"database/{MAIN}/docfast"
     with pytest.raises(UsageError, match="--namespace postgres=NEW"):
         resolve_restore(backup, only=(database,), target=target, expires=EXPIRES)

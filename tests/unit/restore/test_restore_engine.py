@@ -32,6 +32,7 @@ from drkit.restore.engine.attempt import execute_plan, running_restores
 from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
 from drkit.restore.engine.report_output import save_report
 from drkit.restore.engine.restore_report import find_critical_path
+from drkit.restore.engine.step_details import DatabaseDetails, StepDetails
 from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
 
 if TYPE_CHECKING:
@@ -48,7 +49,9 @@ _TIMEOUT = 20.0
 
 
 def _step(name: str, *needs: str, **details: Any) -> Step:
-    return Step(name, name.partition(" ")[0], f"do {name}", needs, details)
+    return Step(
+        name, name.partition(" ")[0], f"do {name}", needs, DatabaseDetails(**details) if details else StepDetails()
+    )
 
 
 def _never(call: StepCall) -> None:

@@ -18,6 +18,7 @@ from drkit.common.html import GAP_WIDTH, TimeAxis
 from drkit.restore.engine import journal, report_output, restore_report
 from drkit.restore.engine.executor import ConcurrencyGroup
 from drkit.restore.engine.restore_report import AttemptReport, DurationSample
+from drkit.restore.engine.step_details import StepDetails
 from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
@@ -73,7 +74,7 @@ class _Journal:
             self.records.append({**record, "at": at, "since": round(moment, 3)})
 
     def add_message(self, kind: str, value: Any) -> None:
-        self.records.append({"step": self.plan.steps[0].id, "told": kind, "value": value, "since": 0.0})
+        self.records.append({"step": self.plan.steps[0].id, "message_type": kind, "value": value, "since": 0.0})
 
     def report(self) -> RestoreReport:
         history = journal.RestoreHistory(self.plan.as_json(), tuple(self.records))
@@ -126,6 +127,7 @@ def test_uninterrupted_restore_takes_as_long_as_its_critical_path() -> None:
 def test_json_has_the_keys_that_scripts_use() -> None:
     document = json.loads(json.dumps(_resumed().as_json()))
     assert {
+        "request",
         "target", "started", "point", "draws_on", "proofs_equal", "rto_seconds", "roles_made", "warnings", "steps"
     } <= document.keys()  # fmt: skip
     assert document["proofs_equal"] is True
@@ -256,7 +258,11 @@ def test_chart_has_no_overlap_or_overflow_in_a_browser(tmp_path: Path, width: in
 
 def test_estimates_come_from_earlier_runs_of_the_same_action() -> None:
     """The estimate is the median of the runs closest in size, scaled by size."""
-    steps = (Step("load a", "load", "", (), {"size": 2_000_000_000}), Step("boot", "boot", ""), Step("new", "new", ""))
+    steps = (
+        Step("load a", "load", "", (), StepDetails(size=2_000_000_000)),
+        Step("boot", "boot", ""),
+        Step("new", "new", ""),
+    )
     samples = [DurationSample("load", 1_000_000_000, seconds) for seconds in (9.0, 10.0, 30.0)]
     samples += [DurationSample("load", 1000, 0.2)] + [DurationSample("boot", 0, seconds) for seconds in (20.0, 40.0)]
     found = restore_report.estimate_plan(steps, samples[:3] + samples[4:], {})
@@ -278,7 +284,9 @@ def test_estimate_respects_concurrency_limits() -> None:
 @given(st.lists(st.tuples(st.integers(0, 10**12), st.floats(0.1, 1000)), min_size=1), st.integers(0, 10**12))
 def test_estimate_lies_within_measured_rates(seen: list[tuple[int, float]], size: int) -> None:
     samples = [DurationSample("load", sample_size, seconds) for sample_size, seconds in seen]
-    found = restore_report.estimate_plan((Step("load", "load", "", (), {"size": size}),), samples, {}).steps["load"]
+    found = restore_report.estimate_plan((Step("load", "load", "", (), StepDetails(size=size)),), samples, {}).steps[
+        "load"
+    ]
     small = 16_000_000
     rates = [seconds / max(sample_size, small) for sample_size, seconds in seen]
     assert min(rates) * max(size, small) <= found + 0.001

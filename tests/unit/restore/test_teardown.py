@@ -9,6 +9,7 @@ from drkit.points.archive_names import slug
 from drkit.restore.engine import journal
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.plan.cluster_plan import PROVISION
+from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_all
 from tests.unit.builders import NOON
 
@@ -16,8 +17,12 @@ from tests.unit.builders import NOON
 def test_failed_removal_is_reported_for_target_with_special_characters() -> None:
     """Journals are stored under a slug of the target's name."""
     target = "spare.example, Nürnberg"
-    step = Step("server k3s-1", PROVISION, "make it", (), {"expires": format_timestamp(NOON)})
-    journal.create_journal(slug(target), "20260301t110000z-abc123", RestorePlan(target, (step,), ()).as_json())
+    step = Step("server k3s-1", PROVISION, "make it")
+    journal.create_journal(
+        slug(target),
+        "20260301t110000z-abc123",
+        RestorePlan(target, (step,), (), request=RestoreRequest(expires=format_timestamp(NOON))).as_json(),
+    )
     vault = {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}
     without_token = {target: {"provider": "hetzner"}, "other": {"provider": "hetzner"}}
     config = Config.model_validate({"vaults": {"cluster": vault}, "clusters": without_token})

@@ -1,0 +1,79 @@
+"""What the user asked ``drkit restore`` to do, and what each safety switch means."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime  # noqa: TC003 - pydantic reads the annotations when a journal is parsed
+
+LATEST = "latest"
+_OBJECT_PREFIX = "manifests/"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class RestoreRequest:
+    """The options of a restore. The plan carries this value to the steps, the journal and the report.
+
+    Without one of the first three switches, a restore refuses to start unless the old cluster is shown to be dead.
+    They take effect in the ``fence`` step (``traffic_cutover.py``).
+
+    Attributes:
+        replace: power off every server of the old cluster *first*, after the preflight checks and before anything is
+            created, and give their names to the new servers. The old servers are renamed, never deleted. The user must
+            type the cluster's name, and add one of the next two switches if a health URL still answers.
+        switch_off: power off the old servers *last*: after the data is restored and verified, before workloads resume.
+        old_is_dead: skip every check of the old cluster, and the ``fence`` step. With ``replace``, an old server is
+            still powered off when its name is taken.
+        point: a recovery point id, or ``latest``.
+        at: use the newest backup of each source at or before this time.
+        only: source kinds and names. Entries that start with ``manifests/`` select individual objects.
+        from_vault: the only vault to read from, for the sources that are backed up to it.
+        expect_points: recovery points that the vaults must list.
+        mode: ``etcd``, ``manifests``, or empty to choose automatically.
+        namespaces: pairs of old and new namespace names.
+        expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
+        accept_incomplete: continue even if sources are missing.
+        accept_data_loss: start workloads even if their volumes have no backup.
+    """
+
+    replace: bool = False
+    switch_off: bool = False
+    old_is_dead: bool = False
+    point: str = LATEST
+    at: datetime | None = None
+    only: tuple[str, ...] = ()
+    from_vault: str = ""
+    expect_points: tuple[str, ...] = ()
+    mode: str = ""
+    namespaces: tuple[tuple[str, str], ...] = ()
+    expires: str = ""
+    accept_incomplete: bool = False
+    accept_data_loss: bool = False
+
+    @property
+    def shapes_plan(self) -> bool:
+        """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
+        return any((self.point != LATEST, self.at, self.only, self.mode, self.namespaces, self.replace, self.expires))
+
+    @property
+    def has_cluster_options(self) -> bool:
+        """Whether an option is given that applies only to the restore of a cluster."""
+        return any((self.replace, self.old_is_dead, self.switch_off, self.mode, self.namespaces, self.expires))
+
+    @property
+    def objects(self) -> tuple[str, ...]:
+        """The individually requested objects, as ``NAMESPACE/KIND/NAME``."""
+        return tuple(
+            selector.removeprefix(_OBJECT_PREFIX) for selector in self.only if selector.startswith(_OBJECT_PREFIX)
+        )
+
+    @property
+    def sources(self) -> tuple[str, ...]:
+        """The requested source kinds and names, with object selectors reduced to ``manifests``."""
+        names = ("manifests" if selector.startswith(_OBJECT_PREFIX) else selector for selector in self.only)
+        return tuple(dict.fromkeys(names))
+
+    def resumed_with(self, later: RestoreRequest) -> RestoreRequest:
+        """Return this request plus the switches given with ``--resume``, which apply to that attempt only."""
+        return dataclasses.replace(
+            self, old_is_dead=self.old_is_dead or later.old_is_dead, switch_off=self.switch_off or later.switch_off
+        )
