@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _HOLDER = """
 import sys
 from drkit.common import state
-with state.exclusive("vault", "drkit backup", 0, RuntimeError, print):
+with state.exclusive_lock("vault", "drkit backup", 0, RuntimeError, print):
     print("holding", flush=True)
     sys.stdin.read()
 """

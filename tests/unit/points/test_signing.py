@@ -74,7 +74,7 @@ def test_configured_keys_are_trusted_alongside_the_local_key(tmp_path: Path) -> 
 
 def test_nothing_is_trusted_without_a_key(tmp_path: Path) -> None:
     signer = builders.signer()
-    with pytest.raises(WrongKey, match="pinned: none"):
+    with pytest.raises(WrongKey, match="trusted: none"):
         signing.load_verifier(_config(tmp_path / "signing.key")).check(b"text", signer.public, signer.sign(b"text"))
 
 

@@ -281,7 +281,7 @@ _HOLDER = """
 import sys
 from drkit.common import state
 from drkit.schedule.job_records import lock_name
-with state.exclusive(lock_name("shop"), "drkit schedule run", 0, RuntimeError, print):
+with state.exclusive_lock(lock_name("shop"), "drkit schedule run", 0, RuntimeError, print):
     print("holding", flush=True)
     sys.stdin.read()
 """

@@ -94,7 +94,7 @@ class ProbeClientSuite(ABC):
             async with self.target() as target:
                 kind = self.kind(target.port)
                 await target.stop()
-                async with run_probes(tmp_path / "record", {"p": kind}) as probing:
+                async with run_probes(tmp_path / "record", {"p": kind}, timeout=20.0) as probing:
                     assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
                 await target.start()
 
@@ -118,7 +118,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(TRUNCATED)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
                     results = await probing.wait_for_outcome(self.truncated_outcome)
                 assert {result.said for result in results} <= {"closed", "reset", "invalid DNS"}
 
@@ -129,7 +129,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(ERROR)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
                     assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {self.error}
 
         asyncio.run(scenario())
@@ -139,7 +139,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with (
                 self.target() as target,
-                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing,
             ):
                 await probing.wait_for_outcome(OK)
                 await target.stop()
