@@ -173,7 +173,7 @@ def test_resumed_sealing_records_archives_of_the_killed_pod(shares: Shares, monk
         raise SystemExit  # simulate a killed pod
 
     with monkeypatch.context() as context:
-        context.setattr(missing_archives, "record_sealed_point", died)
+        context.setattr("drkit.backup.merge_runs.record_sealed_point", died)
         with pytest.raises(SystemExit):
             shares.seal()
     cluster = archive_names.slug(shares.config.cluster.name)

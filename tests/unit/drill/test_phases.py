@@ -142,7 +142,9 @@ def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fails", ["no-op", ""])
-def test_ineffective_fault_invalidates_drill(tmp_path: Path, fails: str) -> None:
+def test_ineffective_fault_invalidates_drill(tmp_path: Path, fails: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if fails:
+        monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.5)
     path = tmp_path / "record"
     run_and_read(path, FakeCluster(FakeFault(fails=fails)))
     verdict = record_file.judge_file(path)

@@ -75,7 +75,7 @@ def test_deployment_is_unhealthy_until_its_generation_is_observed() -> None:
         "spec": {"replicas": 2},
         "status": {"readyReplicas": 2, "updatedReplicas": 2, "observedGeneration": 1},
     }
-    assert any("docfast/docfast was changed" in line for line in deploy.object_problems([deployment], NOW))
+    assert any("docfast/docfast has a change" in line for line in deploy.object_problems([deployment], NOW))
     deployment["status"] = {"readyReplicas": 2, "updatedReplicas": 2, "observedGeneration": 2}
     assert not any("docfast/docfast " in line for line in deploy.object_problems([deployment], NOW))
 

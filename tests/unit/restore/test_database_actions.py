@@ -50,18 +50,23 @@ class _Rows:
 class _DatabaseInUse:
     """A fake non-empty database that also acts as its own server and session."""
 
-    shown, database, application, doors = "postgres/main-db-1/shop", "shop", APPLICATION, ("postgres",)
+    display_name, database, application, maintenance_databases = (
+        "postgres/main-db-1/shop",
+        "shop",
+        APPLICATION,
+        ("postgres",),
+    )
 
     def server(self) -> _DatabaseInUse:
         return self
 
-    def of(self, _: str) -> _DatabaseInUse:
+    def with_database(self, _: str) -> _DatabaseInUse:
         return self
 
     def connect(self) -> _DatabaseInUse:
         return self
 
-    def check(self, *_: object) -> None:
+    def check_can_load(self, *_: object) -> None:
         """Pass the free space check."""
 
     def close(self) -> None: ...

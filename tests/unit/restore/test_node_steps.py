@@ -11,7 +11,6 @@ from drkit.common.errors import KubeUnreachable
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_details import PendingDataDetails
 from drkit.restore.engine.step_graph import Step
-from drkit.restore.nodes import restore_datastore
 from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
 
@@ -19,7 +18,7 @@ from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
 def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pytest.MonkeyPatch) -> None:
     """k3s does not start at boot until the cluster is fully restored."""
     started: list[str] = []
-    monkeypatch.setattr(restore_datastore, "start_api_only", lambda node, _: started.append(node))
+    monkeypatch.setattr("drkit.restore.nodes.node_steps.start_api_only", lambda node, _: started.append(node))
 
     def unreachable(_: StepCall) -> NoReturn:
         raise KubeUnreachable("nobody answers")

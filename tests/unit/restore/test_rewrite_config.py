@@ -117,7 +117,7 @@ def test_tailscale_keeps_its_key_file_and_gets_no_node_ip() -> None:
 
 def test_referenced_file_missing_from_the_backup_is_reported() -> None:
     node = make_old_node("srv1", "10.0.0.2", config="kube-apiserver-arg:\n- audit-policy-file=/etc/audit.yaml\n")
-    assert any("/etc/audit.yaml, which is in no recovery point" in note for note in rewrite_node(node).notes)
+    assert any("/etc/audit.yaml, which was not backed up" in note for note in rewrite_node(node).notes)
 
 
 @pytest.mark.parametrize(("made", "expected"), [("hcloud://42", ["provider-id=hcloud://42"]), ("", [])])
