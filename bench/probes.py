@@ -1,7 +1,7 @@
 """Benchmark of the prober's scheduling delay and CPU usage.
 
-Ten loopback targets and the control probe each get 50 requests per second over new connections. PostgreSQL and TLS are
-real. A separate process answers HTTP, TCP and DNS.
+Ten loopback targets and the control probe each get 50 requests per second over new connections, except for the two SQL
+probes: they get 5, as in the shipped scenarios. PostgreSQL and TLS are real. Another process answers HTTP, TCP and DNS.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 CASE = "probes"
 _INTERVAL = 0.02
+_SQL_INTERVALS = {SQL_READ: 0.2, SQL_WRITE: 0.2}
 _TIMEOUT = 5.0
 _TARGET_DELAY_MS = 10.0
 _TARGET_CORES = 0.5
@@ -102,7 +103,9 @@ def _configure_probes(testbed: Testbed, targets: _Targets) -> list[ConfiguredPro
     ]
     numbers = count(1)
     return [
-        ConfiguredProbe(Probe(f"{kind} {next(numbers)}", kind, NAME, _INTERVAL, _TIMEOUT, None), request)
+        ConfiguredProbe(
+            Probe(f"{kind} {next(numbers)}", kind, NAME, _SQL_INTERVALS.get(kind, _INTERVAL), _TIMEOUT, None), request
+        )
         for kind, request in requests
     ]
 
@@ -152,7 +155,7 @@ def figures(results: Results) -> Sequence[Figure]:
     rounds = [record for record in results.raw if record["what"] == CASE]
     if not rounds:
         return []
-    title = f"probes: 10 targets, 50/s each, {sum(record['not_ok'] for record in rounds)} failed"
+    title = f"probes: 10 targets, 50/s each (SQL: 5/s), {sum(record['not_ok'] for record in rounds)} failed"
     return [
         Figure(
             f"{title}: p99 send delay", _MILLISECONDS, [record["late_p99_ms"] for record in rounds], _TARGET_DELAY_MS

@@ -11,7 +11,7 @@ probes:
   - {kind: sql-write, window: 5s, every: 1s, timeout: 5s}
   - {kind: kube-api, window: 5s}
 faults:
-  # Without netem in the kernel, a program on the node delays the packets. The drill reports which method it used.
+  # The delay needs netem in the node's kernel (module sch_netem). Without it, the drill is refused.
   - fault: slow-network
     on: {node: worker}
     lasts: 60s

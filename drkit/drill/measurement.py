@@ -192,7 +192,7 @@ def _tunnel_to(address: str, nodes: Sequence[Node], tunnels: TunnelPool) -> Prob
     name = f"{address} by {nodes[0].name}"
     if name not in tunnels.addresses:
         tunnels.open(name, nodes, target.host, target.port)
-    return replace(target, way=name)
+    return replace(target, tunnel=name)
 
 
 def _parse_address(address: str) -> ProbeAddress:

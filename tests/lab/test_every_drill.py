@@ -62,5 +62,7 @@ def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
         return run_until_valid(left - 1) if result.status == INVALID and left else result
 
     done = run_until_valid(MAX_ATTEMPTS - 1)
+    if "modprobe sch_netem" in " ".join(f"{done.out} {done.err}".split()):
+        pytest.skip("containers share the host's kernel, which has no netem")
     assert done.status in {PASSED, EXCEEDED}, f"{done.out}\n{done.err}"
     driller.wait_until_healthy()

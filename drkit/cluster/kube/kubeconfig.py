@@ -12,6 +12,7 @@ import json
 import os
 import ssl
 import threading
+from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +24,6 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from datetime import datetime
 
     from drkit.common.clock import Clock

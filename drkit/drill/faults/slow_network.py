@@ -1,7 +1,6 @@
 """``slow-network``: delay or drop the packets that leave a node.
 
-Uses netem if the kernel has it. Otherwise nftables drops packets, and a user-space program delays them. A reboot clears
-the fault.
+Delay needs netem in the node's kernel. Without netem, nftables can still drop packets. A reboot clears the fault.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from drkit.drill.faults import nftables, revert_timer
 from drkit.drill.faults.fault import NodeFault
-from drkit.drill.faults.late import Late
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -113,11 +111,16 @@ class SlowNetwork(NodeFault):
 
     @cached_property
     def _shaper(self) -> TrafficShaper:
-        """The best method that the kernel supports. Raises ``ValueError`` for invalid options."""
+        """The best method that the kernel supports. Raises ``ValueError`` if none can apply the options."""
         impairment = NetworkImpairment.from_options(self.options)
         if has_netem(self.node):
             return Netem(self.timer, impairment)
-        return Late(self.timer, impairment) if impairment.delay else NftPacketLoss(self.timer, impairment)
+        if impairment.delay:
+            raise ValueError(
+                "its kernel cannot delay packets without netem: load the module with modprobe sch_netem,"
+                " or use loss_percent without delay"
+            )
+        return NftPacketLoss(self.timer, impairment)
 
 
 @dataclass(frozen=True)

@@ -130,7 +130,7 @@ class _ProbeRunner:
     def _on_series_started(self) -> None:
         self._not_started -= 1
         if not self._not_started:
-            _notify_parent(begun=self._recorder.at())
+            _notify_parent(started=self._recorder.at())
 
     def _fail(self, error: BaseException) -> None:
         if not self._fatal_error.done():
@@ -167,8 +167,8 @@ class _ProbeRunner:
     async def _listen(self, reader: asyncio.StreamReader) -> None:
         while line := await reader.readline():
             message = json.loads(line)
-            address = message["begins"]
-            self._tunnels.addresses[message["way"]] = None if address is None else (address[0], address[1])
+            address = message["address"]
+            self._tunnels.addresses[message["tunnel"]] = None if address is None else (address[0], address[1])
 
     def finish(self) -> None:
         """Flush the record and raise the fatal error, if there was one."""
@@ -182,7 +182,7 @@ async def _main() -> None:
     reader = asyncio.StreamReader(limit=MAX_CONFIG_BYTES)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    config = prober_config.config_from_json(json.loads(await reader.readline()))
+    config = prober_config.config_from_json(await reader.readline())
     for secret in prober_config.config_secrets(config):
         register_secret(secret)
     with Recorder(config.record, config.start) as recorder:

@@ -190,7 +190,7 @@ class TcpProbeClient:
 
     def __init__(self, request: TcpRequest, tunnels: TunnelAddresses, timeout: float) -> None:
         self._dialer = Dialer(request.connect, tunnels)
-        self._payload, self._expect = request.say.encode(), request.expect.encode()
+        self._payload, self._expect = request.send.encode(), request.expect.encode()
         self._timeout = timeout
 
     async def open(self) -> TcpProbeConnection:
@@ -223,7 +223,9 @@ class TcpProbeConnection(StreamConnection):
 
 def create_control_client(address: Address, tunnels: TunnelAddresses, timeout: float) -> TcpProbeClient:
     """Return a client for the echo server in the prober's parent."""
-    return TcpProbeClient(TcpRequest(ProbeAddress(*address), say=_ECHO_PAYLOAD, expect=_ECHO_PAYLOAD), tunnels, timeout)
+    return TcpProbeClient(
+        TcpRequest(ProbeAddress(*address), send=_ECHO_PAYLOAD, expect=_ECHO_PAYLOAD), tunnels, timeout
+    )
 
 
 def _enable_keepalive(connection: socket.socket, timeout: float) -> None:

@@ -7,13 +7,14 @@ import errno
 import itertools
 import socket
 import ssl
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from drkit.drill.record import TUNNEL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from drkit.drill.probes.prober_config import ProbeAddress
 
@@ -191,15 +192,6 @@ class ProbeStream(asyncio.Protocol):
         self.buffer = self.buffer[len(data) :]
         return data
 
-    async def start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
-        """Upgrade the connection to TLS. Raises ``OSError``."""
-        tls_transport = await asyncio.get_running_loop().start_tls(
-            self.transport, self, context, server_hostname=server_name, ssl_shutdown_timeout=TLS_SHUTDOWN_SECONDS
-        )
-        if tls_transport is None:
-            raise EOFError
-        self._transport = tls_transport
-
     def close(self) -> None:
         """Abort the connection and discard unsent data, so that a hanging peer ties up no resources."""
         self.transport.abort()
@@ -293,12 +285,24 @@ class Dialer:
     """
 
     def __init__(self, target: ProbeAddress, tunnels: TunnelAddresses) -> None:
-        self._tunnel, self._tunnels = target.way, tunnels
-        self._addresses = itertools.cycle([] if target.way else resolve_host(target.host, target.port))
+        self._tunnel, self._tunnels = target.tunnel, tunnels
+        self._addresses = itertools.cycle([] if target.tunnel else resolve_host(target.host, target.port))
 
     def next_address(self) -> Address:
         """Return the address for the next request. Raises ``RequestFailed`` if the tunnel is broken."""
         return self._tunnels.lookup(self._tunnel) if self._tunnel else next(self._addresses)
+
+    @contextmanager
+    def attempt(self) -> Iterator[Address]:
+        """Yield the address to connect to. A tunnel that refuses the connection is reported as broken."""
+        address = self.next_address()
+        try:
+            yield address
+        except ConnectionRefusedError as error:
+            if not self._tunnel:
+                raise
+            self._tunnels.mark_broken(self._tunnel, address)
+            raise RequestFailed(TUNNEL) from error
 
     async def connect(self, context: ssl.SSLContext | None = None, server_name: str | None = None) -> ProbeStream:
         """Open a TCP connection, with TLS if ``context`` is given.
@@ -307,8 +311,7 @@ class Dialer:
             RequestFailed: the tunnel is broken.
             OSError: the connection fails.
         """
-        address = self.next_address()
-        try:
+        with self.attempt() as address:
             _, stream = await asyncio.get_running_loop().create_connection(
                 ProbeStream,
                 *address,
@@ -316,11 +319,6 @@ class Dialer:
                 server_hostname=server_name,
                 ssl_shutdown_timeout=None if context is None else TLS_SHUTDOWN_SECONDS,
             )
-        except ConnectionRefusedError as error:
-            if not self._tunnel:
-                raise
-            self._tunnels.mark_broken(self._tunnel, address)
-            raise RequestFailed(TUNNEL) from error
         return stream
 
 

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
@@ -112,7 +112,7 @@ class ProberProcess:
     def configure(self) -> None:
         """Start listening to the process and send it the configuration."""
         self._listener.start()
-        self._send(self._config.as_json())
+        self._send(self._config.to_json())
 
     def wait_until_started(self, seconds: float = _START_TIMEOUT_SECONDS) -> float:
         """Wait until every series has sent a request, and return that time on the record's clock.
@@ -184,12 +184,12 @@ class ProberProcess:
             "the results up to that point are in the record; run the drill again",
         )
 
-    def _send(self, message: dict[str, Any]) -> None:
+    def _send(self, message: bytes) -> None:
         with self._stdin_lock:
             stdin = self._child.stdin
             assert stdin is not None  # noqa: S101 - see __init__
             try:
-                stdin.write(json.dumps(message).encode() + b"\n")
+                stdin.write(message + b"\n")
                 stdin.flush()
             except (BrokenPipeError, ValueError):  # check_alive and stop report a dead process
                 return
@@ -205,8 +205,8 @@ class ProberProcess:
                     Timetable(**{**timetable, "row": None if timetable["row"] is None else tuple(timetable["row"])})
                     for timetable in message["series"]
                 ]
-            elif "begun" in message:
-                self._started_at = message["begun"]
+            elif "started" in message:
+                self._started_at = message["started"]
             elif "broken" in message:
                 threading.Thread(
                     target=self._reopen_tunnel, args=(message["broken"],), name="tunnel", daemon=True
@@ -224,7 +224,7 @@ class ProberProcess:
             except (DrkitError, process.DeadlineExceeded):
                 self._ended.wait(_TUNNEL_RETRY_SECONDS)
             else:
-                self._send({"way": tunnel, "begins": address})
+                self._send(json.dumps({"tunnel": tunnel, "address": address}).encode())
                 return
 
     def __enter__(self) -> Self:

@@ -3,18 +3,14 @@
 Some values are secrets, so they are passed to the prober only as JSON through a pipe.
 """
 
-from __future__ import annotations
-
-from dataclasses import asdict, dataclass, field, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.kube.kubeconfig import ApiAccess, ExecPlugin, KubeCredentials
+from pydantic import ConfigDict, TypeAdapter, with_config
+
+from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
 
 MIN_SECONDS = 0.001
 """The lower limit of a probe's interval and timeout."""
@@ -32,7 +28,7 @@ class ProbeAddress:
 
     host: str
     port: int
-    way: str = ""
+    tunnel: str = ""
 
 
 @dataclass(frozen=True)
@@ -64,7 +60,7 @@ class TcpRequest:
     """
 
     connect: ProbeAddress
-    say: str = ""
+    send: str = ""
     expect: str = ""
 
 
@@ -139,13 +135,14 @@ class ConfiguredProbe:
             raise ValueError(f"{self.probe.name}: wrong request type for a probe of kind {self.probe.kind}")  # noqa: TRY004 - a mismatch of values
         if self.probe.every < MIN_SECONDS or self.probe.timeout < MIN_SECONDS:
             raise ValueError(f"{self.probe.name}: every and timeout must be at least {MIN_SECONDS} seconds")
-        address = self.request.connect if isinstance(self.request, TcpRequest) else None
-        if address is not None and address.way and not self.request.expect:  # type: ignore[union-attr]
+        if isinstance(self.request, TcpRequest) and self.request.connect.tunnel and not self.request.expect:
             raise ValueError(f"{self.probe.name}: a tunnel always accepts connections: set the response to expect")
-        if isinstance(self.request, DnsRequest) and self.request.server.way and not self.request.tcp:
+        if isinstance(self.request, DnsRequest) and self.request.server.tunnel and not self.request.tcp:
             raise ValueError(f"{self.probe.name}: a tunnel cannot carry UDP: use TCP")
 
 
+# The request types differ only in their fields, so extra fields must not match.
+@with_config(ConfigDict(extra="forbid", hide_input_in_errors=True, ser_json_bytes="base64", val_json_bytes="base64"))
 @dataclass(frozen=True)
 class ProberConfig:
     """Everything that the prober receives at startup.
@@ -162,83 +159,16 @@ class ProberConfig:
     tunnels: Mapping[str, tuple[str, int] | None] = field(default_factory=dict)
     control: tuple[str, int] = ("127.0.0.1", 0)
 
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "record": str(self.record),
-            "start": self.start,
-            "askings": [{"probe": asdict(spec.probe), "how": _request_to_json(spec.request)} for spec in self.specs],
-            "ways": self.tunnels,
-            "control": self.control,
-        }
+    def to_json(self) -> bytes:
+        return _ADAPTER.dump_json(self)
 
 
-def config_from_json(data: Mapping[str, Any]) -> ProberConfig:
-    """Parse the output of ``ProberConfig.as_json``."""
-    return ProberConfig(
-        Path(data["record"]),
-        data["start"],
-        tuple(_spec_from_json(spec) for spec in data["askings"]),
-        {name: None if address is None else _address_from_json(address) for name, address in data["ways"].items()},
-        _address_from_json(data["control"]),
-    )
+_ADAPTER = TypeAdapter(ProberConfig)
 
 
-def _spec_from_json(data: Mapping[str, Any]) -> ConfiguredProbe:
-    probe = Probe(**data["probe"])
-    kind, arguments = _REQUEST_TYPES[probe.kind], dict(data["how"])
-    for name in ("connect", "server"):
-        if isinstance(arguments.get(name), dict):
-            arguments[name] = ProbeAddress(**arguments[name])
-    if "accept" in arguments:
-        arguments["accept"] = tuple(arguments["accept"])
-    if "access" in arguments:
-        arguments["access"] = _access_from_json(arguments["access"])
-    return ConfiguredProbe(probe, kind(**arguments))
-
-
-def _request_to_json(request: AnyRequest) -> dict[str, Any]:
-    document = asdict(request)
-    if isinstance(request, KubeApiRequest):
-        document["access"] = _access_to_json(request.access)
-    return document
-
-
-def _access_to_json(access: ApiAccess) -> dict[str, Any]:
-    credentials = access.credentials
-    return {
-        "server": access.server,
-        "authority": access.authority.decode(errors="replace"),
-        "server_name": access.server_name,
-        "certificate": credentials.certificate.decode(errors="replace"),
-        "key": credentials.key.decode(errors="replace"),
-        "token": credentials.token,
-        "token_file": None if credentials.token_file is None else str(credentials.token_file),
-        "plugin": None
-        if credentials.plugin is None
-        else {attribute.name: getattr(credentials.plugin, attribute.name) for attribute in fields(ExecPlugin)},
-    }
-
-
-def _access_from_json(data: Mapping[str, Any]) -> ApiAccess:
-    plugin = data["plugin"]
-    token_file = data["token_file"]
-    return ApiAccess(
-        data["server"],
-        data["authority"].encode(),
-        data["server_name"],
-        KubeCredentials(
-            data["certificate"].encode(),
-            data["key"].encode(),
-            data["token"],
-            None if token_file is None else Path(token_file),
-            None if plugin is None else ExecPlugin(**{**plugin, "argv": tuple(plugin["argv"])}),
-        ),
-    )
-
-
-def _address_from_json(pair: Sequence[Any]) -> tuple[str, int]:
-    host, port = pair
-    return str(host), int(port)
+def config_from_json(line: bytes) -> ProberConfig:
+    """Parse the output of ``ProberConfig.to_json``."""
+    return _ADAPTER.validate_json(line)
 
 
 def config_secrets(config: ProberConfig) -> list[str]:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-import ssl
-from pathlib import Path
-from typing import TYPE_CHECKING
+import errno
+import os
+import re
+import select
+from typing import TYPE_CHECKING, Any
 
-from drkit.common.errors import ConfigurationError
-from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, create_tls_context
+import psycopg
+from psycopg import waiting
+
+from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, sanitize_reason
 from drkit.drill.probes.prober_config import ProbeAddress
-from drkit.drill.probes.wire import Login, Wire, connected
 from drkit.drill.probes.write_ledger import TABLE
 from drkit.postgres import connection
 from drkit.postgres.sql_session import quote_literal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from psycopg.abc import RV, PQGen
 
     from drkit.drill.probes.probe_client import TunnelAddresses
     from drkit.drill.probes.prober_config import SqlRequest
@@ -28,16 +33,23 @@ _TIMELINE = "pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_
 SERVER_COLUMNS = f"{_SERVER_ADDRESS}, case when pg_catalog.pg_is_in_recovery() then null else {_TIMELINE} end"
 """The server's address and, on a primary, its timeline: the first eight hex digits of the WAL file name."""
 
-_IGNORED_PARAMETERS = frozenset({"application_name", "connect_timeout", "client_encoding", "fallback_application_name"})
-_SUPPORTED_PARAMETERS = frozenset(
-    {"host", "hostaddr", "port", "user", "dbname", "sslmode", "sslrootcert", "sslcert", "sslkey"}
-)
-_FIXED_PARAMETERS: Mapping[str, str] = {
-    "target_session_attrs": "any",
-    "gssencmode": "disable",
-    "channel_binding": "prefer",
+_LOGIN_SQLSTATES = {
+    "53300": r"too many (clients|connections)|connection slots are reserved",
+    "57P03": r"^the database system is ",
+    "28P01": r"^password authentication failed for user",
+    "28000": r"pg_hba\.conf|^role .* (does not exist|is not permitted)",
+    "3D000": r"^database .* does not exist",
 }
-"""Parameters that are supported only with these values."""
+"""The judge classifies errors by SQLSTATE, but libpq reports only the message of a rejected login."""
+_POOLER_SQLSTATE = "08P01"
+"""PgBouncer's code for its own errors."""
+_LIBPQ_REASONS = {
+    "closed": r"server closed the connection|EOF detected|unexpected eof|has been closed|socket closed",
+    "no TLS": r"does not support SSL",
+    "certificate: not valid for this host": r"does not match host name",
+    "certificate: not trusted": r"certificate verify failed",
+}
+_ERRNOS = {os.strerror(number): number for number in errno.errorcode}
 
 # Read the table too: a server that has lost its disk can still return its own address.
 _READ_STATEMENT = (
@@ -45,14 +57,21 @@ _READ_STATEMENT = (
 )
 
 
+class _Session(psycopg.AsyncConnection[tuple[Any, ...]]):
+    async def wait(self, gen: PQGen[RV], *_: Any, **__: Any) -> RV:
+        """Abandon a statement at once on a timeout.
+
+        psycopg would cancel it on the server. That takes seconds if the server is down, and it would release a commit
+        that waits for synchronous replication, which is what a drill wants to observe.
+        """
+        return await waiting.wait_async(gen, self.fileno(), interval=1.0)
+
+
 class SqlProbeClient:
     """A client that runs one statement per request.
 
     Args:
         statement: returns the SQL for a row number.
-
-    Raises:
-        ConfigurationError: the connection string is not supported.
     """
 
     reconnects = False
@@ -61,95 +80,85 @@ class SqlProbeClient:
         self, request: SqlRequest, tunnels: TunnelAddresses, statement: Callable[[int | None], str], *, writes: bool
     ) -> None:
         self.writes = writes
-        self._statement = statement
-        self._login, address = split_dsn(connection.parse_dsn(request.dsn, "dsn"))
-        self._dialer = Dialer(request.connect or address, tunnels)
+        self._statement, self._dsn = statement, request.dsn
+        parameters = connection.parse_dsn(request.dsn, "dsn").parameters  # registers the password for redaction
+        address = request.connect or ProbeAddress(parameters["host"], int(parameters.get("port", _DEFAULT_PORT)))
+        self._dialer = Dialer(address, tunnels)
 
     async def open(self) -> SqlProbeConnection:
-        return SqlProbeConnection(await connected(self._dialer, self._login), self._statement, writes=self.writes)
+        with self._dialer.attempt() as (host, port):
+            try:
+                session = await _Session.connect(
+                    self._dsn,
+                    hostaddr=host,
+                    port=port,
+                    application_name=APPLICATION_NAME,
+                    client_encoding="UTF8",
+                    gssencmode="disable",  # looking for Kerberos credentials would block the event loop
+                    autocommit=True,
+                    prepare_threshold=None,  # a pooler in transaction mode may not keep prepared statements
+                )
+            except psycopg.Error as error:
+                raise _convert_error(error) from error
+        return SqlProbeConnection(session, self._statement, writes=self.writes)
 
 
 class SqlProbeConnection:
     """A PostgreSQL session."""
 
-    def __init__(self, wire: Wire, statement: Callable[[int | None], str], *, writes: bool) -> None:
-        self._wire, self._statement, self._writes = wire, statement, writes
-
-    @property
-    def in_doubt(self) -> bool:
-        """Whether a write was sent without a definite response."""
-        return self._writes and self._wire.in_doubt
+    def __init__(self, session: _Session, statement: Callable[[int | None], str], *, writes: bool) -> None:
+        self._session, self._statement, self._writes = session, statement, writes
+        self.in_doubt = False
 
     @property
     def ended(self) -> bool:
-        return self._wire.ended
+        # libpq notices a closed connection only when it is used.
+        poller = select.poll()
+        poller.register(self._session, select.POLLRDHUP)
+        return bool(poller.poll(0))
 
     async def request(self, row: int | None) -> ProbeReply:
         """Run the statement in autocommit mode."""
-        columns = await self._wire.query(self._statement(row))
+        self.in_doubt = self._writes
         try:
-            server, timeline = columns
-            return ProbeReply(server or "", None if timeline is None else int(timeline, 16))
-        except ValueError as error:
+            cursor = await self._session.execute(self._statement(row))
+            [(server, timeline)] = await cursor.fetchall()
+            reply = ProbeReply(sanitize_reason(server or ""), None if timeline is None else int(timeline, 16))
+        except psycopg.Error as error:
+            self.in_doubt = self._writes and not _is_rolled_back(error)
+            raise _convert_error(error) from error
+        except (TypeError, ValueError) as error:
             raise RequestFailed("unexpected response") from error
+        self.in_doubt = False
+        return reply
 
     def close(self) -> None:
-        self._wire.close()
+        self._session.pgconn.finish()
 
 
-def split_dsn(dsn: connection.Dsn) -> tuple[Login, ProbeAddress]:
-    """Return the login and the address of a connection string.
-
-    Raises:
-        ConfigurationError: the connection string is not supported.
-    """
-    parameters = dict(dsn.parameters)
-    unsupported = [
-        name
-        for name, value in parameters.items()
-        if name not in _IGNORED_PARAMETERS
-        and name not in _SUPPORTED_PARAMETERS
-        and _FIXED_PARAMETERS.get(name) != value
-    ]
-    host, port = parameters.get("host", ""), parameters.get("port", str(_DEFAULT_PORT))
-    if unsupported or "," in host or "/" in host or not (host or parameters.get("hostaddr")) or not port.isdecimal():
-        raise ConfigurationError(
-            f"{dsn.display_name}: connection string not supported by probes"
-            + (f": {', '.join(unsupported)}" if unsupported else ""),
-            "use a single TCP host and no parameters other than sslmode, sslrootcert, sslcert and sslkey",
-        )
-    context, needs_tls = _tls_settings(parameters)
-    user = parameters.get("user", "")
-    login = Login(
-        user,
-        parameters.get("dbname") or user,
-        APPLICATION_NAME,
-        dsn.password or "",
-        context,
-        needs_tls,
-        host or parameters.get("hostaddr", ""),
-    )
-    return login, ProbeAddress(parameters.get("hostaddr") or host, int(port))
+def _is_rolled_back(error: psycopg.Error) -> bool:
+    # A fatal error, a connection error (08) or "statement completion unknown" (40003) may follow the commit.
+    severity = error.diag.severity_nonlocalized or error.diag.severity
+    return severity == "ERROR" and error.sqlstate is not None and not error.sqlstate.startswith(("08", "40003"))
 
 
-def _tls_settings(parameters: Mapping[str, str]) -> tuple[ssl.SSLContext | None, bool]:
-    """Return the TLS context for ``sslmode`` (libpq, "SSL Support"), and whether TLS is required."""
-    mode, root = parameters.get("sslmode", "prefer"), parameters.get("sslrootcert", "")
-    if mode in {"disable", "allow"}:
-        return None, False
-    try:
-        if mode in {"verify-ca", "verify-full"}:
-            context = create_tls_context("" if root in {"", "system"} else Path(root).read_text(encoding="ascii"))
-            context.check_hostname = mode == "verify-full"
-        else:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
-        if parameters.get("sslcert"):
-            context.load_cert_chain(parameters["sslcert"], parameters.get("sslkey"))
-    except (OSError, ValueError) as error:
-        raise ConfigurationError(f"cannot load the certificates of a probe's connection string: {error}") from error
-    return context, mode != "prefer"
+def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
+    """Return the error in the form that all probes share. A server's message starts with its SQLSTATE."""
+    if error.sqlstate:
+        return RequestFailed(sanitize_reason(f"{error.sqlstate} {error.diag.message_primary}"))
+    text = str(error)
+    if rejection := re.search(r"(?:FATAL|ERROR):  (.*)", text):
+        sqlstate = _classify(rejection[1], _LOGIN_SQLSTATES) or _POOLER_SQLSTATE
+        return RequestFailed(sanitize_reason(f"{sqlstate} {rejection[1]}"))
+    reason = text.partition("\n")[0].rpartition(": ")[2]
+    # libpq's own messages end with strerror(3).
+    if reason in _ERRNOS:
+        return OSError(_ERRNOS[reason], reason)
+    return RequestFailed(_classify(text, _LIBPQ_REASONS) or sanitize_reason(reason))
+
+
+def _classify(message: str, patterns: Mapping[str, str]) -> str:
+    return next((name for name, pattern in patterns.items() if re.search(pattern, message)), "")
 
 
 def create_sql_read_client(request: SqlRequest, tunnels: TunnelAddresses) -> SqlProbeClient:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import struct
 import time
 from typing import TYPE_CHECKING
 
@@ -19,7 +20,6 @@ from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.drill.cluster_health import POD, SERVICE
 from drkit.drill.probes.prober import TunnelPool
-from drkit.drill.probes.wire import TLS_REQUEST
 from drkit.drill.resolved_scenario import DNS, VIA_AFFECTED
 from drkit.drill.safety.refusals import TUNNELED_KINDS
 
@@ -81,7 +81,7 @@ def unreachable_services(
 def _hello(probe: Probe) -> bytes:
     """Return a request that the server answers without authentication."""
     if probe.kind != DNS:
-        return TLS_REQUEST
+        return struct.pack(">II", 8, 80877103)  # PostgreSQL's SSLRequest
     query = dns.message.make_query(probe.options["host"], "A").to_wire()
     return len(query).to_bytes(2, "big") + query
 

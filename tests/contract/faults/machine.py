@@ -84,7 +84,7 @@ class Machine:
             "ls /run/drkit-drill /var/lib/drkit-drill /mnt/small 2>/dev/null | grep drkit-drill-;"
             "ls /run/drkit-drill 2>/dev/null;"
             "systemctl list-units --all --plain --no-legend 'drkit-drill-*'; nft list tables | grep drkit_drill;"
-            "ip link show | grep drkit-; tc qdisc show | grep -e clsact -e d217"
+            "tc qdisc show | grep d217"
         ).stdout.strip()
 
     def wait_until_healthy(self) -> None:
@@ -123,8 +123,6 @@ def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network
         cap_add=list(CAPABILITIES),
         security_opt=["seccomp=unconfined", "apparmor=unconfined"],
         cgroupns="private",
-        # /dev/net/tun
-        device_cgroup_rules=["c 10:200 rwm"],
         mem_limit=MEMORY,
         memswap_limit=MEMORY,
     )

@@ -8,9 +8,7 @@ import pytest
 
 from drkit.drill.faults import factory
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.late import Late
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.faults.slow_network import NetworkImpairment
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Injection
 from tests.contract.fault_suite import LONG, FaultSuite
@@ -27,6 +25,13 @@ if TYPE_CHECKING:
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]
+TRY_NETEM = "unshare --net tc qdisc add dev lo root netem delay 1ms"
+
+
+@pytest.fixture
+def netem(machine: Machine) -> None:
+    if not machine.succeeds(TRY_NETEM):
+        pytest.skip("containers share the host's kernel, which has no netem")
 
 
 def injection(kind: str, **options: Any) -> Injection:
@@ -104,14 +109,16 @@ class TestLoss(PartitionFaultSuite):
     options: ClassVar[dict[str, Any]] = {"loss_percent": 100.0, "to": "peers", "peers": [PEER]}
 
 
+@pytest.mark.usefixtures("netem")
 class TestDelay(NodeFaultSuite):
-    """Packet delay, with netem if the kernel has it and in user space otherwise."""
+    """Packet delay to the peers."""
 
     kind = "slow-network"
     options: ClassVar[dict[str, Any]] = {"delay": 0.3, "jitter": 0.05, "to": "peers", "peers": [PEER, "10.42.77.0/24"]}
     effect = f"ping -c 1 -W 5 {PEER} | grep 'time=[2-9][0-9][0-9]'"
 
 
+@pytest.mark.usefixtures("netem")
 class TestDelayOfAll(NodeFaultSuite):
     """Packet delay to all destinations."""
 
@@ -239,34 +246,11 @@ def test_api_server_cannot_be_isolated_from_the_api(means: FaultContext, machine
     assert "itself" in fault.prepare().obstacle
 
 
-def test_fallback_to_userspace_delay_is_reported(means: FaultContext, machine: Machine) -> None:
+def test_delay_is_refused_only_without_netem(means: FaultContext, machine: Machine) -> None:
     fault = factory.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), means)
-    has_netem = machine.succeeds("unshare --net tc qdisc add dev lo root netem delay 1ms")
-    assert fault.prepare().obstacle == ""
-    fault.arm(LONG)
-    assert ("no netem" in fault.inject()) is not has_netem
-    fault.revert()
-
-
-def test_traffic_recovers_when_delay_process_is_killed(means: FaultContext, machine: Machine) -> None:
-    slowness = NetworkImpairment(0.3, 0.0, 0.0, (f"{PEER}/32",))
-    late = Late(RevertTimer(means.nodes[NAME], "killed"), slowness)
-    assert late.find_obstacle() == ""
-    RevertTimer(means.nodes[NAME], "killed").arm(late.revert_script(), "done", LONG)
-    late.inject()
-    assert machine.succeeds(TestDelay.effect)
-    machine.sh("systemctl kill --signal=KILL drkit-drill-killed-holds.service")
-    until(lambda: not machine.succeeds(TestDelay.effect) and machine.reaches_peer(), every=0.2)
-    RevertTimer(means.nodes[NAME], "killed").fire()
+    obstacle = fault.prepare().obstacle
+    assert obstacle == "" if machine.succeeds(TRY_NETEM) else "modprobe sch_netem" in obstacle
     assert machine.list_leftovers() == ""
-
-
-def test_existing_clsact_qdisc_is_not_replaced(means: FaultContext, machine: Machine) -> None:
-    """Cilium, for example, attaches its programs there."""
-    machine.sh("tc qdisc add dev veth0 clsact")
-    late = Late(RevertTimer(means.nodes[NAME], "refused"), NetworkImpairment(0.3, 0.0, 0.0, (f"{PEER}/32",)))
-    assert "clsact" in late.find_obstacle()
-    machine.sh("tc qdisc del dev veth0 clsact")
 
 
 def test_ssh_keeps_working_during_isolation(means: FaultContext, machine: Machine) -> None:

@@ -138,8 +138,13 @@ def dns_answer(mode: str, question: bytes) -> bytes:
     return answer.to_wire()
 
 
-async def postgresql(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Serve a minimal PostgreSQL protocol without authentication. The error response is 25006."""
+async def postgresql(
+    mode: str,
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    error: bytes = b"SERROR\0VERROR\0C25006\0Mcannot execute in a read-only transaction\0\0",
+) -> None:
+    """Serve PostgreSQL's simple query protocol without authentication. ``error`` is the body of an ErrorResponse."""
     (size,) = struct.unpack(">I", await reader.readexactly(4))
     await reader.readexactly(size - 4)
     writer.write(_message(b"R", struct.pack(">I", 0)) + _message(b"Z", b"I"))
@@ -149,12 +154,13 @@ async def postgresql(mode: str, reader: asyncio.StreamReader, writer: asyncio.St
         if kind == b"X" or mode == TRUNCATED:
             return
         if mode == ERROR:
-            fields = b"SERROR\0VERROR\0C25006\0Mcannot execute in a read-only transaction\0\0"
-            writer.write(_message(b"E", fields) + _message(b"Z", b"I"))
+            writer.write(_message(b"E", error) + _message(b"Z", b"I"))
         else:
             values = (b"10.42.1.5", b"0000000A")
-            columns = b"".join(struct.pack(">I", len(value)) + value for value in values)
-            row = struct.pack(">H", len(values)) + columns
+            count = struct.pack(">H", len(values))
+            text_column = b"column\0" + struct.pack(">IHIhiH", 0, 0, 25, -1, -1, 0)
+            row = count + b"".join(struct.pack(">I", len(value)) + value for value in values)
+            writer.write(_message(b"T", count + text_column * len(values)))
             writer.write(_message(b"D", row) + _message(b"C", b"SELECT 1\0") + _message(b"Z", b"I"))
 
 

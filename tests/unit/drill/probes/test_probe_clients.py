@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -272,3 +273,26 @@ class TestSqlWrite(TestSqlRead):
         return create_sql_write_client(
             SqlRequest(f"postgresql://me@127.0.0.1:{port}/drkit_drill?sslmode=disable", "run"), "p", NO_TUNNELS
         )
+
+    @pytest.mark.parametrize(
+        ("error", "outcome"),
+        [
+            (b"SFEHLER\0VERROR\0C25006\0Mnur lesend\0\0", FAILED),
+            (b"SERROR\0VERROR\0C53100\0Mno space left\0\0", FAILED),
+            (b"SFATAL\0VFATAL\0C57P01\0Mterminating connection\0\0", UNKNOWN),
+            (b"SPANIC\0VPANIC\0C53100\0Mcould not write\0\0", UNKNOWN),
+            (b"SFATAL\0C08P01\0Mserver conn crashed?\0\0", UNKNOWN),
+            (b"SERROR\0C08P01\0Mserver conn crashed?\0\0", UNKNOWN),
+            (b"garbage\0\0", UNKNOWN),
+        ],
+    )
+    def test_only_definite_rejection_counts_as_failed(self, tmp_path: Path, error: bytes, outcome: str) -> None:
+
+        async def scenario() -> None:
+            async with Target(partial(fake_servers.postgresql, error=error)) as target:
+                await target.set_mode(ERROR)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                    await probing.until(probing.results)
+                assert {result.outcome for result in probing.results()} == {outcome}
+
+        asyncio.run(scenario())

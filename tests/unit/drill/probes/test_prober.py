@@ -132,13 +132,13 @@ def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, 
     assert "secret-word" not in recorder.path.read_text()
 
 
-def test_unsupported_probe_fails_at_startup(recorder: Recorder) -> None:
+def test_invalid_probe_fails_at_startup(recorder: Recorder) -> None:
     probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
-    with pytest.raises(ProberFailed, match="target_session_attrs"):
+    with pytest.raises(ProberFailed, match="dsn: "):
         start_prober(
             recorder.path,
             recorder.start,
-            [ConfiguredProbe(probe, SqlRequest("host=a target_session_attrs=primary", "run"))],
+            [ConfiguredProbe(probe, SqlRequest("host=a no_such_option=1", "run"))],
         )
 
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
 
-from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
 from drkit.drill.probes.sql_clients import APPLICATION_NAME, create_sql_read_client, create_sql_write_client
 from drkit.drill.probes.write_ledger import DATABASE, TABLE
-from drkit.drill.record import FAILED, OK, UNKNOWN
+from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN
+from tests.lab.waiting import until
 from tests.unit.drill.probes.conftest import TLS_NAME
 from tests.unit.drill.probes.probe_runner import run_probes
 
@@ -99,7 +101,9 @@ def test_write_that_times_out_after_sending_is_unknown(probed: LabPostgres, tmp_
 
     results = asyncio.run(scenario())
     assert {result.said for result in results if result.outcome == UNKNOWN} == {"timeout"}
-    assert {result.row for result in results if result.outcome == OK} <= set(stored_rows(probed))
+    # The probe must not cancel the statement, so the server commits it once the lock is released.
+    sent = {result.row for result in results if result.outcome in {OK, UNKNOWN}}
+    until(lambda: sent <= set(stored_rows(probed)), every=0.1)
 
 
 def probe_errors(path: Path, config: SqlRequest) -> set[str]:
@@ -119,6 +123,26 @@ def test_wrong_password_fails_with_server_message(probed: LabPostgres, tmp_path:
     assert probe_errors(tmp_path / "record", wrong) == {'28P01 password authentication failed for user "postgres"'}
 
 
+@pytest.mark.parametrize(("attributes", "sqlstate"), [("login connection limit 0", "53300"), ("nologin", "28000")])
+def test_rejected_login_has_sqlstate(probed: LabPostgres, tmp_path: Path, attributes: str, sqlstate: str) -> None:
+    with probed.dsn(DATABASE).connect() as connection:
+        connection.execute(f"create role r{sqlstate} {attributes} password 'rejected-login'")
+    dsn = f"host=127.0.0.1 port={probed.port} dbname={DATABASE} user=r{sqlstate} password=rejected-login"
+    (error,) = probe_errors(tmp_path / "record", SqlRequest(dsn, "run"))
+    assert error.startswith(f"{sqlstate} ")
+
+
+def test_closed_tunnel_is_not_blamed_on_the_server() -> None:
+    broken: list[str] = []
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        tunnels = TunnelAddresses({"db": not_listening.getsockname()}, broken.append)
+        client = create_sql_read_client(SqlRequest("host=db.test", "run", ProbeAddress("", 0, "db")), tunnels)
+        with pytest.raises(RequestFailed, match=TUNNEL):
+            asyncio.run(client.open())
+    assert broken == ["db"]
+
+
 def test_missing_table_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
     (error,) = probe_errors(tmp_path / "record", SqlRequest(probed.address("postgres"), "run"))
     assert error.startswith("42P01 ")
@@ -131,7 +155,7 @@ def test_server_without_required_tls_fails(postgres: LabPostgres, database: obje
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [(TLS_NAME, set()), ("another.test", {"certificate: Hostname mismatch, certificate is not"})]
+    ("name", "expected"), [(TLS_NAME, set()), ("another.test", {"certificate: not valid for this host"})]
 )
 def test_server_certificate_is_verified(
     probed: LabPostgres, tls: tuple[Path, Path], tmp_path: Path, name: str, expected: set[str]
