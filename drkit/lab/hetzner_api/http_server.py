@@ -307,7 +307,9 @@ def _create(project: SimulatedProject, collection: str, body: Raw) -> Raw:
             resource = CREATE_HANDLERS[collection](project, body)
             response: Raw = {COLLECTIONS[collection]: resource}
             if collection == "firewalls":
-                response["actions"] = []
+                response["actions"] = [
+                    project.start_action("set_firewall_rules", ("firewall", resource["id"])).document()
+                ]
             elif collection in {"placement_groups", "floating_ips"}:
                 response["action"] = None
             return response

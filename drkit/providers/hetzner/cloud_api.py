@@ -1,13 +1,16 @@
 """A Hetzner Cloud API client on top of ``hcloud`` that retries transient errors and waits for actions.
 
-Resources are plain dicts. See https://docs.hetzner.cloud/ for errors, actions and labels.
+``HetznerApi.client`` gives hcloud's models. Raw documents serve where the same code also reads a backup (servers,
+networks, firewalls), and where the models drop a field that drkit needs: the IPv6 address of a load balancer target,
+the ``assignee`` of a volume, ``deleted`` of an image. See https://docs.hetzner.cloud/ for errors, actions and labels.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
@@ -17,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     import hcloud
+    from hcloud.actions import BoundAction
 
     from drkit.common.progress import Reporter
 
@@ -34,11 +38,12 @@ _TRANSIENT_CODES = frozenset(
 _SERVER_ERROR = 500
 """Statuses from here on are transient server errors, which carry no API error code."""
 
+_CREATED_BY_ACTIONS = frozenset({"servers", "load_balancers", "firewalls"})
 _PER_PAGE = 50
 _MAX_PAGES = 1000
 _REQUEST_SECONDS = 30.0
 _MAX_BACKOFF_SECONDS = 15.0
-_PROGRESS_INTERVAL_SECONDS = 15.0
+_POLLS_PER_REPORT = 15
 
 _HINTS = {
     "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
@@ -56,7 +61,7 @@ class HetznerApi:
     Args:
         timeout: seconds to retry transient errors and to wait for an action.
         pause: seconds between polls, and the initial delay between retries.
-        actions: the path below which actions are polled.
+        storage_boxes: whether ``endpoint`` is the Storage Box API.
     """
 
     def __init__(
@@ -67,31 +72,47 @@ class HetznerApi:
         *,
         timeout: float = 900.0,
         pause: float = 1.0,
-        actions: str = "/actions",
+        storage_boxes: bool = False,
     ) -> None:
         self.timeout, self.pause = timeout, pause
         self.reporter = reporter
         self._token, self._endpoint = token, endpoint
-        self._actions = actions
+        self._storage_boxes = storage_boxes
         self._clients = threading.local()
+
+    @property
+    def client(self) -> hcloud.Client:
+        """This thread's client: HTTP sessions are not thread-safe. Its requests raise ``ProviderFailed``."""
+        client: hcloud.Client | None = getattr(self._clients, "client", None)
+        if client is None:
+            import hcloud  # noqa: PLC0415 - takes 0.3 s to import
+
+            client = self._clients.client = hcloud.Client(
+                self._token,
+                self._endpoint,
+                api_endpoint_hetzner=self._endpoint,
+                application_name="drkit",
+                timeout=_REQUEST_SECONDS,
+                poll_interval=self._pause_between_polls,
+            )
+            # hcloud retries neither a lost connection nor a locked resource, and has no option for that.
+            for transport in (client._client, client._client_hetzner):  # noqa: SLF001
+                transport.request = partial(self._retry, transport.request)  # type: ignore[method-assign]
+        return client
 
     def get(self, path: str, key: str) -> RawResource | None:
         """Return a resource, or None if it does not exist."""
-        try:
-            response = self._request("GET", path)
-        except ProviderFailed as error:
-            if error.code == NOT_FOUND:
-                return None
-            raise
-        resource: RawResource = response[key]
-        return resource
+        with ignoring(NOT_FOUND):
+            return dict(self.client.request("GET", path)[key])
+        return None
 
-    def list_all(self, path: str, key: str, **params: str) -> list[RawResource]:
-        """Return the resources from all pages of a list."""
+    def list_all(self, collection: str, **params: str) -> list[RawResource]:
+        """Return all pages of a collection, such as ``servers`` or ``zones/42/rrsets``."""
+        path, key = f"/{collection}", collection.rpartition("/")[2]
         resources: list[RawResource] = []
         page: int | None = 1
         for _ in range(_MAX_PAGES):
-            response = self._request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
+            response = self.client.request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
             resources += response[key]
             page = response["meta"]["pagination"]["next_page"]
             if page is None:
@@ -100,22 +121,18 @@ class HetznerApi:
 
     def list_unpaged(self, path: str, key: str) -> list[RawResource]:
         """Return a list that the API does not split into pages."""
-        return list(self._request("GET", path)[key])
+        return list(self.client.request("GET", path)[key])
 
     def find_by_name(self, collection: str, name: str) -> RawResource | None:
         return next(
-            (
-                resource
-                for resource in self.list_all(f"/{collection}", collection, name=name)
-                if resource["name"] == name
-            ),
+            (resource for resource in self.list_all(collection, name=name) if resource["name"] == name),
             None,
         )
 
     def list_by_label(self, collection: str, label: str, value: str) -> list[RawResource]:
-        return self.list_all(f"/{collection}", collection, label_selector=f"{label}=={value}")
+        return self.list_all(collection, label_selector=f"{label}=={value}")
 
-    def create(self, collection: str, key: str, body: Mapping[str, Any]) -> tuple[RawResource, list[RawResource]]:
+    def create(self, collection: str, key: str, body: Mapping[str, Any]) -> tuple[RawResource, list[BoundAction]]:
         """Create a resource, and return it with its running actions.
 
         If a response is lost, the retry fails because the name is taken. A resource with the same name and labels
@@ -125,21 +142,20 @@ class HetznerApi:
             ProviderFailed: with code ``uniqueness_error`` if another resource has the name.
         """
         try:
-            response = self.post(f"/{collection}", body)
+            response = self.client.request("POST", f"/{collection}", json=dict(body))
         except ProviderFailed as error:
             existing = self.find_by_name(collection, body["name"]) if error.code == NOT_UNIQUE else None
             if existing is None or existing["labels"] != body["labels"]:
                 raise
-            return existing, []
-        started = [response.get("action"), *response.get("next_actions", ())]
-        return response[key], [action for action in started if action]
-
-    def post(self, path: str, body: Mapping[str, Any]) -> RawResource:
-        return self._request("POST", path, json=dict(body))
+            running = []
+            if collection in _CREATED_BY_ACTIONS:
+                running = self.list_all(f"{collection}/{existing['id']}/actions", status="running")
+            response = {key: existing, "actions": running}
+        return response[key], self._started_actions(response)
 
     def update(self, path: str, key: str, **body: Any) -> RawResource:
         """Change a resource's name or labels."""
-        changed: RawResource = self._request("PUT", path, json=body)[key]
+        changed: RawResource = self.client.request("PUT", path, json=body)[key]
         return changed
 
     def run_action(self, path: str, body: Mapping[str, Any] | None = None, *, ignore: Iterable[str] = ()) -> None:
@@ -149,20 +165,17 @@ class HetznerApi:
             path: such as ``/servers/42/actions/poweroff``.
             ignore: error codes which mean that the action has already been done.
         """
-        try:
-            response = self.post(path, body or {})
-        except ProviderFailed as error:
-            if error.code not in ignore:
-                raise
-            return
-        self.wait_for_actions([response["action"]])
+        response: RawResource = {}
+        with ignoring(*ignore):
+            response = self.client.request("POST", path, json=dict(body or {}))
+        self.wait_for_actions(self._started_actions(response))
 
     def delete(self, path: str) -> bool:
         """Delete a resource, wait for the deletion, and return whether the resource existed."""
         deadline = time.monotonic() + self.timeout
         while True:
             try:
-                response = self._request("DELETE", path)
+                response = self.client.request("DELETE", path)
             except ProviderFailed as error:
                 if error.code == NOT_FOUND:
                     return False
@@ -171,10 +184,10 @@ class HetznerApi:
                     raise
                 process.pause(self.pause)
             else:
-                self.wait_for_actions([response["action"]] if response.get("action") else [])
+                self.wait_for_actions(self._started_actions(response))
                 return True
 
-    def wait_for_actions(self, actions: Iterable[RawResource]) -> None:
+    def wait_for_actions(self, actions: Iterable[BoundAction]) -> None:
         """Wait for actions to finish.
 
         Raises:
@@ -183,26 +196,36 @@ class HetznerApi:
         for action in actions:
             self._wait_for_action(action)
 
-    def _wait_for_action(self, action: RawResource) -> None:
-        began = reported_at = time.monotonic()
-        while action["status"] == "running":
-            now = time.monotonic()
-            if now - began > self.timeout:
+    def _started_actions(self, response: RawResource) -> list[BoundAction]:
+        from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
+
+        # hcloud itself would poll the Cloud API for the actions of a Storage Box.
+        actions = self.client.storage_boxes.actions if self._storage_boxes else self.client.actions
+        started = [response.get("action"), *(response.get("actions") or ()), *(response.get("next_actions") or ())]
+        return [BoundAction(actions, action) for action in started if action]
+
+    def _wait_for_action(self, action: BoundAction) -> None:
+        from hcloud.actions import ActionException  # noqa: PLC0415 - see client
+
+        deadline = time.monotonic() + self.timeout
+        while action.status == "running":
+            if time.monotonic() > deadline:
                 raise ProviderFailed(
-                    f"Hetzner: {action['command']} is still running after {self.timeout:.0f} s"
-                    f" ({action['progress']} %)",
+                    f"Hetzner: {action.command} is still running after {self.timeout:.0f} s ({action.progress} %)",
                     "see status.hetzner.com; continue with --resume",
                 )
-            if now - reported_at > _PROGRESS_INTERVAL_SECONDS:
-                self.reporter.note(f"Hetzner: {action['command']}: {action['progress']} %")
-                reported_at = now
-            process.pause(self.pause)
-            action = self._request("GET", f"{self._actions}/{action['id']}")["action"]
-        if action["status"] == "error":
-            error = action["error"]
-            raise ProviderFailed(
-                f"Hetzner: {action['command']} failed: {error['message']} ({error['code']})", code=str(error["code"])
-            )
+            with suppress(ActionException):  # the status has the outcome
+                action.wait_until_finished(max_retries=_POLLS_PER_REPORT)
+            if action.status == "running":
+                self.reporter.note(f"Hetzner: {action.command}: {action.progress} %")
+        if action.status == "error":
+            code, message = (action.error["code"], action.error["message"]) if action.error else ("", "no reason given")
+            raise ProviderFailed(f"Hetzner: {action.command} failed: {message} ({code})", code=code)
+
+    def _pause_between_polls(self, retries: int) -> float:  # noqa: ARG002 - hcloud's signature
+        """Pause here, because hcloud's own sleep would keep a worker thread polling after Ctrl-C."""
+        process.pause(self.pause)
+        return 0.0
 
     def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
         """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
@@ -212,7 +235,7 @@ class HetznerApi:
                 raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
             process.pause(self.pause)
 
-    def _request(self, method: str, path: str, **options: Any) -> RawResource:
+    def _retry(self, send: Callable[..., RawResource], method: str, url: str, **options: Any) -> RawResource:
         """Send a request, retrying with backoff while the API is busy or unreachable."""
         import requests  # noqa: PLC0415 - takes 0.3 s to import
         from hcloud import APIException  # noqa: PLC0415 - see above
@@ -221,10 +244,10 @@ class HetznerApi:
         pause = self.pause
         while True:
             try:
-                response: RawResource = self._client().request(method, path, **options)
+                return send(method, url, **options)
             except APIException as error:
                 if not _is_transient(error.code) or time.monotonic() > deadline:
-                    raise convert_api_error(error, f"{method} {path}") from error
+                    raise convert_api_error(error, f"{method} {url}") from error
                 reason = f"{error.message} ({error.code})"
             except (requests.RequestException, OSError) as error:
                 if time.monotonic() > deadline:
@@ -233,27 +256,9 @@ class HetznerApi:
                         "check your network and status.hetzner.com, then continue with --resume",
                     ) from error
                 reason = f"no answer: {type(error).__name__}"
-            else:
-                return response
-            self.reporter.note(f"Hetzner: {method} {path}: {reason}; retrying in {pause:.0f} s")
+            self.reporter.note(f"Hetzner: {method} {url}: {reason}; retrying in {pause:.0f} s")
             process.pause(pause)
             pause = min(2 * pause, _MAX_BACKOFF_SECONDS)
-
-    def _client(self) -> hcloud.Client:
-        """Return this thread's client. HTTP sessions are not thread-safe."""
-        client: hcloud.Client | None = getattr(self._clients, "client", None)
-        if client is None:
-            import hcloud  # noqa: PLC0415 - see _request
-
-            client = hcloud.Client(
-                self._token,
-                self._endpoint,
-                application_name="drkit",
-                timeout=_REQUEST_SECONDS,
-                poll_interval=self.pause,
-            )
-            self._clients.client = client
-        return client
 
 
 def _is_transient(code: int | str) -> bool:
@@ -270,6 +275,16 @@ def convert_api_error(error: hcloud.APIException, request: str) -> ProviderFaile
     return ProviderFailed(
         f"Hetzner's API refused {request}: {error.message} ({code}){suffix}", _HINTS.get(code, ""), code=code
     )
+
+
+@contextmanager
+def ignoring(*codes: str) -> Iterator[None]:
+    """Suppress API errors with these codes."""
+    try:
+        yield
+    except ProviderFailed as error:
+        if error.code not in codes:
+            raise
 
 
 @contextmanager

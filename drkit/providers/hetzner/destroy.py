@@ -34,7 +34,7 @@ _DELETION_ORDER = (
 def destroy_restore(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
     """Delete or revert a restore's resources. Fenced servers stay off: the user decides which cluster runs."""
     try:
-        yield from _clean_up_records(api, restore_id)
+        yield from dns_records.clean_up_records(api, restore_id)
     except ProviderFailed as error:
         # Servers cost money for as long as they exist.
         yield from _clean_up_resources(api, restore_id)
@@ -82,32 +82,15 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
 
 def _retained_volumes(api: HetznerApi, server_ids: Collection[int]) -> Iterator[ResourceResult]:
     """Yield the unlabeled volumes of the servers to delete. They may hold the only copy of their data."""
-    for raw in api.list_all(f"/{servers.VOLUMES}", servers.VOLUMES) if server_ids else ():
+    for raw in api.list_all(servers.VOLUMES) if server_ids else ():
         if project.assignee(raw) in server_ids and not {naming.CREATED_BY, naming.CHANGED_BY} & raw["labels"].keys():
             yield ResourceResult("volume", raw["name"], RETAINED)
 
 
 def find_expired_rehearsals(api: HetznerApi, now: datetime) -> tuple[str, ...]:
     """Return the ids of the expired rehearsals in the project."""
-    listings = (
-        api.list_all(f"/{collection}", collection, label_selector=naming.CREATED_BY) for collection in _DELETION_ORDER
-    )
+    listings = (api.list_all(collection, label_selector=naming.CREATED_BY) for collection in _DELETION_ORDER)
     return naming.expired_restore_ids((raw["labels"] for listing in listings for raw in listing), now)
-
-
-def _clean_up_records(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
-    for zone in api.list_all("/zones", "zones", mode="primary"):
-        path = f"/zones/{zone['id']}/rrsets"
-        for rrset in api.list_all(path, "rrsets", label_selector=f"{naming.CREATED_BY}=={restore_id}"):
-            rrset_path = f"{path}/{rrset['name']}/{rrset['type']}"
-            if _is_used_by_others(rrset, restore_id, ()):
-                api.update(rrset_path, "rrset", labels=naming.unmark_created(rrset["labels"]))
-                yield ResourceResult("record", _record_label(rrset, zone), RETAINED)
-            elif api.delete(rrset_path):
-                yield ResourceResult("record", _record_label(rrset, zone), REMOVED)
-        for rrset in api.list_all(path, "rrsets", label_selector=f"{naming.CHANGED_BY}=={restore_id}"):
-            dns_records.revert_record(api, zone, rrset)
-            yield ResourceResult("record", _record_label(rrset, zone), REVERTED)
 
 
 def _is_used_by_others(raw: RawResource, restore_id: str, server_ids: Collection[int]) -> bool:
@@ -119,11 +102,6 @@ def _is_used_by_others(raw: RawResource, restore_id: str, server_ids: Collection
     return bool(raw["labels"].get(naming.CHANGED_BY, restore_id) != restore_id or users - {*server_ids})
 
 
-def _record_label(record: RawResource, zone: RawResource) -> str:
-    name = zone["name"] if record["name"] == "@" else f"{record['name']}.{zone['name']}"
-    return f"{name} {record['type']}"
-
-
 def _revert_balancer(api: HetznerApi, raw: RawResource) -> None:
     """Give a load balancer its recorded network and targets, as far as they exist. Targets that others added stay."""
     before = naming.original_state(raw["labels"])
@@ -131,7 +109,7 @@ def _revert_balancer(api: HetznerApi, raw: RawResource) -> None:
         if api.get(f"/networks/{attachment['network']}", "network") is not None:
             raw = load_balancer.move_to_network(api, raw, attachment)
     original = [load_balancer.HetznerTarget(*target) for target in before["targets"]]
-    existing = api.list_all("/servers", "servers")
+    existing = api.list_all("servers")
     restore_id = raw["labels"][naming.CHANGED_BY]
     created = [server for server in existing if servers.is_created_by(server, restore_id)]
     # These servers were added individually in place of a selector; see ``exclude_new_servers``.
@@ -139,7 +117,7 @@ def _revert_balancer(api: HetznerApi, raw: RawResource) -> None:
         server
         for server in existing
         for target in original
-        if target[0] != "server" and load_balancer.routes_to(target, server)
+        if target.kind != "server" and load_balancer.routes_to(target, server)
     ]
     for target in load_balancer.parse_targets(raw):
         if target not in original and any(

@@ -2,91 +2,100 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import NOT_UNIQUE
-from drkit.providers.provider import DnsChange, DnsRecordSet
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, ignoring
+from drkit.providers.provider import REMOVED, RETAINED, REVERTED, DnsChange, DnsRecordSet, ResourceResult
 
 if TYPE_CHECKING:
-    from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from collections.abc import Iterator
+
+    from hcloud.zones import BoundZone, BoundZoneRRSet, ZoneRecord
+    from hcloud.zones.domain import ZoneRRSetType
+
+    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 def get_record(api: HetznerApi, name: str, kind: str) -> DnsRecordSet | None:
     """Return a record set, or None if it does not exist."""
-    rrset = api.get(_locate_rrset(api, name, kind)[0], "rrset")
-    return None if rrset is None else _parse_record(name, rrset)
+    rrset = _find_rrset(*_find_zone(api, name), kind)
+    return None if rrset is None else DnsRecordSet(name, kind, _values(rrset.records), rrset.ttl)
 
 
 def set_record(api: HetznerApi, restore_id: str, record: DnsRecordSet) -> DnsChange:
     """Create or update a record set; see ``Provider.set_dns_record``."""
-    path, zone, label = _locate_rrset(api, record.name, record.kind)
-    rrset = api.get(path, "rrset")
-    values = [{"value": value} for value in record.values]
+    from hcloud.zones import ZoneRecord  # noqa: PLC0415 - takes 0.3 s to import
+
+    zone, name = _find_zone(api, record.name)
+    rrset = _find_rrset(zone, name, record.kind)
+    records = [ZoneRecord(value) for value in record.values]
     if rrset is None:
-        body: dict[str, Any] = {
-            "name": label,
-            "type": record.kind,
-            "records": values,
-            "labels": naming.mark_created(restore_id),
-        }
-        if record.ttl is not None:
-            body["ttl"] = record.ttl
+        kind, labels = cast("ZoneRRSetType", record.kind), naming.mark_created(restore_id)
         try:
-            api.wait_for_actions([api.post(f"/zones/{zone['id']}/rrsets", body)["action"]])
+            created = zone.create_rrset(name=name, type=kind, ttl=record.ttl, labels=labels, records=records)
+            api.wait_for_actions([created.action])
         except ProviderFailed as error:
             if error.code != NOT_UNIQUE:
                 raise
             # Either the first response was lost or another client has just created the record.
             return set_record(api, restore_id, record)
         return DnsChange(None, record)
-    if rrset["labels"].get(naming.CREATED_BY) == restore_id:
-        before = None
-    elif rrset["labels"].get(naming.CHANGED_BY) == restore_id:
-        before = _original_record(record, rrset)
-    else:
-        before = _parse_record(record.name, rrset)
-        original = {"records": rrset["records"], "ttl": rrset["ttl"]}
-        api.update(path, "rrset", labels=naming.mark_changed(restore_id, rrset["labels"], original))
-    _update_rrset(api, path, rrset, values, record.ttl if record.ttl is not None else rrset["ttl"])
+    before, labels = None, rrset.labels or {}
+    if labels.get(naming.CREATED_BY) != restore_id:
+        if labels.get(naming.CHANGED_BY) != restore_id:
+            original = {"records": [item.to_payload() for item in rrset.records or ()], "ttl": rrset.ttl}
+            rrset = rrset.update_rrset(labels=naming.mark_changed(restore_id, labels, original))
+        original_records, ttl = _original_state(rrset)
+        before = DnsRecordSet(record.name, record.kind, _values(original_records), ttl)
+    _update_rrset(api, rrset, records, rrset.ttl if record.ttl is None else record.ttl)
     return DnsChange(before, record)
 
 
-def _update_rrset(api: HetznerApi, path: str, rrset: RawResource, records: list[Any], ttl: int | None) -> None:
-    if [item["value"] for item in rrset["records"]] != [item["value"] for item in records]:
-        api.run_action(f"{path}/actions/set_records", {"records": records})
-    if rrset["ttl"] != ttl:
-        api.run_action(f"{path}/actions/change_ttl", {"ttl": ttl})
+def clean_up_records(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
+    """Revert the record sets that a restore changed. Delete those that it created, unless a later one changed them."""
+    for zone in api.client.zones.get_all(mode="primary"):
+        for rrset in zone.get_rrset_all(label_selector=f"{naming.CREATED_BY}=={restore_id}"):
+            labels = rrset.labels or {}
+            if labels.get(naming.CHANGED_BY, restore_id) != restore_id:
+                rrset.update_rrset(labels=naming.unmark_created(labels))
+                yield _result(zone, rrset, RETAINED)
+                continue
+            with ignoring(NOT_FOUND):  # the retry of a request whose response was lost
+                api.wait_for_actions([rrset.delete_rrset().action])
+            yield _result(zone, rrset, REMOVED)
+        for rrset in zone.get_rrset_all(label_selector=f"{naming.CHANGED_BY}=={restore_id}"):
+            _update_rrset(api, rrset, *_original_state(rrset))
+            rrset.update_rrset(labels=naming.unmark_changed(rrset.labels or {}))
+            yield _result(zone, rrset, REVERTED)
 
 
-def revert_record(api: HetznerApi, zone: RawResource, rrset: RawResource) -> None:
-    """Restore the original values of a changed record set."""
-    path = f"/zones/{zone['id']}/rrsets/{rrset['name']}/{rrset['type']}"
-    original = naming.original_state(rrset["labels"])
-    _update_rrset(api, path, rrset, original["records"], original["ttl"])
-    api.update(path, "rrset", labels=naming.unmark_changed(rrset["labels"]))
+def _update_rrset(api: HetznerApi, rrset: BoundZoneRRSet, records: list[ZoneRecord], ttl: int | None) -> None:
+    if _values(rrset.records) != _values(records):
+        api.wait_for_actions([rrset.set_rrset_records(records)])
+    if rrset.ttl != ttl:
+        api.wait_for_actions([rrset.change_rrset_ttl(ttl)])
 
 
-def _locate_rrset(api: HetznerApi, name: str, kind: str) -> tuple[str, RawResource, str]:
-    """Return a record set's API path, its zone and its name within the zone.
+def _find_zone(api: HetznerApi, name: str) -> tuple[BoundZone, str]:
+    """Return the zone of a domain name, and the name relative to that zone.
 
     Raises:
         PreflightFailed: the project has no primary zone for the name.
     """
     name = name.rstrip(".").lower()
-    zones = {zone["name"]: zone for zone in api.list_all("/zones", "zones")}
+    zones = {str(zone.name): zone for zone in api.client.zones.get_all()}
     parts = name.split(".")
     for start in range(len(parts)):
         zone = zones.get(".".join(parts[start:]))
-        if zone is not None and zone["mode"] != "primary":
+        if zone is not None and zone.mode != "primary":
             raise PreflightFailed(
-                f"cannot change {name}: {zone['name']} is a secondary zone",
+                f"cannot change {name}: {zone.name} is a secondary zone",
                 "change the record on its primary name server",
             )
         if zone is not None:
-            label = ".".join(parts[:start]) or "@"
-            return f"/zones/{zone['id']}/rrsets/{label}/{kind}", zone, label
+            return zone, ".".join(parts[:start]) or "@"
     zone_names = ", ".join(sorted(zones)) or "none"
     raise PreflightFailed(
         f"the Hetzner project has no DNS zone for {name} (it has: {zone_names})",
@@ -94,12 +103,22 @@ def _locate_rrset(api: HetznerApi, name: str, kind: str) -> tuple[str, RawResour
     )
 
 
-def _parse_record(name: str, rrset: RawResource) -> DnsRecordSet:
-    return DnsRecordSet(name, rrset["type"], tuple(str(item["value"]) for item in rrset["records"]), rrset["ttl"])
+def _find_rrset(zone: BoundZone, name: str, kind: str) -> BoundZoneRRSet | None:
+    with ignoring(NOT_FOUND):
+        return zone.get_rrset(name, cast("ZoneRRSetType", kind))
+    return None
 
 
-def _original_record(record: DnsRecordSet, rrset: RawResource) -> DnsRecordSet:
-    original = naming.original_state(rrset["labels"])
-    return DnsRecordSet(
-        record.name, record.kind, tuple(str(item["value"]) for item in original["records"]), original["ttl"]
-    )
+def _original_state(rrset: BoundZoneRRSet) -> tuple[list[ZoneRecord], int | None]:
+    from hcloud.zones import ZoneRecord  # noqa: PLC0415 - takes 0.3 s to import
+
+    original = naming.original_state(rrset.labels or {})
+    return [ZoneRecord.from_dict(item) for item in original["records"]], original["ttl"]
+
+
+def _values(records: list[ZoneRecord] | None) -> tuple[str, ...]:
+    return tuple(record.value for record in records or ())
+
+
+def _result(zone: BoundZone, rrset: BoundZoneRRSet, outcome: str) -> ResourceResult:
+    return ResourceResult("record", f"{rrset.name}.{zone.name} {rrset.type}".removeprefix("@."), outcome)

@@ -16,7 +16,6 @@ from drkit.providers.power_control import (
     PowerControlSpec,
     RemoteRevertScript,
 )
-from drkit.providers.provider import TargetHealth
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -24,32 +23,33 @@ if TYPE_CHECKING:
     from drkit.common.progress import Reporter
     from drkit.providers.hetzner.cloud_api import RawResource
     from drkit.providers.power_control import ProviderRevert
+    from drkit.providers.provider import TargetHealth
 
 
 _TARGET_EXISTS, _TARGET_NOT_FOUND = "target_already_defined", "load_balancer_target_not_found"
 _DIRECT_TARGET_TYPES = frozenset({"server", "ip"})
 # The token is read from a file, so it never appears in the process list.
 _REQUEST_FUNCTION = """
-ask() {{
-    curl --silent --show-error --max-time 30 --header @header --header 'Content-Type: application/json' "$@" >answer
-}}
+request() {
+    curl --silent --show-error --max-time 30 --header @header --header 'Content-Type: application/json' "$@" >response
+}
 """
 # A pending action may be the power-off itself, so the status "running" counts only after all actions have finished.
 _POWER_ON_SCRIPT = """
 for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
-    ask {url}'/actions?status=running'
-    if grep -q '"actions"' answer && ! grep -Eq '"status": ?"running"' answer; then
-        ask {url}
-        if grep -Eq '"status": ?"running"' answer; then return 0; fi
-        ask --request POST {url}/actions/poweron
+    request {url}'/actions?status=running'
+    if grep -q '"actions"' response && ! grep -Eq '"status": ?"running"' response; then
+        request {url}
+        if grep -Eq '"status": ?"running"' response; then return 0; fi
+        request --request POST {url}/actions/poweron
     fi
     sleep 5
 done
 return 1
 """
 _ATTACH_SCRIPT = """
-ask --request POST --data {body} {url}/actions/add_target
-grep -q -e '"command": *"add_target"' -e {already} answer || return 1
+request --request POST --data {body} {url}/actions/add_target
+grep -q -e '"command": *"add_target"' -e {already} response || return 1
 """
 
 
@@ -94,15 +94,13 @@ class HetznerPower:
 
     def power_on(self, server: str) -> bool:
         with parsing_responses():
-            path = f"/servers/{self._server(server)['id']}"
-            actions = f"{path}/actions"
+            raw = self._server(server)
             self._api.wait_until(
-                f"an action on {server} is still running",
-                lambda: not self._api.list_all(actions, "actions", status="running"),
+                f"an action on {server} is still running", lambda: not servers.list_actions(self._api, raw, "running")
             )
             was_off = bool(self._server(server)["status"] != "running")
             if was_off:
-                self._api.run_action(f"{actions}/poweron")
+                self._api.run_action(f"/servers/{raw['id']}/actions/poweron")
             return was_off
 
     def reset(self, server: str) -> None:
@@ -114,9 +112,9 @@ class HetznerPower:
             raw = self._server(server)
             return tuple(
                 BalancerAttachment(lb["name"], load_balancer.target_body(target))
-                for lb in self._api.list_all(f"/{load_balancer.BALANCERS}", load_balancer.BALANCERS)
+                for lb in self._api.list_all(load_balancer.BALANCERS)
                 for target in load_balancer.parse_targets(lb)
-                if target[0] in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, raw)
+                if target.kind in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, raw)
             )
 
     def detach(self, attachment: BalancerAttachment) -> None:
@@ -134,23 +132,15 @@ class HetznerPower:
 
     def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
         with parsing_responses():
-            existing = self._api.list_all(f"/{servers.SERVERS}", servers.SERVERS)
+            existing = self._api.list_all(servers.SERVERS)
             names = {server["id"]: server["name"] for server in existing if server["name"] in wanted}
-            load_balancers = self._api.list_all(f"/{load_balancer.BALANCERS}", load_balancer.BALANCERS)
-            return tuple(
-                TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
-                for lb in load_balancers
-                for target in load_balancer.server_targets(lb["targets"])
-                if target["server"]["id"] in names
-                for status in target.get("health_status") or ()
-            )
+            balancers = self._api.list_all(load_balancer.BALANCERS)
+            return tuple(health for raw in balancers for health in load_balancer.parse_health(raw["targets"], names))
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
         with parsing_responses():
             body = "".join(self._script_steps(revert))
-        return RemoteRevertScript(
-            _REQUEST_FUNCTION.format() + body, f"Authorization: Bearer {self._token}\n", self._endpoint
-        )
+        return RemoteRevertScript(_REQUEST_FUNCTION + body, f"Authorization: Bearer {self._token}\n", self._endpoint)
 
     def spec(self) -> PowerControlSpec:
         return PowerControlSpec("hetzner", {"token": self._token, "endpoint": self._endpoint})

@@ -141,7 +141,7 @@ class HetznerProvider:
             and self._api.find_by_name("load_balancers", balancer_spec.name) is None
         ):
             yield f"load balancer {balancer_spec.name}: not found, and the backup does not contain its settings"
-        by_name = {raw["name"]: raw for raw in self._api.list_all("/servers", "servers")}
+        by_name = {raw["name"]: raw for raw in self._api.list_all("servers")}
         for server in desired.servers:
             existing = by_name.get(server.name)
             if existing is not None and not servers.is_created_by(existing, desired.restore_id):
@@ -161,7 +161,7 @@ class HetznerProvider:
 
     def _other_restore_warnings(self, desired: DesiredResources) -> Iterator[str]:
         """Warn about servers of other real restores, which may have been started on another machine."""
-        for raw in self._api.list_all("/servers", "servers", label_selector=naming.CREATED_BY):
+        for raw in self._api.list_all("servers", label_selector=naming.CREATED_BY):
             creator = raw["labels"][naming.CREATED_BY]
             if (
                 creator != desired.restore_id
@@ -251,7 +251,7 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
     if not private:
         return
     network = current_network(api, desired)
-    running = api.list_all("/servers", "servers", status="running")
+    running = api.list_all("servers", status="running")
     if network is None or not network.nat_gateway:
         reason = "no route for 0.0.0.0/0 in a private network"
     elif not any(network.nat_gateway in project.resource_addresses(server) for server in running):
@@ -263,7 +263,7 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
 
 
 def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    existing = map(parse_firewall, api.list_all("/firewalls", "firewalls"))
+    existing = map(parse_firewall, api.list_all("firewalls"))
     rules = {firewall.name: firewall.rules for firewall in (*desired.firewalls, *existing)}
     for server in desired.servers:
         port = server.ssh_port or SSH_PORT

@@ -81,11 +81,11 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
     names = {name for server in desired.servers for name in server.primary_addresses}
     if not names:
         return
-    addresses = api.list_all(f"/{servers.PRIMARY_IPS}", servers.PRIMARY_IPS)
+    addresses = api.list_all(servers.PRIMARY_IPS)
     owners = {project.assignee(address) for address in addresses if address["name"] in names}
-    existing = api.list_all("/servers", "servers")
+    existing = api.list_all("servers")
     leaving = {server["id"] for server in existing if server["id"] in owners and servers.is_old_server(server, desired)}
-    for raw in api.list_all(f"/{BALANCERS}", BALANCERS):
+    for raw in api.list_all(BALANCERS):
         for target in parse_targets(raw):
             behind = [server for server in existing if not target.private and routes_to(target, server)]
             if not any(server["id"] in leaving for server in behind):
@@ -107,10 +107,10 @@ def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
     raw = None if desired.balancer is None else api.find_by_name(BALANCERS, desired.balancer.name)
     if raw is None or servers.is_created_by(raw, desired.restore_id):
         return
-    existing = api.list_all("/servers", "servers")
+    existing = api.list_all("servers")
     for target in parse_targets(raw):
-        if target[0] != "label_selector" or not any(
-            project.selector_matches(str(target[1]), server.labels) for server in desired.servers
+        if target.kind != "label_selector" or not any(
+            project.selector_matches(str(target.value), server.labels) for server in desired.servers
         ):
             continue
         matched = [server for server in existing if routes_to(target, server)]
@@ -179,7 +179,7 @@ def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: Desire
 
     An old server may have the same labels, and must not receive traffic if it comes back.
     """
-    existing = api.list_all("/servers", "servers")
+    existing = api.list_all("servers")
     chosen = [
         server
         for server in existing
@@ -272,19 +272,17 @@ def get_target_health(api: HetznerApi, desired: DesiredResources) -> Iterator[Ta
         server["id"]: str(server["name"])
         for server in api.list_by_label("servers", naming.CREATED_BY, desired.restore_id)
     }
-    for target in server_targets(raw["targets"]):
-        if target["server"]["id"] in names:
-            for status in target.get("health_status") or ():
-                yield TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
+    yield from parse_health(raw["targets"], names)
 
 
-def server_targets(targets: Iterable[RawResource]) -> Iterator[RawResource]:
-    """Yield the server targets, including those matched by label selectors."""
+def parse_health(targets: Iterable[RawResource], names: Mapping[int, str]) -> Iterator[TargetHealth]:
+    """Yield the health of the servers in ``names``, including those matched by label selectors."""
     for target in targets:
         if target["type"] == "label_selector":
-            yield from server_targets(target.get("targets") or ())
-        elif target["type"] == "server":
-            yield target
+            yield from parse_health(target.get("targets") or (), names)
+        elif target["type"] == "server" and target["server"]["id"] in names:
+            for status in target.get("health_status") or ():
+                yield TargetHealth(names[target["server"]["id"]], status["listen_port"], status["status"])
 
 
 def _assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> None:

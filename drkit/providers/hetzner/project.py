@@ -10,12 +10,12 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube import fields
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import ProviderFailed, SourceFailed
+from drkit.common.progress import PlainReporter
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    import hcloud
 
 
 ProjectResources = dict[str, list[dict[str, Any]]]
@@ -35,10 +35,6 @@ COLLECTIONS = (
 )
 _DEFAULT_ENDPOINT = "https://api.hetzner.cloud/v1"
 _ENDPOINT_VARIABLE = "HCLOUD_ENDPOINT"
-_PER_PAGE = 50
-"""The API's maximum page size."""
-_MAX_PAGES = 1000
-_REQUEST_SECONDS = 30.0
 _TOKEN_HINT = (
     "check cluster.token: it must be a token of the project that the servers are in; read permission is enough"  # noqa: S105 - not a secret
 )
@@ -68,33 +64,16 @@ def read_project(token: str, endpoint: str) -> ProjectResources:
     Raises:
         SourceFailed: the API is unreachable or rejects a request.
     """
-    import hcloud  # noqa: PLC0415 - takes 0.3 s to import
-    import requests  # noqa: PLC0415 - see above
-
-    client = hcloud.Client(token=token, api_endpoint=endpoint, application_name="drkit", timeout=_REQUEST_SECONDS)
+    api = HetznerApi(token, endpoint, PlainReporter(), timeout=0)
     try:
-        project = {collection: list(_paginate(client, f"/{collection}", collection)) for collection in COLLECTIONS}
-        for zone in project["zones"]:
-            if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
-                zone["rrsets"] = list(_paginate(client, f"/zones/{zone['id']}/rrsets", "rrsets"))
-    except hcloud.APIException as error:
-        raise SourceFailed(f"Hetzner's API refused: {error.message} ({error.code})", _TOKEN_HINT) from error
-    except (requests.RequestException, OSError) as error:
-        raise SourceFailed(f"Hetzner's API at {endpoint} does not answer: {error}") from error
-    except (KeyError, TypeError, AttributeError) as error:
-        raise SourceFailed(f"unexpected response from Hetzner's API: {error!r}") from error
+        with parsing_responses():
+            project = {collection: api.list_all(collection) for collection in COLLECTIONS}
+            for zone in project["zones"]:
+                if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
+                    zone["rrsets"] = api.list_all(f"zones/{zone['id']}/rrsets")
+    except ProviderFailed as error:
+        raise SourceFailed(error.message, _TOKEN_HINT if error.code else "") from error
     return project
-
-
-def _paginate(client: hcloud.Client, path: str, key: str) -> Iterator[dict[str, Any]]:
-    page: int | None = 1
-    for _ in range(_MAX_PAGES):
-        response = client.request("GET", path, params={"page": page, "per_page": _PER_PAGE})
-        yield from response[key]
-        page = response["meta"]["pagination"]["next_page"]
-        if page is None:
-            return
-    raise SourceFailed(f"Hetzner's API has more than {_MAX_PAGES} pages of {key}")
 
 
 def select_cluster_resources(

@@ -132,19 +132,19 @@ def _list_types(catalog: ServerCatalog, architecture: str) -> str:
 
 def fetch_catalog(api: HetznerApi) -> ServerCatalog:
     """Return the server types and locations. Hetzner keeps listing a type where it can no longer be ordered."""
-    types = api.list_all("/server_types", "server_types")
-    zones = {location["name"]: location["network_zone"] for location in api.list_all("/locations", "locations")}
-    architectures = {kind["name"]: kind["architecture"] for kind in types}
-    offers = {
-        (kind["name"], offer["name"]): offer for kind in types for offer in kind["locations"] if not is_retired(offer)
-    }
-    in_stock = {key for key, offer in offers.items() if offer["available"]}
+    types = api.client.server_types.get_all()
+    zones = {str(location.name): str(location.network_zone) for location in api.client.locations.get_all()}
+    architectures = {str(kind.name): str(kind.architecture) for kind in types}
+    listed = {(str(kind.name), str(offer.location.name)): offer for kind in types for offer in kind.locations or ()}
+    dates = {key: offer.deprecation.unavailable_after for key, offer in listed.items() if offer.deprecation}
+    offers = {key for key in listed if not _is_past(dates.get(key))}
+    in_stock = {key for key in offers if listed[key].available}
     return ServerCatalog(
         architectures=architectures,
         zones=zones,
         available={location: frozenset(name for name, site in in_stock if site == location) for location in zones},
         not_offered=frozenset((name, location) for name in architectures for location in zones).difference(offers),
-        removals={key: date for key, offer in offers.items() if (date := removal_date(offer))},
+        removals={key: date for key in offers if (date := dates.get(key))},
     )
 
 
@@ -154,7 +154,7 @@ def find_image(api: HetznerApi, name: str, architecture: str) -> RawResource | N
         found = api.get(f"/images/{name}", "image")
         images = [found] if found else []
     else:
-        images = api.list_all("/images", "images", name=name, include_deprecated="true")
+        images = api.list_all("images", name=name, include_deprecated="true")
     usable = (raw for raw in images if raw["status"] == "available" and not raw["deleted"] and not is_retired(raw))
     return next((raw for raw in usable if raw["architecture"] == architecture), None)
 
@@ -167,5 +167,8 @@ def removal_date(offer: RawResource) -> datetime | None:
 
 def is_retired(offer: RawResource) -> bool:
     """Return whether the announced removal of a type or image is in the past."""
-    date = removal_date(offer)
+    return _is_past(removal_date(offer))
+
+
+def _is_past(date: datetime | None) -> bool:
     return date is not None and date < datetime.now(UTC)

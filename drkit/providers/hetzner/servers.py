@@ -27,6 +27,8 @@ from drkit.providers.provider import REVERTED, OldServerStatus, ProvisionedServe
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from hcloud.actions import ActionStatus, BoundAction
+
     from drkit.providers.desired_resources import DesiredResources, DesiredServer, OldServer
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
 
@@ -187,7 +189,7 @@ def _server_body(api: HetznerApi, desired: DesiredResources, spec: DesiredServer
 def _wait_until_running(api: HetznerApi, server: RawResource) -> RawResource:
     """Wait for pending actions, power the server on if needed, and return it once it runs."""
     path = f"/servers/{server['id']}"
-    api.wait_for_actions(api.list_all(f"{path}/actions", "actions", status="running"))
+    api.wait_for_actions(list_actions(api, server, "running"))
     last: RawResource = {}
 
     def is_running() -> bool:
@@ -201,9 +203,15 @@ def _wait_until_running(api: HetznerApi, server: RawResource) -> RawResource:
     return last
 
 
+def list_actions(api: HetznerApi, server: RawResource, status: ActionStatus) -> list[BoundAction]:
+    """Return a server's actions that have this status."""
+    from hcloud.servers import Server  # noqa: PLC0415 - takes 0.3 s to import
+
+    return api.client.servers.get_actions(Server(id=server["id"]), status=[status])
+
+
 def _creation_failed(api: HetznerApi, server: RawResource) -> bool:
-    actions = api.list_all(f"/servers/{server['id']}/actions", "actions")
-    return any(action["command"] == "create_server" and action["status"] == "error" for action in actions)
+    return any(action.command == "create_server" for action in list_actions(api, server, "error"))
 
 
 def retire_server(api: HetznerApi, server: RawResource, desired: DesiredResources) -> None:
@@ -219,20 +227,13 @@ def retire_server(api: HetznerApi, server: RawResource, desired: DesiredResource
         )
     if not is_old_server(server, desired):
         raise ProviderFailed(f"server {name} exists and is not part of the old cluster", "rename it", code="taken")
-    reused = [
-        ip
-        for ip in api.list_all(f"/{PRIMARY_IPS}", PRIMARY_IPS)
-        if ip["name"] in desired.server(name).primary_addresses
-    ]
-    assigned = [ip["id"] for ip in reused if project.assignee(ip) == server["id"]]
     power_off(api, server)
-    if assigned:
-        for ip_id in assigned:
+    for address in api.list_all(PRIMARY_IPS):
+        if address["name"] in desired.server(name).primary_addresses and project.assignee(address) == server["id"]:
             # Record the owner first, so that an interrupted run can still be reverted.
-            address = next(ip for ip in reused if ip["id"] == ip_id)
             labels = naming.mark_changed(desired.restore_id, address["labels"], {"assignee_id": server["id"]})
-            api.update(f"/primary_ips/{ip_id}", "primary_ip", labels=labels)
-            api.run_action(f"/primary_ips/{ip_id}/actions/unassign")
+            api.update(f"/primary_ips/{address['id']}", "primary_ip", labels=labels)
+            api.run_action(f"/primary_ips/{address['id']}/actions/unassign")
     labels = naming.mark_changed(desired.restore_id, server["labels"], {"name": name})
     api.update(f"/servers/{server['id']}", "server", name=naming.retired_name(name, desired.restore_id), labels=labels)
 
@@ -245,7 +246,7 @@ def power_off(api: HetznerApi, server: RawResource) -> None:
 
 def find_old_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[OldServer, RawResource | None]]:
     """Yield each old server with its current state, or with None if it no longer exists."""
-    existing = api.list_all(f"/{SERVERS}", SERVERS)
+    existing = api.list_all(SERVERS)
     for old in desired.old_servers:
         matches = (
             server
@@ -343,9 +344,7 @@ def detach_old_volumes(api: HetznerApi, desired: DesiredResources) -> None:
     (github.com/hetznercloud/csi-driver, internal/api/volume.go).
     """
     cluster_volumes = (
-        [volume for volume in api.list_all(f"/{VOLUMES}", VOLUMES) if volume["id"] in desired.volumes]
-        if desired.volumes
-        else []
+        [volume for volume in api.list_all(VOLUMES) if volume["id"] in desired.volumes] if desired.volumes else []
     )
     for _, server in find_old_servers(api, desired) if cluster_volumes else ():
         for volume in cluster_volumes:

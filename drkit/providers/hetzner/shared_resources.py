@@ -59,7 +59,7 @@ def _creation_requests(api: HetznerApi, desired: DesiredResources) -> Iterator[t
 def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
     """Return the placement group for new servers: ``name`` if all of them fit, else a group of this restore."""
     own = naming.new_names(desired.placement_groups, desired.restore_id, replace=False)[name]
-    groups = {group["name"]: group["servers"] for group in api.list_all(f"/{GROUPS}", GROUPS)}
+    groups = {group.name: group.servers or [] for group in api.client.placement_groups.get_all()}
     if own in groups:
         return own
     members = set(groups.get(name, ()))
@@ -89,9 +89,7 @@ def ensure_resource(
 
 def ensure_ssh_key(api: HetznerApi, spec: SshKey, desired: DesiredResources) -> RawResource:
     """Return the SSH key with this public key under any name, or create it. The API rejects duplicates."""
-    matches = (
-        raw for raw in api.list_all(f"/{KEYS}", KEYS) if raw["public_key"].split()[:2] == spec.public_key.split()
-    )
+    matches = (raw for raw in api.list_all(KEYS) if raw["public_key"].split()[:2] == spec.public_key.split())
     return next(matches, None) or ensure_resource(api, KEYS, spec.name, {"public_key": spec.public_key}, desired)
 
 

@@ -83,7 +83,7 @@ def endpoint() -> str:
 
 def connect(token: str, reporter: Reporter | None = None, *, timeout: float = 0.0) -> HetznerApi:
     """Return a client that waits ``timeout`` seconds for actions and for transient errors to end."""
-    return HetznerApi(token, endpoint(), reporter or PlainReporter(), timeout=timeout, actions="/storage_boxes/actions")
+    return HetznerApi(token, endpoint(), reporter or PlainReporter(), timeout=timeout, storage_boxes=True)
 
 
 def account_of(url: str) -> str | None:
@@ -105,7 +105,7 @@ def find_storage_box(api: HetznerApi, url: str) -> StorageBox | None:
     if account is None:
         return None
     with parsing_responses():
-        for raw in api.list_all("/storage_boxes", "storage_boxes"):
+        for raw in api.list_all("storage_boxes"):
             if raw["username"] == account:
                 return _parse_storage_box(raw)
     return None

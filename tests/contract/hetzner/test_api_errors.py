@@ -9,6 +9,7 @@ import pytest
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
 from drkit.lab.hetzner_api import product_catalog
 from drkit.lab.hetzner_api.error_responses import FailedAction, RequestFault
+from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from tests.contract.hetzner.restore_steps import APEX, hetzner, run_restore_steps
 from tests.old_cluster import (
@@ -63,6 +64,26 @@ def test_server_is_returned_only_when_running(api: HetznerStandIn, provider: Het
     api.project.injected.seconds = 0.3
     server = provider.ensure_server(desired, desired.servers[0].name)
     assert project_state(api)["servers"][server.name]["status"] == "running"
+
+
+def test_failed_action_of_a_new_firewall_is_reported(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document = create_old_cluster(api)
+    delete_resources(api, "servers", "load_balancers", "firewalls")
+    api.project.injected.seconds = 0.05
+    api.project.injected.failing = [FailedAction("set_firewall_rules", "action_failed")]
+    with pytest.raises(ProviderFailed, match="set_firewall_rules failed"):
+        provider.ensure_shared_resources(requested_resources(document))
+
+
+@pytest.mark.parametrize("lost_responses", [0, 1])
+def test_actions_of_a_creation_are_awaited_until_the_timeout(api: HetznerStandIn, lost_responses: int) -> None:
+    client = HetznerApi(api.token, api.endpoint, RecordingReporter(), pause=0.005)
+    api.project.injected.seconds = 3600
+    api.project.injected.faults = [RequestFault("/firewalls", "POST", times=lost_responses, cut=True, after=True)]
+    _, actions = client.create("firewalls", "firewall", {"name": "new", "labels": {}})
+    client.timeout = 0.1
+    with pytest.raises(ProviderFailed, match="set_firewall_rules is still running"):
+        client.wait_for_actions(actions)
 
 
 def test_project_limit_is_reported_with_a_hint(api: HetznerStandIn, provider: HetznerProvider) -> None:

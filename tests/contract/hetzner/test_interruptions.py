@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-import hcloud
 import pytest
+from hcloud._client import ClientBase
 
 from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
@@ -30,9 +30,9 @@ class Killed(BaseException):
 def killed_after(calls: int) -> Iterator[list[str]]:
     """Raise ``Killed`` after ``calls`` write requests, discarding the last response."""
     requests: list[str] = []
-    real = hcloud.Client.request
+    real = ClientBase.request
 
-    def request(self: hcloud.Client, method: str, url: str, **more: Any) -> dict[str, Any]:
+    def request(self: ClientBase, method: str, url: str, **more: Any) -> dict[str, Any]:
         answer = real(self, method, url, **more)
         if method != "GET":
             requests.append(f"{method} {url}")
@@ -41,7 +41,7 @@ def killed_after(calls: int) -> Iterator[list[str]]:
         return answer
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hcloud.Client, "request", request)
+        patch.setattr(ClientBase, "request", request)
         yield requests
 
 
