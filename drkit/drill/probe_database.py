@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 ROLE = "drkit_drill"
 """The owner of the probe database. Backups exclude this name."""
-_ITERATIONS = 4096
+_ITERATIONS = 16
+"""A random password of 192 bits needs no stretching. With the usual 4096, every login would stall the prober."""
 _SALT_BYTES = 16
 _MAINTENANCE_DATABASE = "postgres"
 _POLL_SECONDS = 1.0
@@ -86,13 +87,13 @@ def drop_leftovers(kube: KubeClient) -> list[str]:
     return messages
 
 
-def scram_verifier(password: str, salt: bytes) -> str:
+def scram_verifier(password: str, salt: bytes, iterations: int = _ITERATIONS) -> str:
     """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _ITERATIONS)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
     stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
     server = hmac.digest(salted, b"Server Key", "sha256")
     parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
-    return "SCRAM-SHA-256${}:{}${}:{}".format(_ITERATIONS, *parts)
+    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)
 
 
 def _drop(session: ManagedSession) -> None:

@@ -132,7 +132,7 @@ def test_tcp_and_control_probes_connect_directly() -> None:
 
 
 def test_password_verifier_matches_rfc_7677() -> None:
-    secret = scram_verifier("pencil", base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ=="))
+    secret = scram_verifier("pencil", base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ=="), iterations=4096)
     stored, server = (base64.b64decode(part) for part in secret.rpartition("$")[2].split(":"))
     nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
     auth_message = (
