@@ -20,7 +20,7 @@ from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.sealing import PointReview, review_point
 from drkit.backup.store_sources import VaultWriter
 from drkit.common import process
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError, Interrupted
 from drkit.common.state import remove_orphans
 from drkit.points import archive_names, removed_sources, signing
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from drkit.backup.backup_request import BackupRequest
     from drkit.backup.sealing import Seal
     from drkit.backup.sources.source import Source
-    from drkit.cluster.volume_claims import UncoveredVolume
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
@@ -71,34 +71,21 @@ class BackupOutcome:
 
 
 class BackupRun:
-    """One backup. Call ``execute`` once.
+    """One backup. Call ``execute`` once."""
 
-    Args:
-        part_of: the id of a point that several runs share; see ``drkit.backup.merge_runs``. Empty for a standalone run.
-    """
-
-    def __init__(
-        self, config: Config, vaults: Mapping[str, Vault], clock: Clock, reporter: Reporter, *, part_of: str = ""
-    ) -> None:
+    def __init__(self, config: Config, vaults: Mapping[str, Vault], clock: Clock, reporter: Reporter) -> None:
         self._config = config
         self._cluster = archive_names.slug(config.cluster.name)
         self._vaults = vaults
         self._clock = clock
         self._reporter = reporter
-        self._part_of = part_of
         self._writers: dict[str, VaultWriter] = {}
         self._warnings: list[str] = []
-        self._volumes: tuple[UncoveredVolume, ...] = ()
+        self._source_names: dict[str, frozenset[str]] = {}
         self._sealed: list[VaultListing] = []
 
-    def execute(
-        self, sources: Sequence[Source], *, volumes: Sequence[UncoveredVolume] = (), warnings: Sequence[str] = ()
-    ) -> BackupOutcome:
-        """Back up ``sources`` as one recovery point.
-
-        Args:
-            volumes: the volumes that no source covers, for the descriptor.
-            warnings: earlier warnings to include in the descriptor.
+    def execute(self, request: BackupRequest) -> BackupOutcome:
+        """Lock and open the vaults, store every source, and seal the recovery point.
 
         Raises:
             BackupFailed: every source failed; nothing was sealed.
@@ -107,30 +94,29 @@ class BackupRun:
             WrongKey: a passphrase or the signing key is wrong.
             Interrupted: a signal arrived; the stored archives were removed.
         """
-        self._volumes = tuple(volumes)
-        for warning in warnings:
+        for warning in request.warnings:
             self._warn(warning)
-        vaults = {name: self._vaults[name] for source in sources for name in source.vaults}
+        vaults = {name: self._vaults[name] for source in request.sources for name in source.vaults}
         with ExitStack() as stack:
             for vault in vaults.values():
                 wait = self._config.vaults[vault.name].lock_wait
                 stack.enter_context(acquire_vault_lock(vault, "drkit backup", wait, self._reporter))
             stack.callback(self._close)
-            created = archive_names.point_time(self._part_of) or self._clock.now().replace(microsecond=0)
-            point = self._begin(created, sources)
+            created = archive_names.point_time(request.part_of) or self._clock.now().replace(microsecond=0)
+            point = self._begin(created, request)
             ready, failed = prepare_all_vaults(self._config, vaults, self._vaults, self._clock, self._reporter)
             if self._config.staging is not None and self._config.staging.exists():
                 remove_orphans(self._config.staging)
             signer = signing.load_or_create_signer(self._config, may_create=self._may_create_key(ready.values()))
-            adjusted = created if self._part_of else self._choose_date(created, ready.values())
+            adjusted = created if request.part_of else self._choose_date(created, ready.values())
             if adjusted != created:
                 self._close()
-                point = self._begin(adjusted, sources)
+                point = self._begin(adjusted, request)
             for prepared in ready.values():
                 prepare_vaults.write_run_marker(prepared.vault, point)
             try:
-                entries = self._store_all(sources, ready, failed)
-                outcome = self._seal(point, adjusted, entries, signer, ready)
+                entries = self._store_all(request.sources, ready, failed)
+                outcome = self._seal(request, self._describe(request, point, adjusted, entries), signer, ready)
             except KeyboardInterrupt:
                 self._roll_back()
                 self._remove_markers(ready, point)
@@ -139,9 +125,10 @@ class BackupRun:
             self._record_archives()
             return outcome
 
-    def _begin(self, created: datetime, sources: Sequence[Source]) -> str:
+    def _begin(self, created: datetime, request: BackupRequest) -> str:
         """Choose the point id and start preparing the first archives while the vaults are opened."""
-        point = self._part_of or archive_names.new_point_id(created)
+        point = request.part_of or archive_names.new_point_id(created)
+        sources = request.sources
         source_locks = {source.name: Lock() for source in sources}
         self._writers = {
             name: VaultWriter(
@@ -213,23 +200,18 @@ class BackupRun:
         vault_order = {source.name: list(source.vaults) for source in sources}
         return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
 
-    def _seal(
-        self,
-        point: str,
-        created: datetime,
-        stored: Sequence[SourceEntry],
-        signer: Signer,
-        ready: Mapping[str, PreparedVault],
-    ) -> BackupOutcome:
+    def _describe(
+        self, request: BackupRequest, point: str, created: datetime, stored: Sequence[SourceEntry]
+    ) -> Descriptor:
+        """Return the unsigned descriptor, or raise the reason why nothing was stored."""
         entries = tuple(self._fail_if_vault_full(entry) for entry in stored)
         touched = {entry.vault for entry in entries if entry.stored}
         if not touched:
             self._raise_nothing_stored(entries)
-        source_names = {
-            name: self._report_source_changes(name, [entry for entry in entries if entry.vault == name])
-            for name in touched
-        }
-        draft = Descriptor(
+        for name in touched:
+            in_vault = [entry for entry in entries if entry.vault == name]
+            self._source_names[name] = self._report_source_changes(name, in_vault)
+        return Descriptor(
             id=point,
             cluster=self._config.cluster.name,
             created=format_timestamp(created),
@@ -237,21 +219,27 @@ class BackupRun:
             sources=entries,
             versions={"drkit": __version__},
             warnings=tuple(self._warnings),
-            volumes=tuple({**asdict(volume), "used_by": list(volume.used_by)} for volume in self._volumes),
+            volumes=tuple({**asdict(volume), "used_by": list(volume.used_by)} for volume in request.volumes),
             earlier=records_for_descriptor((self._vaults[name] for name in sorted(touched)), self._cluster),
         )
+
+    def _seal(
+        self, request: BackupRequest, draft: Descriptor, signer: Signer, ready: Mapping[str, PreparedVault]
+    ) -> BackupOutcome:
+        """Compare the point with earlier ones, sign its descriptor and store it in each vault that got a source."""
+        touched = {entry.vault for entry in draft.sources if entry.stored}
         reviewed = PointReview(descriptor=draft)
-        if not self._part_of:
+        if not request.part_of:
             vaults = [self._vaults[name] for name in sorted(touched)]
             empty = [name for name in touched if ready[name].empty]
             reviewed = review_point(self._config, draft, vaults, self._reporter, empty=empty)
         sealed = reviewed.descriptor
-        part = archive_names.PART if self._part_of else archive_names.DESCRIPTOR
-        seal = sealing.sign_descriptor(self._cluster, sealed, created, signer, part)
+        part = archive_names.PART if request.part_of else archive_names.DESCRIPTOR
+        seal = sealing.sign_descriptor(self._cluster, sealed, parse_timestamp(sealed.created), signer, part)
 
         def seal_vault(name: str) -> None:
             self._seal_in(self._writers[name], sealed, seal)
-            prepare_vaults.write_source_names(self._vaults[name], self._cluster, source_names[name])
+            prepare_vaults.write_source_names(self._vaults[name], self._cluster, self._source_names[name])
 
         unsealed = sealing.seal_vaults(touched, seal_vault, self._reporter)
         return BackupOutcome(sealed, unsealed, reviewed.notices)
@@ -274,7 +262,7 @@ class BackupRun:
         # Listed first, so that a rollback never leaves a descriptor without its archives.
         writer.archives.insert(0, str(seal.name))
         archive = sealing.store_seal(writer.vault, seal)
-        if not self._part_of:
+        if seal.name.part == archive_names.DESCRIPTOR:
             self._sealed.append(sealing.sealed_listing(writer.vault.name, sealed, seal, archive))
 
     def _record_archives(self) -> None:

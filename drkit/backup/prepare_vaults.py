@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -152,6 +152,7 @@ class PreparedVault:
     archives: tuple[Archive, ...] = ()
     newest: datetime | None = None
     """The time of the newest known point."""
+    _: KW_ONLY
     empty: bool = False
     """Whether the vault was listed and held no archive."""
 

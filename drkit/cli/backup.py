@@ -13,7 +13,6 @@ from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from drkit.backup.backup_run import BackupOutcome
-    from drkit.backup.sources.source import Source
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
@@ -60,26 +59,19 @@ def backup(
 def _run_backup(scope: BackupScope | None, config: Config, progress: Reporter) -> BackupOutcome | None:
     """Run the backup. Return None if only databases were requested and the cluster has none yet."""
     from drkit.backup import indexed_job
+    from drkit.backup.backup_request import build_backup_request
     from drkit.backup.backup_run import BackupRun
-    from drkit.backup.sources.from_config import configured_sources
-    from drkit.backup.sources.volumes import find_uncovered_volumes
     from drkit.common.clock import SystemClock
     from drkit.vault.configured import open_vaults
 
-    opened = open_vaults(config)
-    available = configured_sources(config)
-    volumes, warnings = find_uncovered_volumes(available)
-    if scope is BackupScope.DATABASES:
-        # A namespaced account cannot list volumes. The cluster backup reports uncovered volumes anyway.
-        warnings = []
-    selected = _select_sources(scope, config, available)
-    if not selected:
+    vaults = open_vaults(config)  # connects while the sources are discovered
+    part_of = ""
+    if config.sealing == "later":
+        part_of = indexed_job.shared_point_id(indexed_job.get_job(_connect_in_cluster()))
+    request = build_backup_request(config, scope, part_of=part_of)
+    if not request.sources:
         return None
-    part_of = (
-        indexed_job.shared_point_id(indexed_job.get_job(_connect_in_cluster())) if config.sealing == "later" else ""
-    )
-    run = BackupRun(config, opened, SystemClock(), progress, part_of=part_of)
-    return run.execute(selected, volumes=volumes, warnings=warnings)
+    return BackupRun(config, vaults, SystemClock(), progress).execute(request)
 
 
 def _seal_job_archives(config: Config, progress: Reporter) -> BackupOutcome:
@@ -107,28 +99,6 @@ def _read_config(config_file: ConfigOption) -> Config:
     from drkit.common.config.loader import find_config, load_config
 
     return load_config(find_config(config_file))
-
-
-def _select_sources(scope: BackupScope | None, config: Config, available: tuple[Source, ...]) -> tuple[Source, ...]:
-    from drkit.backup.sources.from_config import require_source_vaults
-    from drkit.common.errors import ConfigurationError
-    from drkit.points.selection import backup_group
-
-    selected = tuple(source for source in available if scope in (None, backup_group(source.kind), source.kind))
-    if not selected and not (scope is BackupScope.DATABASES and config.cluster.kubeconfig is not None):
-        name = config.cluster.name
-        missing = {
-            BackupScope.DATABASES: (
-                "databases",
-                "add cluster: {kubeconfig: …} for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]",
-            ),
-            BackupScope.MANIFESTS: ("kubeconfig", "add cluster: {kubeconfig: …}"),
-            BackupScope.CLUSTER: ("kubeconfig and no servers", "add cluster: {kubeconfig: …}"),
-        }
-        requirement, hint = missing[scope or BackupScope.DATABASES]
-        raise ConfigurationError(f"nothing to back up: cluster {name} has no {requirement}", hint)
-    require_source_vaults(config, selected)
-    return selected
 
 
 def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> None:

@@ -6,6 +6,7 @@ docs.k3s.io/installation/configuration and pkg/configfilearg/parser.go in k3s.
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
+from drkit.cluster.kube import fields
 from drkit.common import safe_yaml
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
@@ -271,13 +273,37 @@ def _build_settings(values: Mapping[str, str], config: str) -> K3sSettings:
 
 
 def _parse_port(text: str) -> int:
-    return int(text) if text.isdecimal() else 0
+    return int(text) if re.fullmatch(r"[0-9]{1,5}", text) and int(text) < 2**16 else 0
 
 
 def api_port(kubeconfig: bytes) -> int:
     """Return the port of the API according to a server's own kubeconfig."""
     match = re.search(rb"""server"?: *["']?https://[^\s"']+:(\d+)(?=[\s"'/,}]|$)""", kubeconfig)
     return int(match[1]) if match else API_PORT
+
+
+def node_args(node: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the arguments that k3s records on its Node object. They include those from configuration files."""
+    try:
+        args = json.loads(fields.text(node, "metadata", "annotations", "k3s.io/node-args"))
+    except (ValueError, RecursionError):
+        return ()
+    return tuple(arg for arg in args if isinstance(arg, str)) if isinstance(args, list) else ()
+
+
+def node_api_port(node: Mapping[str, Any]) -> int:
+    """Return the port on which a server's API listens, according to its Node object."""
+    return _node_port(node, "https-listen-port") or API_PORT
+
+
+def node_client_port(node: Mapping[str, Any]) -> int:
+    """Return the loopback port of an agent's proxy to the API, according to its Node object."""
+    return _node_port(node, "lb-server-port") or CLIENT_PORT
+
+
+def _node_port(node: Mapping[str, Any], flag: str) -> int:
+    values = list(fields.flag_values(node_args(node), flag))
+    return _parse_port(values[-1]) if values else 0
 
 
 def backup_patterns(node_settings: K3sSettings) -> tuple[str, ...]:

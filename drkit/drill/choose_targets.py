@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlsplit
 
-from drkit.cluster.k3s import CLIENT_PORT
 from drkit.common.errors import PreflightFailed
 from drkit.drill.probes.write_ledger import DATABASE
 from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
@@ -397,7 +396,7 @@ def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected
 
 def _agent_proxy_probe(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> Probe:
     """Return a probe through the affected worker's local API proxy. Servers have no such proxy."""
-    clients = [node.name for node in snapshot.nodes if node.name in affected_nodes and not node.is_server]
+    clients = [node for node in snapshot.nodes if node.name in affected_nodes and not node.is_server]
     if len(clients) != 1 or len(affected_nodes) != 1:
         raise PreflightFailed("probe kube-api: `at: client` needs a scenario that hits one node, a worker")
     if len(snapshot.api) < _MIN_SERVERS_FOR_FAILOVER:
@@ -405,9 +404,9 @@ def _agent_proxy_probe(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affect
             "probe kube-api (client): a worker's proxy needs several servers to fail over; there is one",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
-    server = f"https://{join_host_port('127.0.0.1', CLIENT_PORT)}"
+    server = f"https://{join_host_port('127.0.0.1', clients[0].client_port)}"
     return _build_probe(
-        spec, f"by {clients[0]}", f"{server}/readyz on {clients[0]}", {"server": server, "via": VIA_AFFECTED}
+        spec, f"by {clients[0].name}", f"{server}/readyz on {clients[0].name}", {"server": server, "via": VIA_AFFECTED}
     )
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
-from drkit.cluster.k3s import API_PORT
+from drkit.cluster.k3s import API_PORT, CLIENT_PORT, node_api_port, node_client_port
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.drill import cluster_health
@@ -46,6 +46,8 @@ class NodeInfo:
     ready: bool = True
     schedulable: bool = True
     pod_ranges: tuple[str, ...] = ()
+    api_port: int = API_PORT
+    client_port: int = CLIENT_PORT
 
     @property
     def is_server(self) -> bool:
@@ -154,8 +156,8 @@ def from_objects(
     """Build a snapshot from API objects.
 
     Args:
-        endpoint_slices: should include those of ``default/kubernetes``. Otherwise the API is assumed on port 6443 of
-            each server.
+        endpoint_slices: should include those of ``default/kubernetes``. Otherwise each server's Node gives the
+            address and port of its API.
     """
     parsed_nodes = _sorted(_parse_node(node) for node in nodes)
     instances = tuple(pods)
@@ -167,7 +169,9 @@ def from_objects(
         _sorted(_parse_service(service) for service in services),
         _api_endpoints(endpoint_slices)
         or tuple(
-            join_host_port(node.addresses[0], API_PORT) for node in parsed_nodes if node.is_server and node.addresses
+            join_host_port(node.addresses[0], node.api_port)
+            for node in parsed_nodes
+            if node.is_server and node.addresses
         ),
     )
 
@@ -198,6 +202,8 @@ def _parse_node(node: Object) -> NodeInfo:
         fields.has_condition(node, "Ready"),
         not spec.get("unschedulable"),
         tuple(ranges or filter(None, [fields.text(spec, "podCIDR")])),
+        api_port=node_api_port(node),
+        client_port=node_client_port(node),
     )
 
 

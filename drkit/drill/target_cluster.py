@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from drkit.cluster.k3s import API_PORT, KUBECONFIG, api_port
+from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import client, connect, fields, kubeconfig
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
@@ -106,7 +106,7 @@ def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
     fail_fast_api = (
         connect.connect_over_ssh(hosts, FAIL_FAST_LIMITS) if through_ssh else client.connect(access, FAIL_FAST_LIMITS)
     )
-    addresses = [machine.address for machine in machines if machine.is_server]
+    addresses = [(machine.address, machine.api_port) for machine in machines if machine.is_server]
     return DrillCluster(
         cluster.name,
         connected,
@@ -135,14 +135,14 @@ def require_lab(name: str, nodes: Iterable[str], power: PowerControl) -> None:
         )
 
 
-def _other_api_clients(access: ApiAccess, servers: Sequence[str]) -> list[HttpApi]:
+def _other_api_clients(access: ApiAccess, servers: Sequence[tuple[str, int]]) -> list[HttpApi]:
     """Return clients for the reachable servers that the kubeconfig does not name."""
     others = [
-        server for server in servers if server != urlsplit(access.server).hostname and is_port_open(server, API_PORT)
+        (host, port) for host, port in servers if host != urlsplit(access.server).hostname and is_port_open(host, port)
     ]
     return [
-        client.connect(replace(access, server=f"https://{join_host_port(server, API_PORT)}"), FAIL_FAST_LIMITS)
-        for server in others
+        client.connect(replace(access, server=f"https://{join_host_port(host, port)}"), FAIL_FAST_LIMITS)
+        for host, port in others
     ]
 
 

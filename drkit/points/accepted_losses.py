@@ -6,9 +6,8 @@ other machines need them to tell an accepted loss from an attack.
 
 from __future__ import annotations
 
-import base64
-import json
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,7 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names
-from drkit.points.descriptor import canonical_json
+from drkit.points.signed_comments import decode_record, encode_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from drkit.points.signing import Signer, Verifier
     from drkit.vault.vault import Vault, VaultListing
 
-
-_SHRINKAGE_MARKER = "drkit1-accepted"
 
 ROLLBACK_PREFIX = "rollback-"
 
@@ -43,9 +40,8 @@ def accept_shrinkage(points: Iterable[Point], vaults: Mapping[str, Vault], signe
         for loss in point.shrinkage:
             accepted[loss.vault, archive_names.slug(point.summary.cluster)].add(point.id)
     for (vault, cluster), ids in accepted.items():
-        statement = " ".join([_SHRINKAGE_MARKER, *sorted(ids)])
-        comment = f"{statement} {signer.public} {signer.sign(statement.encode())}"
-        with MemoryStream(statement.encode()) as stream:
+        comment = encode_record("accepted", {"points": sorted(ids)}, signer)
+        with MemoryStream(comment.encode()) as stream:
             vaults[vault].store(
                 archive_names.acceptance_name(cluster, now), stream, file_name="accepted.txt", comment=comment
             )
@@ -55,14 +51,9 @@ def points_with_accepted_shrinkage(cluster: str, comments: Mapping[str, str], ve
     """Return the ids named by the records among a vault's archive comments. Forged records are ignored."""
     accepted: set[str] = set()
     for name, comment in comments.items():
-        if not (archive_names.is_acceptance(cluster, name) and comment.startswith(f"{_SHRINKAGE_MARKER} ")):
-            continue
-        try:
-            statement, key, signature = comment.rsplit(" ", 2)
-            verifier.check(statement.encode(), key, signature)
-        except (ValueError, DrkitError):
-            continue
-        accepted.update(statement.split()[1:])
+        if archive_names.is_acceptance(cluster, name):
+            with suppress(DrkitError, KeyError, TypeError):
+                accepted.update(decode_record("accepted", comment, verifier)["points"])
     return frozenset(accepted)
 
 
@@ -107,8 +98,7 @@ def is_rollback_record(cluster: str, archive: str) -> bool:
 
 def encode_rollback(record: Rollback, signer: Signer) -> str:
     """Return the record as a signed archive comment."""
-    body = canonical_json({"rollback": asdict(record), "key": signer.public})
-    return f"{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
+    return encode_record("rollback", asdict(record), signer)
 
 
 def accepted_rollbacks(cluster: str, listing: VaultListing, verifier: Verifier) -> list[Rollback]:
@@ -127,11 +117,7 @@ def is_explained_by_rollback(records: Iterable[Rollback], archive: str) -> bool:
 
 
 def _decode_rollback(comment: str, verifier: Verifier) -> Rollback | None:
-    packed, _, signature = comment.partition(".")
     try:
-        body = base64.urlsafe_b64decode(packed)
-        document = json.loads(body)
-        verifier.check(body, document["key"], signature)
-        return Rollback(**document["rollback"])
-    except (DrkitError, ValueError, KeyError, TypeError, RecursionError):
+        return Rollback(**decode_record("rollback", comment, verifier))
+    except (DrkitError, TypeError):
         return None

@@ -44,6 +44,7 @@ class Catalog:
     """For each vault, the archives of runs that never sealed a point."""
     missing: tuple[Point, ...] = ()
     """Points that this machine has recorded and no vault lists; filled in for a restore."""
+    listings: Sequence[VaultListing] = field(default=(), compare=False, repr=False)
 
     def find(self, point: str) -> Point:
         """Return the point for an id, a unique id prefix or ``latest``.
@@ -169,6 +170,7 @@ def build_catalog(cluster: str, listings: Iterable[VaultListing], verifier: Veri
         tuple(replace(point, verifications=_unique_by_time(records[point.id])) for point in newest_first),
         tuple(problems),
         unsealed,
+        listings=listings,
     )
 
 
@@ -344,10 +346,15 @@ def _intact_comments(vault: Vault, archives: AbstractSet[str]) -> Mapping[str, s
     return comments
 
 
-def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
-    """Cache a newly stored descriptor, so that the next listing need not open its archive."""
+def cache_comment(vault: Vault, archive: Archive, comment: str) -> None:
+    """Cache the comment of a newly stored archive, so that the next listing need not open it."""
     file = state.cache_dir() / f"comments-{vault.identity}.json"
     state.write_durably(file, json.dumps({**state.read_strings(file), archive.archive_id: comment}))
+
+
+def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
+    """Cache a newly stored descriptor and its summary."""
+    cache_comment(vault, archive, comment)
     state.write_durably(_descriptor_file(archive.archive_id), full_text.decode())
 
 

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import BackupFailed, VerificationFailed
+from drkit.points.signed_comments import decode_record, encode_record
 
 if TYPE_CHECKING:
     from drkit.points.signing import Signer, Verifier
@@ -27,7 +28,6 @@ FILE = "descriptor.json"
 MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
 """A bound for untrusted input. A descriptor with 100,000 tables takes 10 MB."""
 _SUMMARY_MARKER = "drkit1"
-_VERIFICATION_MARKER = "drkit1-verified"
 _MALFORMED = "the summary of a recovery point is malformed"
 _MAX_SUMMARY_BYTES = 4 * 1024 * 1024
 _MAX_COMMENT_BYTES = 120 * 1024
@@ -228,9 +228,7 @@ class Verification:
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
     """Return the record as a signed comment, so that write access to the vault cannot forge it."""
-    fields = {name: value for name, value in asdict(record).items() if value is not None}
-    body = canonical_json({**fields, "point": point, "key": signer.public})
-    return f"{_VERIFICATION_MARKER}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
+    return encode_record("verified", {**asdict(record), "point": point}, signer)
 
 
 def decode_verification(point: str, comment: str, verifier: Verifier) -> Verification:
@@ -240,19 +238,14 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
         VerificationFailed: the record is malformed, belongs to another point or has a bad signature.
         WrongKey: the signing key is not trusted.
     """
-    marker, _, rest = comment.partition(".")
-    packed, _, signature = rest.partition(".")
+    record = decode_record("verified", comment, verifier)
     try:
-        body = base64.urlsafe_b64decode(packed)
-        document = json.loads(body)
-        key, point_id, indexes = document["key"], document["point"], document.get("sources")
-        record = Verification(document["at"], document["level"], None if indexes is None else tuple(indexes))
-    except (ValueError, KeyError, TypeError, binascii.Error, RecursionError) as error:
+        if record["point"] != point:
+            raise VerificationFailed(f"the verification record does not belong to {point}")
+        indexes = record.get("sources")
+        return Verification(record["at"], record["level"], None if indexes is None else tuple(indexes))
+    except (KeyError, TypeError) as error:
         raise VerificationFailed("the verification record is malformed") from error
-    verifier.check(body, key, signature)
-    if marker != _VERIFICATION_MARKER or point_id != point:
-        raise VerificationFailed(f"the verification record does not belong to {point}")
-    return record
 
 
 def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> str:

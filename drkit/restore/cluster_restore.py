@@ -11,6 +11,7 @@ from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.nodes.connect import connect_node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config import secrets
 from drkit.common.config.sections import Server
 from drkit.common.errors import PreflightFailed
 from drkit.providers.provider import SSH_PORT
@@ -62,7 +63,7 @@ class ClusterRestore:
             external = DatabaseRestore(context.config, context.vaults, plan, context.sources, context.dsns)
             actions = dict(stack.enter_context(external.prepare(restore_id, history)))
             machines = stack.enter_context(TargetMachines(plan, context.config))
-            setups = NodeSetups(plan, context.vaults, context.sources, machines)
+            setups = NodeSetups(plan, context.vaults, context.sources, machines, endpoint=_datastore_endpoint(context))
             backup = BackedUpObjects(context.vaults, context.sources, plan.request, stack)
             if plan.mode != PARTIAL:
                 infra = load_infrastructure(context, machines, restore_id)
@@ -91,6 +92,13 @@ def _prepare_provider_actions(
     infra.require_servers_exist(history.results)
     provisioning.preflight(restore_id, results=history.results)
     return {**provisioning.actions(), **cutover.actions()}
+
+
+def _datastore_endpoint(context: RestoreContext) -> str:
+    secret = context.config.clusters[context.plan.target].datastore_endpoint
+    if secret is None or context.plan.mode != ETCD:
+        return ""
+    return secrets.fetch(secret, f"clusters.{context.plan.target}.datastore_endpoint")
 
 
 def _check_api(admin_api: AdminApi, call: StepCall) -> None:
@@ -151,7 +159,7 @@ def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObje
         setups.token()
         if context.sources[DATASTORE].details["datastore"] == DatastoreType.EXTERNAL_ETCD:
             context.reporter.warn(
-                f"the restore will stop and ask you to run these commands:\n{external_etcd_hint(setups)}"
+                f"the restore will stop and ask you to run these commands:\n{external_etcd_hint(context, setups)}"
             )
     problems = []
     for step in context.plan.steps if MANIFESTS_SOURCE in context.sources else ():

@@ -52,7 +52,7 @@ def extract_sources(
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     copies = SourceCopies(sources)
-    paths = {name: directory / _output_name(source) for name, source in copies.items()}
+    paths = {name: directory / output_name(source) for name, source in copies.items()}
 
     def write(name: str) -> None:
         source = copies[name]
@@ -78,7 +78,8 @@ def extract_sources(
     return list(paths.values())
 
 
-def _output_name(source: SourceEntry) -> str:
+def output_name(source: SourceEntry) -> str:
+    """Return the name of the file or directory to which a source is extracted."""
     name = archive_names.slug(source.name)
     return name if source.kind in _DIRECTORY_EXTRACTORS else f"{name}-{source.file}"
 

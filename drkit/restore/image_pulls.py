@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster.kube import fields
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.common.text_format import join_truncated
+from drkit.common.text_format import join_truncated, printable
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.plan.rebuild_spec import PARTIAL
 
@@ -60,11 +60,12 @@ def report_image_pulls(
 
 
 def _find_failures(connect: Callable[[], KubeApi | None], plan: RestorePlan, *, seconds: float) -> list[str]:
+    is_full, namespaces = plan.mode != PARTIAL, _selected_namespaces(plan)
     deadline = time.monotonic() + seconds
     try:
-        api = connect() if _pod_paths(plan) else None
+        api = connect() if is_full or namespaces else None
         while api is not None:
-            pods = [pod for path in _pod_paths(plan) for pod in list_items(api, path)]
+            pods = [pod for pod in list_items(api, "/api/v1/pods") if is_full or fields.namespace(pod) in namespaces]
             starting = any(reason in _STARTING for pod in pods for _, reason, _ in _waiting_containers(pod))
             if not starting or time.monotonic() >= deadline:
                 return describe_pull_failures(pods)
@@ -74,12 +75,10 @@ def _find_failures(connect: Callable[[], KubeApi | None], plan: RestorePlan, *, 
     return []
 
 
-def _pod_paths(plan: RestorePlan) -> list[str]:
-    if plan.mode != PARTIAL:
-        return ["/api/v1/pods"]
+def _selected_namespaces(plan: RestorePlan) -> set[str]:
     renamed = dict(plan.request.namespaces)
-    namespaces = sorted({selector.partition("/")[0] for selector in plan.request.objects})
-    return [f"/api/v1/namespaces/{renamed.get(name, name)}/pods" for name in namespaces]
+    names = (selector.partition("/")[0] for selector in plan.request.objects)
+    return {renamed.get(name, name) for name in names}
 
 
 def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
@@ -96,7 +95,7 @@ def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
         for image, names in sorted(users.items())
     )
     # A namespace's owner chooses the image's name, and its registry the message.
-    return ["".join(filter(str.isprintable, line))[:_MAX_LINE] for line in lines]
+    return [printable(line)[:_MAX_LINE] for line in lines]
 
 
 def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:

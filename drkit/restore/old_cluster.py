@@ -12,13 +12,12 @@ import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
-from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
 from drkit.providers.hetzner.project import resource_addresses
@@ -106,6 +105,7 @@ class OldClusterState:
     endpoints: tuple[OldEndpoint, ...]
     responding: tuple[OldEndpoint, ...]
     servers: tuple[OldServerStatus, ...]
+    _: KW_ONLY
     address_reused: bool = False
     inconclusive: tuple[OldEndpoint, ...] = ()
     serving: tuple[HealthEndpoint, ...] = ()
@@ -127,19 +127,22 @@ def list_old_endpoints(
     if cluster.ssh.jump:
         return ()
     nodes = [_as_node(node) for node in topology.get("nodes") or ()]
+    parts = urlsplit(api)
+    api_addresses = resolve(parts.hostname) if parts.hostname else frozenset()
     result = []
     for member in merge_members(cluster.servers, nodes):
         if member.address:
             resolved = resolve(member.address)
-            ports = [cluster.ssh.port or SSH_PORT, *([API_PORT] if member.is_server else [])]
-            result += [OldEndpoint(member.name, member.address, port, resolved) for port in ports]
-    parts = urlsplit(api)
+            ports = [cluster.ssh.port or SSH_PORT, *([member.api_port] if member.is_server else [])]
+            if resolved & api_addresses:
+                ports.append(parts.port or 443)
+            result += [OldEndpoint(member.name, member.address, port, resolved) for port in dict.fromkeys(ports)]
     if parts.hostname:
         balancers = fields.items(topology, "hetzner", "load_balancers")
         covered = {address for balancer in balancers for address in resource_addresses(balancer)}.union(
             *(endpoint.addresses for endpoint in result)
         )
-        endpoint = OldEndpoint("", parts.hostname, parts.port or 443, resolve(parts.hostname))
+        endpoint = OldEndpoint("", parts.hostname, parts.port or 443, api_addresses)
         if not endpoint.addresses & covered and not any(map(_is_loopback, endpoint.addresses)):
             result.append(endpoint)
     return tuple(result)
@@ -148,7 +151,11 @@ def list_old_endpoints(
 def _as_node(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a topology entry to a Node object."""
     return {
-        "metadata": {"name": entry["name"], "labels": entry.get("labels", {})},
+        "metadata": {
+            "name": entry["name"],
+            "labels": entry.get("labels", {}),
+            "annotations": entry.get("annotations", {}),
+        },
         "status": {"addresses": entry.get("addresses", [])},
     }
 

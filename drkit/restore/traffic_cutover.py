@@ -77,7 +77,7 @@ class CutoverSteps:
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
         powered_off = [server.name for server in fenced if server.exists and server.off]
         return {
-            "silent": [str(endpoint) for endpoint in state.endpoints if endpoint not in responding],
+            "unresponsive": [str(endpoint) for endpoint in state.endpoints if endpoint not in responding],
             "powered_off": powered_off,
         }
 
@@ -129,7 +129,7 @@ class CutoverSteps:
         while True:
             problems = [problem for url in urls for problem in [_check_any_address(url, addresses)] if problem]
             if not problems:
-                return {"answered": urls, "addresses": list(addresses)}
+                return {"healthy": urls, "addresses": list(addresses)}
             if time.monotonic() > deadline:
                 raise RestoreFailed(
                     "\n".join([f"not healthy after {self._timeout:.0f} s:", *problems]),

@@ -22,7 +22,7 @@ from drkit.vault import borg_outcome as outcome
 from drkit.vault import gate
 from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
 from drkit.vault.local_state import borg_cache_dir
-from drkit.vault.ssh_multiplexer import Multiplexer
+from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
 from drkit.vault.vault import Archive, StoredArchive
 
 if TYPE_CHECKING:
@@ -95,9 +95,10 @@ class BorgVault:
         view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
 
-    def share_connection(self, other: BorgVault) -> None:
-        """Use the SSH connection of another vault, which must have the same account and key."""
-        self._ssh = other._ssh
+    def share_connection(self, connections: SshConnections) -> None:
+        """Use the same SSH connection as the other vaults with this account and key."""
+        if self._ssh is not None:
+            self._ssh = connections.get(self.repository.url, self.repository.ssh)
 
     def connect_ahead(self) -> None:
         """Start connecting in the background."""

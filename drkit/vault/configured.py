@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
 
 from drkit.common.config import secrets
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
 from drkit.vault.local_state import clear_stale_locks
+from drkit.vault.ssh_multiplexer import SshConnections
 from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
@@ -40,11 +40,9 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
             for name, vault in config.vaults.items()
         }
     )
-    # A Storage Box accepts ten connections, and CronJobs may split a vault into more repositories than that.
-    by_login: dict[tuple[str, str], BorgVault] = {}
+    connections = SshConnections()
     for vault in opened.values():
-        login = (urlsplit(vault.repository.url).netloc, vault.repository.ssh.model_dump_json())
-        vault.share_connection(by_login.setdefault(login, vault))
+        vault.share_connection(connections)
         clear_stale_locks(vault)
         vault.connect_ahead()
     return opened

@@ -114,3 +114,14 @@ class Multiplexer:
         if self._master is not None:
             process.stop(self._master)
         self._cleanup.close()
+
+
+class SshConnections:
+    """One shared connection for each account and key. A Storage Box accepts only ten connections."""
+
+    def __init__(self) -> None:
+        self._by_login: dict[tuple[str, str], Multiplexer] = {}
+
+    def get(self, url: str, ssh: VaultSsh) -> Multiplexer:
+        """Return the connection for a repository. It is opened on first use."""
+        return self._by_login.setdefault((urlsplit(url).netloc, ssh.model_dump_json()), Multiplexer(url, ssh))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.topology import TopologySource
@@ -43,7 +44,7 @@ class ClusterSite:
         if topology:
             sources.append(TopologySource(connect(self.api.access), hosts, None))
         run = BackupRun(self.config, {"cluster": self.vault}, SystemClock(), PlainReporter())
-        return run.execute(sources).descriptor
+        return run.execute(BackupRequest(sources=sources)).descriptor
 
     def points(self) -> catalog.Catalog:
         """Return the vault's catalog."""

@@ -17,6 +17,7 @@ import pyrage
 import pytest
 from psycopg import sql
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.cluster.nodes import file_archive
 from drkit.common.clock import SystemClock
@@ -277,7 +278,11 @@ def _seal_server_files(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
     config = load_config(owner.site.config)
     source = ServerFiles(owner.secrets["k3s's token"])
-    assert BackupRun(config, open_vaults(config), SystemClock(), PlainReporter()).execute([source]).complete
+    assert (
+        BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=[source]))
+        .complete
+    )
 
 
 def test_detector_finds_quoted_json_and_base64_secrets_at_any_offset() -> None:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupOutcome, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
@@ -74,7 +75,7 @@ class Simulation:
         self.use_machine(machine)
         self.clock.advance(minutes=1)
         sources = [_Source(name, name.partition("/")[0], details) for name, details in content.items()]
-        return BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(sources)
+        return BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(BackupRequest(sources=sources))
 
     def pruner(self) -> PruneRun:
         """Switch to the machine that prunes."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
@@ -56,7 +57,9 @@ class User:
     def back_up(self, *sources: FakeSource) -> None:
         """Seal a recovery point in a real vault."""
         config = load_config(self.file)
-        BackupRun(config, open_vaults(config), SystemClock(), old_cluster.RecordingReporter()).execute(sources)
+        BackupRun(config, open_vaults(config), SystemClock(), old_cluster.RecordingReporter()).execute(
+            BackupRequest(sources=sources)
+        )
 
     def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
         """Create the server of a restore, and a journal with these records."""

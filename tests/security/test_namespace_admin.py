@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import yaml
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.sources import cnpg_databases
 from drkit.cli.checks import cluster_checks
@@ -268,7 +269,11 @@ def test_hostile_pod_does_not_stop_other_backups(
     site.write({}, more=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small}]}}")
     config = load_config(site.config)
     sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
-    sealed = BackupRun(config, open_vaults(config), SystemClock(), PlainReporter()).execute(sources).descriptor
+    sealed = (
+        BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=sources))
+        .descriptor
+    )
     assert {source.name for source in sealed.sources if source.ok} == {
         f"database/victim/db/{small}",
         "globals/victim/db",

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.audit.audit_snapshot import is_server, pod_nodes
 from drkit.audit.settings.timing_model import KubeletProbeTiming, NodeLoss, TimingValue, WorkloadTiming
+from drkit.cluster.k3s import node_args
 from drkit.cluster.kube import fields
 from drkit.common.config.time_formats import try_parse_duration
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
 
 
-_NODE_ARGS_ANNOTATION: Final = "k3s.io/node-args"
 """Holds the arguments of k3s as a JSON list, with secrets masked (k3s: pkg/nodeconfig/nodeconfig.go)."""
 
 DEFAULT_HEARTBEAT: Final = TimingValue(10, "kubelet's default: a quarter of the lease of 40 s")
@@ -42,16 +41,8 @@ _INGRESS_CONTROLLERS: Final = frozenset(
 
 def read_k3s_args(snapshot: AuditSnapshot) -> dict[str, tuple[str, ...]]:
     """Return the arguments that k3s was started with, by node."""
-    by_node = {fields.name(node): _annotated_args(node) for node in snapshot.objects("nodes")}
+    by_node = {fields.name(node): node_args(node) for node in snapshot.objects("nodes")}
     return {name: annotated or tuple(snapshot.k3s_args.get(name, ())) for name, annotated in by_node.items()}
-
-
-def _annotated_args(node: Object) -> tuple[str, ...]:
-    try:
-        args = json.loads(fields.text(node, "metadata", "annotations", _NODE_ARGS_ANNOTATION))
-    except (ValueError, RecursionError):
-        return ()
-    return tuple(arg for arg in args if isinstance(arg, str)) if isinstance(args, list) else ()
 
 
 def read_node_addresses(nodes: Iterable[Object]) -> tuple[tuple[str, str], ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -50,6 +50,7 @@ class ServerInspection:
     """The k3s settings, version, cluster token and database files found on a server."""
 
     settings: K3sSettings
+    _: KW_ONLY
     has_etcd: bool
     has_sqlite: bool
     version: str
@@ -139,7 +140,7 @@ def inspect_server(node: Node) -> ServerInspection:
         register_secret(k3s.token_password(token))
     # The line reads "k3s version v1.…".
     number = next((word for word in version.split() if word.startswith("v") and word[1:2].isdigit()), version)
-    return ServerInspection(settings, etcd == "yes", sqlite == "yes", number, token)
+    return ServerInspection(settings, has_etcd=etcd == "yes", has_sqlite=sqlite == "yes", version=number, token=token)
 
 
 def detect_datastore(server: ServerInspection) -> DatastoreType:

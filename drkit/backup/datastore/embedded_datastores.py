@@ -42,6 +42,8 @@ NOT_HEALTHY = "etcd is not healthy on this server"
 # The snapshot name contains the PID of its creator, so that the next run can recognize leftovers.
 # The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
 # only a finished snapshot can be removed reliably.
+# --etcd-s3=false overrides config.yaml, and the server takes S3 settings only from the request (k3s: withRequest in
+# pkg/etcd/snapshot_handler.go), so the snapshot is not uploaded.
 _ETCD_SCRIPT = """
 directory=$1 metadata=$2 point=$3 unhealthy=$4 database=$5
 shift 5
@@ -79,7 +81,7 @@ trap 'remove_all "$@"; exit 143' TERM HUP INT PIPE
 log=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
 status=$?
 case $log in *"deadline exceeded"* | *Client.Timeout*)
-    # The command gives up after 2 minutes. The server may still be writing, or uploading a complete file to S3.
+    # The command gives up after 2 minutes. The server may still be writing.
     while find "$directory" -name "$name-*.part" -mmin -1 | grep -q .; do sleep 1; done
     status=0 log="$log (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
 esac

@@ -11,7 +11,7 @@ import io
 import json
 import re
 import zlib
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import pyrage
@@ -63,6 +63,7 @@ class EscrowItem:
     description: str
     file: str
     content: bytes = field(repr=False)
+    _: KW_ONLY
     essential: bool = True
     fingerprint_input: bytes = field(default=b"", repr=False)
 

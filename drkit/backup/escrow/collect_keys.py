@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -80,6 +80,7 @@ class _Collected:
     name: str
     description: str
     content: bytes
+    _: KW_ONLY
     essential: bool = True
     track_changes: bool = True
 
@@ -150,8 +151,8 @@ def _build_material(
             item.description,
             names[item.name],
             item.content,
-            item.essential,
-            item.content if item.track_changes else b"",
+            essential=item.essential,
+            fingerprint_input=item.content if item.track_changes else b"",
         )
         for item in collector.items
     ]
@@ -274,7 +275,9 @@ class _Collector:
         essential: bool = True,
         track_changes: bool = True,
     ) -> None:
-        self.items.append(_Collected(config_path, name, description, content, essential, track_changes))
+        self.items.append(
+            _Collected(config_path, name, description, content, essential=essential, track_changes=track_changes)
+        )
 
 
 def _read_secret(secret: Secret, name: str) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.sources.dsn_databases import open_dump
@@ -67,6 +67,7 @@ class CnpgDatabaseSource:
     cluster: PostgresCluster
     database: str
     read_from: Role
+    _: KW_ONLY
     content_checksums: bool
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
@@ -316,7 +317,9 @@ def _discover_sources(
     read_from: Role = "primary" if entry is None else entry.read_from
     vaults = _vaults(entry)
     dumps: list[Source] = [
-        CnpgDatabaseSource(f"database/{cluster}/{name}", kube, cluster, name, read_from, content, vaults=vaults)
+        CnpgDatabaseSource(
+            f"database/{cluster}/{name}", kube, cluster, name, read_from, content_checksums=content, vaults=vaults
+        )
         if connectable.get(name)
         else FailedSource(
             f"database/{cluster}/{name}", cluster, _unavailable_error(cluster, name, connectable), vaults=vaults

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import SourceFailed
@@ -27,6 +27,7 @@ class DatabaseSource:
 
     name: str
     dsn: Dsn
+    _: KW_ONLY
     content_checksums: bool
     staging: Path | None
     bin_dirs: tuple[Path, ...]

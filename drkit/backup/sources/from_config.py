@@ -65,7 +65,12 @@ def _database_source(config: Config, database: DsnDatabase) -> DatabaseSource:
     content = config.proofs == "content"
     bin_dirs = tuple(config.postgresql.bin_dirs)
     return DatabaseSource(
-        f"database/{database.name}", dsn, content, config.staging, bin_dirs, vaults=tuple(database.vaults)
+        f"database/{database.name}",
+        dsn,
+        content_checksums=content,
+        staging=config.staging,
+        bin_dirs=bin_dirs,
+        vaults=tuple(database.vaults),
     )
 
 

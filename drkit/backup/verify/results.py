@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -157,6 +157,7 @@ class KnownProblem:
 
     text: str
     at: str
+    _: KW_ONLY
     deep: bool
 
 
@@ -175,7 +176,7 @@ def merge_known_problems(
         key: problem for key, problem in before.items() if key not in checked and (point or (problem.deep and not deep))
     }
     return remaining | {
-        key: KnownProblem("; ".join(messages), at, deep) for key, messages in checked.items() if messages
+        key: KnownProblem("; ".join(messages), at, deep=deep) for key, messages in checked.items() if messages
     }
 
 
@@ -189,7 +190,7 @@ def read_known_problems(cluster: str) -> dict[str, KnownProblem]:
     try:
         document: Any = json.loads(_problems_path(cluster).read_text(encoding="utf-8"))
         return {
-            key: KnownProblem(str(entry["text"]), str(entry["at"]), bool(entry["deep"]))
+            key: KnownProblem(str(entry["text"]), str(entry["at"]), deep=bool(entry["deep"]))
             for key, entry in document.items()
         }
     except (OSError, ValueError, KeyError, TypeError, AttributeError):

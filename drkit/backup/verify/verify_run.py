@@ -45,7 +45,10 @@ if TYPE_CHECKING:
 
 
 class VerifyRun:
-    """One verification over the configured vaults, or over ``from_vault`` alone."""
+    """One verification over the configured vaults, or over ``from_vault`` alone.
+
+    Create it before reading the catalog. Otherwise a backup that ends in between would be recorded but not listed.
+    """
 
     def __init__(
         self,
@@ -62,6 +65,7 @@ class VerifyRun:
         self._verifier = verifier
         self._clock = clock
         self._reporter = reporter
+        self._recorded = read_all_recorded_archives(vaults, config.cluster.name)
         self.findings = VerifyResults()
         self.access_errors: list[DrkitError] = []
         """The errors of vaults that could not be checked while others could."""
@@ -92,7 +96,7 @@ class VerifyRun:
                 raise problem
         for point in catalogue.points:
             self._check_descriptor(point)
-        self._check_missing_archives(catalogue.points)
+        self._check_missing_archives(catalogue)
         for name in self._checked:
             with self._reporter.task(f"borg check of vault {name}"), self._collect_or_skip(f"vault {name}"):
                 try:
@@ -103,18 +107,17 @@ class VerifyRun:
         if not (catalogue.points or self.findings.problems or self.access_errors):
             raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
 
-    def _check_missing_archives(self, listed: Sequence[Point]) -> None:
+    def _check_missing_archives(self, catalogue: Catalog) -> None:
         """Report missing archives that only this machine's records or another vault know of.
 
         A vault in which a point has lost source archives is skipped, because that loss is already reported.
         """
         cluster = archive_names.slug(self._config.cluster.name)
-        # Read the records first. Otherwise a backup that ends in between would be recorded but not listed.
-        recorded = read_all_recorded_archives(self._vaults, cluster)
-        listings = catalog.list_vaults(cluster, self._vaults).listings
-        checks = find_missing_archives(cluster, listings, recorded, self._config.retention, self._verifier)
-        listed_ids = {point.id for point in listed}
-        reported = {(point.id, vault) for point in listed for _, vault in point.unexplained}
+        checks = find_missing_archives(
+            cluster, catalogue.listings, self._recorded, self._config.retention, self._verifier
+        )
+        listed_ids = {point.id for point in catalogue.points}
+        reported = {(point.id, vault) for point in catalogue.points for _, vault in point.unexplained}
         for vault, check in checks.items():
             point_ids = sorted({item.point for item in check.missing if item.point not in listed_ids})
             archives = [
@@ -170,6 +173,8 @@ class VerifyRun:
             archive_names.ArchiveName(archive_names.slug(point.summary.cluster), point.id, archive_names.DESCRIPTOR)
         )
         for vault in sorted(point.vaults.keys() & vaults):
+            if self._intact.get((vault, name)):
+                continue
             try:
                 decode_descriptor(
                     catalog.read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256
@@ -177,6 +182,8 @@ class VerifyRun:
             except (VerificationFailed, NoSuchPoint, WrongKey) as error:
                 results.update_read_log(self._config.cluster.name, point, vault, results.DAMAGED)
                 yield f"its descriptor in vault {vault}: {error.message}"
+            else:
+                self._intact[vault, name] = True
 
     def verify_checksums(self, point: Point) -> None:
         """Check a point's signature and archive ids, and read every archive to compare its SHA-256."""
@@ -350,7 +357,10 @@ class VerifyRun:
         for vault in vaults:
             try:
                 with MemoryStream(report.encode()) as stream:
-                    self._vaults[vault].store(str(name), stream, file_name="verification.json", comment=comment)
+                    stored = self._vaults[vault].store(
+                        str(name), stream, file_name="verification.json", comment=comment
+                    )
+                catalog.cache_comment(self._vaults[vault], stored.archive, comment)
             except DrkitError as error:
                 self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")
 

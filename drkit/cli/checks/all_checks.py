@@ -15,6 +15,7 @@ from drkit.common.config.loader import read_config_text
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
 from drkit.points import signing
 from drkit.vault.borg import find_borg
+from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,17 +28,17 @@ _SELF_TEST_SECONDS = 60.0
 
 def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult]:
     """Run all checks and return the results in the order in which a backup depends on them."""
-    check_runner = CheckRunner()
+    check_runner, connections = CheckRunner(), SshConnections()
     basic_checks = [
         CheckSpec("borg", _check_borg, timeout_exit_code=PreflightFailed.exit_code),
-        *vault_checks.repository_checks(config),
+        *vault_checks.repository_checks(config, connections),
         CheckSpec("signing key", partial(_check_signing_key, config)),
     ]
     running_basic = check_runner.start(basic_checks)
     running_other = check_runner.start(
         [
             *service_checks.database_checks(config),
-            *vault_checks.storage_checks(config),
+            *vault_checks.storage_checks(config, connections),
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),
             *hetzner_checks.target_checks(config),

@@ -21,6 +21,7 @@ from drkit.points import archive_names
 from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault
 from drkit.vault.configured import repository_from_config
+from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:
     from drkit.common.config.model import Config
@@ -89,7 +90,7 @@ class DiskSpace:
         return f"{self.free / _GIB:.1f} of {self.total / _GIB:.1f} GiB free"
 
 
-def repository_checks(config: Config) -> list[CheckSpec]:
+def repository_checks(config: Config, connections: SshConnections) -> list[CheckSpec]:
     """Return checks that open each vault with each of its SSH keys."""
     checks = []
     for key, vault in config.vaults.items():
@@ -97,29 +98,35 @@ def repository_checks(config: Config) -> list[CheckSpec]:
         code = VaultUnreachable.exit_code
         checks.append(
             CheckSpec(
-                f"vault {name}", partial(_check_vault, config, name, vault), _OPEN_TIMEOUT, timeout_exit_code=code
+                f"vault {name}",
+                partial(_check_vault, config, connections, name, vault),
+                _OPEN_TIMEOUT,
+                timeout_exit_code=code,
             )
         )
         if vault.ssh.prune_key is not None:
-            pruning = partial(_check_vault, config, name, vault, pruning=True)
+            pruning = partial(_check_vault, config, connections, name, vault, pruning=True)
             checks.append(CheckSpec(f"vault {name} with prune_key", pruning, _OPEN_TIMEOUT, timeout_exit_code=code))
     return checks
 
 
-def storage_checks(config: Config) -> list[CheckSpec]:
+def storage_checks(config: Config, connections: SshConnections) -> list[CheckSpec]:
     """Return checks of each vault's storage. They only warn, because backups still work."""
     return [
-        CheckSpec(f"storage of vault {name}", partial(_check_storage, config, vault), warn_only=True)
+        CheckSpec(f"storage of vault {name}", partial(_check_storage, config, connections, vault), warn_only=True)
         for name, vault in config.vaults.items()
     ]
 
 
-def _check_vault(config: Config, name: str, vault: VaultConfig, *, pruning: bool = False) -> str:
+def _check_vault(
+    config: Config, connections: SshConnections, name: str, vault: VaultConfig, *, pruning: bool = False
+) -> str:
     borg_vault = BorgVault(
         name,
         repository_from_config(vault, pruning=pruning),
         secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase"),
     )
+    borg_vault.share_connection(connections)
     try:
         archives = borg_vault.archives()
     except NoRepository:
@@ -135,9 +142,9 @@ def _check_vault(config: Config, name: str, vault: VaultConfig, *, pruning: bool
     return f"{vault.url}: opened with the passphrase; {len(points)} recovery points"
 
 
-def _check_storage(config: Config, vault: VaultConfig) -> CheckNote:
+def _check_storage(config: Config, connections: SshConnections, vault: VaultConfig) -> CheckNote:
     if vault.is_remote:
-        return _check_remote_storage(vault)
+        return _check_remote_storage(vault, connections.get(vault.url, vault.ssh).shell())
     note = _check_local_storage(Path(vault.url))
     local_server = next(
         (server.name for server in config.cluster.servers if server.address and is_local_address(server.address)), None
@@ -167,10 +174,10 @@ def _check_local_storage(path: Path) -> CheckNote:
     return _storage_note(details, space, None)
 
 
-def _check_remote_storage(vault: VaultConfig) -> CheckNote:
+def _check_remote_storage(vault: VaultConfig, shell: str) -> CheckNote:
     """Inspect the vault's host. A key restricted to ``borg serve`` can read only Borg's version."""
-    details = [_check_remote_borg(vault)]
-    free = run_remote(vault, ["df", "-Pk", "."])
+    details = [_check_remote_borg(vault, shell)]
+    free = run_remote(vault, ["df", "-Pk", "."], shell)
     space = parse_df(free.stdout.decode(errors="replace")) if free.status == 0 else None
     if space is None:
         details.append(
@@ -179,7 +186,7 @@ def _check_remote_storage(vault: VaultConfig) -> CheckNote:
         return CheckNote("; ".join(details))
     details += [str(space), "not append-only: the key can run programs other than Borg"]
     before = time.time()
-    date = run_remote(vault, ["date", "+%s.%N"])
+    date = run_remote(vault, ["date", "+%s.%N"], shell)
     skew = compute_skew(before, date.stdout.decode(errors="replace"), time.time()) if date.status == 0 else None
     return _storage_note(details, space, skew)
 
@@ -191,10 +198,10 @@ def _storage_note(details: list[str], space: DiskSpace, skew: ClockSkew | None) 
     return CheckNote("; ".join(details), warning=bool(hints), hint="; ".join(hints))
 
 
-def _check_remote_borg(vault: VaultConfig) -> str:
+def _check_remote_borg(vault: VaultConfig, shell: str) -> str:
     """Check the remote Borg version. A forced ``borg serve`` command also responds to ``--version``."""
     program = vault.remote_path or "borg"
-    result = run_remote(vault, [program, "--version"])
+    result = run_remote(vault, [program, "--version"], shell)
     if result.status == _SSH_FAILED:
         raise VaultUnreachable(f"{vault.url}: unreachable\n{process.tail(result.stderr)}", "see the vault check above")
     words = result.stdout.decode(errors="replace").split()
@@ -212,12 +219,12 @@ def _check_remote_borg(vault: VaultConfig) -> str:
     return f"Borg {words[1]} on the remote host"
 
 
-def run_remote(vault: VaultConfig, argv: list[str]) -> process.Completed:
-    """Run a command on the vault's host with the key that backups use."""
+def run_remote(vault: VaultConfig, argv: list[str], shell: str = "") -> process.Completed:
+    """Run a command on the vault's host with the key that backups use, through ``shell`` or a new login."""
     parts = urlsplit(vault.url)
     target = f"{parts.username}@{parts.hostname}" if parts.username else str(parts.hostname)
     port = ["-p", str(parts.port)] if parts.port else []
-    line = [*shlex.split(borg_command.remote_shell(vault.ssh)), *port, target, shlex.join(argv)]
+    line = [*shlex.split(shell or borg_command.remote_shell(vault.ssh)), *port, target, shlex.join(argv)]
     try:
         return process.run(line, deadline=_COMMAND_TIMEOUT, env=process.clean_environment())
     except process.DeadlineExceeded as error:

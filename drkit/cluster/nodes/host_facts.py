@@ -15,6 +15,17 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.node import Node
 
 
+# One script, because an SSH session takes longer to open than all of these take to run.
+_INSPECT_SCRIPT = """
+run() { "$@" && printf '\\0' || { echo "$1 exited with status $?" >&2; exit 1; }; }
+run cat /proc/meminfo
+run cat /etc/os-release
+run uname -m
+run nproc
+run lsblk --json --bytes --output NAME,SIZE,TYPE
+run ip -json -details address
+run ip -json route
+"""
 _COMMAND_TIMEOUT_SECONDS = 20.0
 _NODE_INFO_FIELDS = ("architecture", "kernelVersion", "osImage", "kubeletVersion", "containerRuntimeVersion")
 _CAPACITY_FIELDS = ("cpu", "memory", "ephemeral-storage")
@@ -67,27 +78,24 @@ def inspect_host(node: Node) -> dict[str, Any]:
     Raises:
         SourceFailed: a command fails or its output cannot be parsed.
     """
-
-    def run(*argv: str) -> str:
-        try:
-            result = node.run(argv, deadline=_COMMAND_TIMEOUT_SECONDS)
-        except DeadlineExceeded as error:
-            raise SourceFailed(f"{node.name}: {error}") from error
-        if result.status != 0:
-            raise SourceFailed(f"{node.name}: {argv[0]} exited with status {result.status}: {tail(result.stderr)}")
-        return result.stdout.decode(errors="replace")
-
     try:
-        meminfo = run("cat", "/proc/meminfo")
+        result = node.run(["sh", "-c", _INSPECT_SCRIPT], deadline=_COMMAND_TIMEOUT_SECONDS)
+    except DeadlineExceeded as error:
+        raise SourceFailed(f"{node.name}: {error}") from error
+    if result.status != 0:
+        raise SourceFailed(f"{node.name}: cannot inspect the host: {tail(result.stderr)}")
+    try:
+        outputs = result.stdout.decode(errors="replace").split("\0")[:-1]
+        meminfo, os_release, architecture, processors, disks, interfaces, routes = outputs
         return {
-            "system": parse_os_release(run("cat", "/etc/os-release")),
-            "architecture": run("uname", "-m").strip(),
-            "processors": int(run("nproc")),
+            "system": parse_os_release(os_release),
+            "architecture": architecture.strip(),
+            "processors": int(processors),
             "memory": parse_meminfo(meminfo),
             "swap": parse_meminfo(meminfo, "SwapTotal"),
-            "disks": parse_disks(json.loads(run("lsblk", "--json", "--bytes", "--output", "NAME,SIZE,TYPE"))),
-            "interfaces": parse_interfaces(json.loads(run("ip", "-json", "-details", "address"))),
-            "routes": parse_routes(json.loads(run("ip", "-json", "route"))),
+            "disks": parse_disks(json.loads(disks)),
+            "interfaces": parse_interfaces(json.loads(interfaces)),
+            "routes": parse_routes(json.loads(routes)),
         }
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise SourceFailed(f"{node.name}: cannot parse the host information: {error!r}") from error

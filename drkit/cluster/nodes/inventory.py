@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from drkit.cluster.k3s import API_PORT, node_api_port
 from drkit.cluster.nodes.connect import connect_node
 from drkit.common.errors import KubeRefused, KubeUnreachable
 
@@ -30,6 +31,7 @@ class ClusterMember:
     name: str
     address: str
     is_server: bool
+    api_port: int = API_PORT
 
 
 def list_nodes(api: KubeApi) -> list[Object]:
@@ -47,10 +49,7 @@ def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) 
         node_objects: empty if the API server is unreachable.
     """
     from_api = {member.name: member for member in map(_parse_member, node_objects)}
-    servers = [
-        ClusterMember(server.name, server.address or _server_address(from_api, server.name), is_server=True)
-        for server in configured
-    ]
+    servers = [_configured_member(server, from_api) for server in configured]
     identifiers = {server.name for server in servers} | {server.address for server in servers}
     others = [member for member in from_api.values() if not {member.name, member.address} & identifiers]
     if len(from_api) - len(others) >= len(servers):
@@ -59,9 +58,11 @@ def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) 
     return (*sorted(servers, key=lambda member: member.name), *sorted(agents, key=lambda member: member.name))
 
 
-def _server_address(from_api: dict[str, ClusterMember], name: str) -> str:
-    """Return the address from the API, else the name, which DNS or ssh may resolve."""
-    return from_api[name].address if name in from_api else name
+def _configured_member(server: Server, from_api: dict[str, ClusterMember]) -> ClusterMember:
+    """Complete a configured server from its Node. Without an address it keeps its name, which ssh may resolve."""
+    by_address = (member for member in from_api.values() if member.address == server.address)
+    known = from_api.get(server.name) or next(by_address, ClusterMember(server.name, server.name, is_server=True))
+    return ClusterMember(server.name, server.address or known.address, is_server=True, api_port=known.api_port)
 
 
 def _parse_member(node: Object) -> ClusterMember:
@@ -69,7 +70,9 @@ def _parse_member(node: Object) -> ClusterMember:
     addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
     address = next((addresses[kind] for kind in _ADDRESS_PREFERENCE if kind in addresses), metadata["name"])
     labels = metadata.get("labels", {})
-    return ClusterMember(metadata["name"], address, is_server=any(role in labels for role in _SERVER_ROLES))
+    return ClusterMember(
+        metadata["name"], address, is_server=any(role in labels for role in _SERVER_ROLES), api_port=node_api_port(node)
+    )
 
 
 def cluster_machines(cluster: ClusterConfig, client: HttpApi | None) -> tuple[ClusterMember, ...]:

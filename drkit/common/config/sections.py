@@ -338,6 +338,8 @@ class Target(Model):
     """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
     ssh: SshConfig = SshConfig()
     k3s: K3sInstallation = K3sInstallation()
+    datastore_endpoint: Secret | None = None
+    """In mode etcd, replaces the backed-up ``datastore-endpoint`` of an external PostgreSQL or etcd."""
     databases: list[DsnDatabase] = []
 
     @property

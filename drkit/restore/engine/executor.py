@@ -6,7 +6,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
@@ -139,6 +139,7 @@ class StepAction:
 
     run: Callable[[StepCall], Mapping[str, Any] | None]
     group: ConcurrencyGroup | None = None
+    _: KW_ONLY
     always_run: bool = False
 
 

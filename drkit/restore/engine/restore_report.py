@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from datetime import datetime
 from statistics import median
 from typing import TYPE_CHECKING, Any
@@ -102,6 +102,7 @@ class RestoreReport:
     reissue: tuple[str, ...]
     """External credentials and settings that the user has to reissue or update."""
     old_records: tuple[OldDnsRecord, ...]
+    _: KW_ONLY
     finished: bool
     """Whether all steps were completed, in full or partially."""
     unrestored: tuple[UnrestoredItem, ...] = ()

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
@@ -41,12 +42,14 @@ _POLL_SECONDS: Final = 1.0
 _KUBE_SYSTEM: Final = "/api/v1/namespaces/kube-system"
 
 
-class ApiHost(NamedTuple):
+@dataclass(frozen=True)
+class ApiHost:
     """A k3s server, its address as seen from this machine, and the path of its kubeconfig."""
 
     node: Node
     address: str
     kubeconfig: str
+    _: KW_ONLY
     direct: bool = False
     """Whether ``address`` is known to lead to this server from here. Otherwise only SSH is used: the live cluster may
     have the same address, and after an etcd restore it also has the same CA, so TLS cannot tell the two apart."""

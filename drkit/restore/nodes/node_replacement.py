@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +83,7 @@ class RebuildSettings:
     """
 
     pairs: tuple[tuple[OldNode, NewNode], ...]
+    _: KW_ONLY
     etcd: bool
     token: str = field(repr=False)
     endpoint: str = field(default="", repr=False)

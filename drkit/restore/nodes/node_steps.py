@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from drkit.restore.context import database_hosts, parse_cluster_name, planned_da
 from drkit.restore.databases import cnpg_recreate
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_details import NodeDetails, PendingDataDetails
+from drkit.restore.extract_files import output_name
 from drkit.restore.nodes import cluster_api, install_k3s, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_replacement import (
@@ -65,6 +67,9 @@ class NodeSetups:
     """Reads the old nodes' files and derives each new node's configuration from them. Thread-safe.
 
     The files contain secrets and are kept in memory only.
+
+    Args:
+        endpoint: the new endpoint of an external datastore; empty to keep the old one.
     """
 
     def __init__(
@@ -73,7 +78,10 @@ class NodeSetups:
         vaults: Mapping[str, Vault],
         sources: Mapping[str, SourceEntry],
         machines: TargetMachines,
+        *,
+        endpoint: str = "",
     ) -> None:
+        self.endpoint = endpoint
         self._planned = planned_nodes(plan, cluster_plan.FILES)
         self._vaults, self._sources, self._machines = vaults, sources, machines
         self._fresh = plan.mode == MANIFESTS
@@ -147,9 +155,9 @@ class NodeSetups:
         pairs = pair_nodes(self._planned, self.old_nodes(), new_nodes)
         if self._fresh:
             token = install_k3s.ensure_new_token(self._machines.node(self._machines.first, call))
-            return RebuildSettings(pairs, self._uses_embedded_etcd(), token, fresh=True)
+            return RebuildSettings(pairs, etcd=self._uses_embedded_etcd(), token=token, fresh=True)
         kind = self._sources[DATASTORE].details["datastore"]
-        return RebuildSettings(pairs, kind == "embedded-etcd", self.token())
+        return RebuildSettings(pairs, etcd=kind == "embedded-etcd", token=self.token(), endpoint=self.endpoint)
 
     def _uses_embedded_etcd(self) -> bool:
         servers = sum(planned.role == SERVER for planned in self._planned.values())
@@ -199,6 +207,13 @@ class NodeSteps:
     def _restore_datastore(self, call: StepCall) -> None:
         name = call.step.details_as(NodeDetails).name
         node, settings = self._machines.node(name, call), self._setups.for_node(name, call).settings
+        if call.is_retry and settings.endpoint:
+            # The user may have changed datastore_endpoint since the files were written. No k3s has started yet.
+            for machine in self._machines.planned:
+                if f"{cluster_plan.FILES} {machine}" in call.results:
+                    install_k3s.write_node_files(
+                        self._machines.node(machine, call), self._setups.for_node(machine, call)
+                    )
         source = self._context.sources[DATASTORE]
         archive = DatastoreArchive(self._context.vaults[source.vault], source)
         match DatastoreType(source.details["datastore"]):
@@ -212,7 +227,9 @@ class NodeSteps:
             case DatastoreType.EXTERNAL_ETCD:
                 # By resuming, the user confirms that etcd has been restored.
                 if not call.is_retry:
-                    raise RestoreFailed("an external etcd must be restored manually", external_etcd_hint(self._setups))
+                    raise RestoreFailed(
+                        "an external etcd must be restored manually", external_etcd_hint(self._context, self._setups)
+                    )
         install_k3s.write_user_credentials(node, self._setups.for_node(name, call))
 
     def _first_start(self, call: StepCall) -> None:
@@ -233,7 +250,12 @@ class NodeSteps:
         )
         restored_claims = pending.claims
         request = stale_objects.CleanupRequest(
-            call.restore, backup_time, cnpg_claims, database_hosts(self._context), restored_claims=restored_claims
+            restore=call.restore,
+            backup_time=backup_time,
+            ignored_claims=cnpg_claims,
+            hosts=database_hosts(self._context),
+            nodes=frozenset(self._machines.machine(name, call).name for name in self._machines.planned),
+            restored_claims=restored_claims,
         )
         cleanup = cluster_api.remove_stale_objects(api, request)
         for volume in cleanup.lost:
@@ -288,9 +310,13 @@ class NodeSteps:
         return {"resumed": resumed}
 
 
-def external_etcd_hint(setups: NodeSetups) -> str:
-    """Return the commands that extract the snapshot and restore an external etcd from it."""
-    return f"drkit restore --only datastore --into DIR\n{external_etcd_commands(setups.settings(), 'DIR/datastore')}"
+def external_etcd_hint(context: RestoreContext, setups: NodeSetups) -> str:
+    """Return the commands that extract the plan's snapshot and restore an external etcd from it."""
+    point = next(planned.point for planned in context.plan.draws_on if planned.source == DATASTORE)
+    settings = setups.settings()
+    settings = replace(settings, endpoint=setups.endpoint or settings.endpoint)
+    commands = external_etcd_commands(settings, f"DIR/{output_name(context.sources[DATASTORE])}")
+    return f"drkit restore --point {point} --only datastore --into DIR\n{commands}"
 
 
 def find_predecessor(

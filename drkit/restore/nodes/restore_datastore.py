@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 DONE_STAMP = "/etc/drkit/restore-datastore"
-"""Written once the datastore is restored: ``<restore id> <SHA-256>``."""
+"""Written once the datastore is restored: ``<restore id> <SHA-256>``, then the address of an external one."""
 STARTED_STAMP = "/etc/drkit/restore-datastore-begun"
 """Written with the same content before an external datastore is loaded."""
 _PENDING_STAMP = "/run/drkit-datastore"
@@ -204,7 +204,9 @@ def restore_postgresql(
         PreflightFailed: the database is unreachable.
     """
     install_k3s.require_marker(node, restore_id)
-    stamp = archive.stamp(restore_id)
+    # The endpoint may change between attempts, and what was started in one database says nothing about another.
+    database = settings.endpoint.rpartition("@")[2].partition("?")[0]
+    stamp = archive.stamp(restore_id) + database.encode()
     if node.read(DONE_STAMP) == stamp:
         return
     with ExitStack() as stack:
@@ -216,7 +218,7 @@ def restore_postgresql(
         elif not started:
             raise TargetNotEmpty(
                 f"{server.display_name} already holds a cluster's objects (table kine); nothing was changed",
-                "point the target's datastore-endpoint to an empty database",
+                "set datastore_endpoint of the target in drkit.yaml to an empty database",
             )
         # Otherwise an earlier attempt loaded the table in a single transaction, so it is complete.
     node.write(DONE_STAMP, stamp, mode=0o600)

@@ -7,7 +7,7 @@ datastore/backup-restore).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -89,6 +89,7 @@ class NodeSetup:
     settings: k3s.K3sSettings
     kubeconfig: str
     labels: Mapping[str, str]
+    _: KW_ONLY
     flannel: bool
     notes: tuple[str, ...]
 
@@ -118,7 +119,7 @@ def rewrite_node_config(old: OldNode, machine: NewNode, rebuild: RebuildSettings
         changes.note(message)
     kubeconfig = editor.text("write-kubeconfig") or k3s.KUBECONFIG
     flannel = editor.text("flannel-backend") != "none"
-    return NodeSetup(files, settings, kubeconfig, through_api, flannel, tuple(changes.notes))
+    return NodeSetup(files, settings, kubeconfig, through_api, flannel=flannel, notes=tuple(changes.notes))
 
 
 class _ChangeLog:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import difflib
 import json
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.manifests import apply_order
@@ -46,6 +46,7 @@ class ObjectEntry:
     """Empty for cluster-scoped objects."""
     name: str
     phase: ApplyPhase
+    _: KW_ONLY
     has_node_port: bool
     """Services with explicit node ports go first, before those ports can be assigned at random."""
     record: SpooledItem
@@ -105,7 +106,12 @@ def gather(objects: Iterable[TypedObject]) -> Iterator[SpooledObjects]:
             obj = json.loads(spool.get(record)) if apply_order.can_be_operator(kind) else {}
             entries.append(
                 ObjectEntry(
-                    kind, namespace, name, apply_order.assign_phase(kind, obj, operators), has_node_port, record
+                    kind,
+                    namespace,
+                    name,
+                    apply_order.assign_phase(kind, obj, operators),
+                    has_node_port=has_node_port,
+                    record=record,
                 )
             )
         yield SpooledObjects(entries, spool)

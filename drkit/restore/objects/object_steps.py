@@ -197,8 +197,8 @@ class BackedUpObjects:
                     renamed = rename_in_objects(jobs, self.namespaces) if self.namespaces else jobs
                     object_filter = RehearsalFilter(
                         find_backup_secrets(obj for _, obj in renamed),
-                        bool(self.namespaces),
-                        tuple(provider_labels.items()),
+                        in_live_cluster=bool(self.namespaces),
+                        provider_labels=tuple(provider_labels.items()),
                     )
                     while reader.read(_BLOCK_BYTES):
                         pass

@@ -17,7 +17,7 @@ from __future__ import annotations
 import copy
 import io
 import re
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from ruamel.yaml import YAML
@@ -97,6 +97,7 @@ class RehearsalFilter:
     """
 
     secrets: frozenset[NamespacedName] = frozenset()
+    _: KW_ONLY
     in_live_cluster: bool = False
     provider_labels: tuple[tuple[str, str], ...] = ()
 

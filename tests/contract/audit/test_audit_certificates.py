@@ -15,6 +15,7 @@ from drkit.audit import audit_report
 from drkit.audit.audit_report import render_sarif
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
@@ -103,7 +104,7 @@ def tls(tmp_path: Path) -> Path:
 def back_up_and_audit(site: ClusterSite, *more: Source) -> tuple[AuditSnapshot, AuditResult]:
     """Back up the cluster and audit the recovery point without access to the cluster."""
     run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
-    sealed = run.execute([ManifestsSource(connect(site.api.access)), *more]).descriptor
+    sealed = run.execute(BackupRequest(sources=[ManifestsSource(connect(site.api.access)), *more])).descriptor
     site.api.resources.clear()
     snapshot = snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
     return snapshot, run_audit(snapshot, "docfast", sealed.id)
@@ -160,7 +161,7 @@ def test_tampered_archive_fails_the_audit(site: ClusterSite, tls: Path, monkeypa
         ManifestsSource(connect(site.api.access)),
         ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)),
     ]
-    sealed = run.execute(sources).descriptor
+    sealed = run.execute(BackupRequest(sources=sources)).descriptor
     archive = next(source.archive for source in sealed.sources if source.kind == "server-files")
     opened = site.vault.open
 

@@ -14,6 +14,7 @@ from drkit.audit.drill_prediction import predict_drill
 from drkit.audit.evaluate import run_audit
 from drkit.audit.from_live_cluster import collect_objects, with_secret_services
 from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.sources.topology import TopologySource
 from drkit.cli.main import app
@@ -76,7 +77,7 @@ def test_recovery_point_is_audited_like_its_cluster(site: ClusterSite) -> None:
 def test_point_without_manifests_is_refused_and_skipped_by_latest(site: ClusterSite) -> None:
     complete = site.backup()
     run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
-    sealed = run.execute([TopologySource(connect(site.api.access), (), None)]).descriptor
+    sealed = run.execute(BackupRequest(sources=[TopologySource(connect(site.api.access), (), None)])).descriptor
     with pytest.raises(NoSuchPoint, match="no manifests"):
         snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
     assert site.points().find("latest").id == sealed.id

@@ -65,7 +65,7 @@ def test_the_server_is_reached_where_it_listens(config: str, url: str, tmp_path:
 
 
 def test_a_snapshot_that_outlasts_the_command_is_used(tmp_path: Path) -> None:
-    """A slow upload to S3 makes the command time out, although the local file is complete."""
+    """A slow server makes the command time out, although the local file is complete."""
     assert refusal(tmp_path, f"{WRITE}; {TIMEOUT}") == ""
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.backup import indexed_job
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.merge_runs import seal_merged_point
 from drkit.common.clock import SystemClock
@@ -67,8 +68,10 @@ class Shares:
 
     def store(self, name: str, *, fails: bool = False) -> Descriptor:
         """Run the backup of one pod."""
-        run = BackupRun(self.config, self.vaults, SystemClock(), PlainReporter(), part_of=POINT)
-        return run.execute([SmallSource(f"database/main/{name}", (f"databases-{name}",), fails)]).descriptor
+        run = BackupRun(self.config, self.vaults, SystemClock(), PlainReporter())
+        return run.execute(
+            BackupRequest(sources=[SmallSource(f"database/main/{name}", (f"databases-{name}",), fails)], part_of=POINT)
+        ).descriptor
 
     def seal(self) -> Descriptor:
         """Seal the point, as the last pod does."""

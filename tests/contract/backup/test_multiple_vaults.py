@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import pytest
 from typer.testing import CliRunner
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.backup.verify import results
@@ -188,7 +189,11 @@ def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults) ->
     """Each archive gets the details of its own read, and the vaults do not deadlock."""
     vaults["offsite"] = SlowVault("offsite")
     sources = [Source(f"topology/{number}") for number in range(8)]
-    sealed = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(sources).descriptor
+    sealed = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=sources))
+        .descriptor
+    )
     assert [item.max_open for item in sources] == [1] * 8
     assert [item.reads for item in sources] == [2] * 8
     for source in sources:
@@ -213,7 +218,11 @@ def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
                 yield stream
 
     recovered_at = time.monotonic() + 2
-    assert BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Crashed("topology/a")]).complete
+    assert (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=[Crashed("topology/a")]))
+        .complete
+    )
 
 
 def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
@@ -221,7 +230,7 @@ def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
     clock, second = Clock(), Source("topology/b", vaults=("cluster",))
     vaults["cluster"] = HourLongVault("cluster", clock, second)
     first = Source("topology/a", vaults=("cluster",))
-    outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute([first, second])
+    outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute(BackupRequest(sources=[first, second]))
     assert outcome.complete
     assert (first.reads, second.reads, second.open_now) == (1, 2, 0)
     assert [entry.details["reading"] for entry in outcome.descriptor.sources] == [1, 2]
@@ -229,7 +238,7 @@ def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
 
 def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) -> None:
     outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        [Source("topology/a", failures=1), Source("topology/b")]
+        BackupRequest(sources=[Source("topology/a", failures=1), Source("topology/b")])
     )
     assert outcome.complete
     (failed_vault,) = outcome.incomplete_in
@@ -244,9 +253,11 @@ def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) ->
 
 def test_unreachable_vault_is_skipped_by_backup_and_restore(vaults: Vaults) -> None:
     run = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-    assert run.execute([Source("topology/a")]).complete
+    assert run.execute(BackupRequest(sources=[Source("topology/a")])).complete
     vaults["cluster"] = UnreachableVault("cluster")
-    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
+        BackupRequest(sources=[Source("topology/a")])
+    )
     assert (outcome.complete, outcome.incomplete_in, dict(outcome.unsealed)) == (True, ("cluster",), {})
     listed = vaults.points()
     assert [point.complete for point in listed.points] == [True, True]
@@ -256,7 +267,9 @@ def test_unreachable_vault_is_skipped_by_backup_and_restore(vaults: Vaults) -> N
 def test_missing_repository_stops_pruning_in_all_vaults(vaults: Vaults) -> None:
     """The other vaults may hold the only remaining copies."""
     for _ in range(3):
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
+            BackupRequest(sources=[Source("topology/a")])
+        )
     vaults["cluster"] = MemoryVault("cluster")
     pruning = PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
     with pytest.raises(NoRepository):
@@ -266,7 +279,7 @@ def test_missing_repository_stops_pruning_in_all_vaults(vaults: Vaults) -> None:
 
 def test_point_is_incomplete_if_the_only_vault_of_a_source_is_lost(vaults: Vaults) -> None:
     BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        [Source("topology/a"), Source("topology/b", vaults=("cluster",))]
+        BackupRequest(sources=[Source("topology/a"), Source("topology/b", vaults=("cluster",))])
     )
     vaults["cluster"] = MemoryVault("cluster")
     with pytest.raises(NoRepository):
@@ -287,15 +300,21 @@ def _keep_one(vaults: Vaults) -> None:
 def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults) -> None:
     _keep_one(vaults)
     both = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
-    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
-    newer = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both[1:]).descriptor
+    first = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both)).descriptor
+    )
+    newer = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=both[1:]))
+        .descriptor
+    )
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
         carry_out=True
     )
     [old] = [point for point in vaults.points().points if point.id == first.id]
     assert (set(old.vaults), old.missing_sources) == ({"cluster"}, ("topology/b",))
     assert _verify_problems(vaults) == []
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both)
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both))
     vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
     assert any("topology/b in vault offsite is gone" in problem for problem in _verify_problems(vaults))
 
@@ -305,8 +324,10 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
 ) -> None:
     _keep_one(vaults)
     both = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
-    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both).descriptor
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(both[1:])
+    first = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both)).descriptor
+    )
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both[1:]))
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
         carry_out=True
     )
@@ -327,7 +348,9 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
 def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults) -> None:
     """A new machine has no cache, so the vault's copy must be readable."""
     vaults["offsite"] = DamagedVault("offsite")
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([Source("topology/a")])
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
+        BackupRequest(sources=[Source("topology/a")])
+    )
     work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
     work.verify_checksums(vaults.points().find("latest"))
     (problem,) = work.findings.problems
@@ -337,8 +360,16 @@ def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults
 
 def test_unconfigured_vault_is_reported_as_unread_not_as_damaged(vaults: Vaults) -> None:
     both, one = Source("globals/a", kind="globals"), Source("globals/b", vaults=("offsite",), kind="globals")
-    first = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both]).descriptor
-    second = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute([both, one]).descriptor
+    first = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=[both]))
+        .descriptor
+    )
+    second = (
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=[both, one]))
+        .descriptor
+    )
     del vaults["offsite"]
     for id_, unread in ((first.id, 0), (second.id, 1)):
         for deep in (False, True):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import pytest
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.backup.verify import results
@@ -66,7 +67,7 @@ class Site:
         point_ids = []
         for _ in range(days):
             run = BackupRun(self.vaults.config, self.vaults, self.clock, PlainReporter())
-            point_ids.append(run.execute(list(sources)).descriptor.id)
+            point_ids.append(run.execute(BackupRequest(sources=list(sources))).descriptor.id)
             self.clock.time += DAY
         return point_ids
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.verify.verify_run import VerifyRun
 from drkit.common import state
@@ -67,7 +68,9 @@ class History:
         self.config = self.vaults.config.model_copy(update={"vaults": dict.fromkeys(BOTH, settings)})
         for _ in range(POINTS):
             self.clock.time += timedelta(hours=1)
-            BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute([Source("topology/a")])
+            BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(
+                BackupRequest(sources=[Source("topology/a")])
+            )
 
     def verify(self) -> list[str]:
         """Run the next night's verification; return the damage."""

@@ -212,7 +212,11 @@ class SteppedRestore:
         token = self.fresh_token or find_cluster_token(servers, details["bootstrap"])
         pairs = tuple((olds[name], replacement) for name, replacement in self.replacements.items())
         return RebuildSettings(
-            pairs, details["datastore"] == "embedded-etcd", token, self.endpoint, fresh=bool(self.fresh_token)
+            pairs,
+            etcd=details["datastore"] == "embedded-etcd",
+            token=token,
+            endpoint=self.endpoint,
+            fresh=bool(self.fresh_token),
         )
 
     @cached_property

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.cli.main import app
 from drkit.cluster.volume_claims import UncoveredVolume
@@ -93,7 +94,7 @@ class RestoreCli:
         config = load_config(self._file)
         run = BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
         volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
-        assert run.execute(SOURCES, volumes=[volume]).descriptor.complete
+        assert run.execute(BackupRequest(sources=SOURCES, volumes=[volume])).descriptor.complete
 
     def run(self, *arguments: str, expect: int = 0) -> Result:
         """Run ``drkit restore``."""

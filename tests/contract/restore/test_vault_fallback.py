@@ -14,6 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
@@ -124,7 +125,7 @@ class Scene:
         sources[0].open = open_volume
         assert (
             BackupRun(self.vaults.config, self.vaults, SystemClock(), PlainReporter())
-            .execute([*sources, *more])
+            .execute(BackupRequest(sources=[*sources, *more]))
             .complete
         )
 

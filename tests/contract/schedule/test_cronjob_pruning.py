@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from drkit.backup import merge_runs
+from drkit.backup.backup_request import BackupRequest
 from drkit.backup.backup_run import BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
@@ -98,7 +99,11 @@ class Pods:
         found = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
         for database in settings.databases:
             found += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
-        return BackupRun(settings, vaults, self.clock, PlainReporter(), part_of=part_of).execute(found).descriptor.id
+        return (
+            BackupRun(settings, vaults, self.clock, PlainReporter())
+            .execute(BackupRequest(sources=found, part_of=part_of))
+            .descriptor.id
+        )
 
     def prune(self, *accepted: str) -> set[str]:
         """Run the prune job and return the IDs of the pruned points."""

@@ -97,7 +97,7 @@ def test_token_and_datastore_password_are_hidden() -> None:
 def datastore_files(
     *, etcd: bool = False, sqlite: bool = False, configured: K3sSettings | None = None
 ) -> ServerInspection:
-    return ServerInspection(configured or K3sSettings(), etcd, sqlite, "v1.34.4+k3s1")
+    return ServerInspection(configured or K3sSettings(), has_etcd=etcd, has_sqlite=sqlite, version="v1.34.4+k3s1")
 
 
 POSTGRES = K3sSettings(endpoint="postgres://k3s@db/kine")

@@ -121,3 +121,14 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 def test_malformed_objects_are_tolerated(strange: dict[str, Any]) -> None:
     objects = [strange]
     from_objects(objects, objects, objects, objects, objects, objects)
+
+
+def test_ports_come_from_the_arguments_of_k3s() -> None:
+    metadata = {
+        "name": "s1",
+        "labels": {"node-role.kubernetes.io/control-plane": "true"},
+        "annotations": {"k3s.io/node-args": '["server","--https-listen-port","7443","--lb-server-port","7444"]'},
+    }
+    node = {"metadata": metadata, "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.2"}]}}
+    cluster = from_objects(nodes=[node], pods=[])
+    assert (cluster.api, cluster.nodes[0].client_port) == (("10.0.0.2:7443",), 7444)

@@ -193,7 +193,11 @@ def test_verification_record_is_compact_and_its_sources_are_signed() -> None:
 
 def test_verification_record_without_sources_covers_all() -> None:
     body = descriptors.canonical_json(
-        {"at": "2026-03-02T00:00:00Z", "level": "restored", "point": SEALED.id, "key": SIGNER.public}
+        {
+            "kind": "verified",
+            "key": SIGNER.public,
+            "record": {"at": "2026-03-02T00:00:00Z", "level": "restored", "point": SEALED.id, "sources": None},
+        }
     )
     comment = f"drkit1-verified.{base64.urlsafe_b64encode(body).decode()}.{SIGNER.sign(body)}"
     record = descriptors.Verification("2026-03-02T00:00:00Z", "restored")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from drkit.points import accepted_losses
+from drkit.points.signed_comments import decode_record, encode_record
 from drkit.vault.vault import VaultListing
 from tests.unit.builders import signer, verifier
 
@@ -26,11 +27,19 @@ def test_forged_and_copied_records_are_ignored() -> None:
     assert accepted_losses.accepted_rollbacks("shop", listing, verifier(signer())) == [RECORD]
     assert accepted_losses.accepted_rollbacks("shop", listing, verifier(signer(2))) == []
     assert accepted_losses.accepted_rollbacks("shop", replace(listing, vault="offsite"), verifier(signer())) == []
-    body = accepted_losses.encode_rollback(replace(RECORD, kept=[]), signer()).partition(".")[0]
-    for forged in (f"{body}.{comment.partition('.')[2]}", "", "W10=.x"):
+    body = accepted_losses.encode_rollback(replace(RECORD, kept=[]), signer()).rpartition(".")[0]
+    for forged in (f"{body}.{comment.rpartition('.')[2]}", "", "W10=.x"):
         assert (
             accepted_losses.accepted_rollbacks(
                 "shop", replace(listing, comments={RECORD.archive: forged}), verifier(signer())
             )
             == []
         )
+
+
+def test_record_of_one_kind_does_not_pass_for_another() -> None:
+    comment = encode_record("accepted", asdict(RECORD), signer())
+    assert decode_record("accepted", comment, verifier(signer()))["vault"] == RECORD.vault
+    for disguised in (comment, comment.replace("drkit1-accepted", "drkit1-rollback")):
+        listing = VaultListing("databases", (), {RECORD.archive: disguised})
+        assert accepted_losses.accepted_rollbacks("shop", listing, verifier(signer())) == []

@@ -174,8 +174,8 @@ def simulate_restore(
     etcd = datastore == "embedded-etcd"
     rebuild = RebuildSettings(
         pair_nodes(planned_nodes(plan, cluster_plan.FILES), old_nodes, machines),
-        etcd,
-        _FRESH if fresh else TOKEN,
+        etcd=etcd,
+        token=_FRESH if fresh else TOKEN,
         fresh=fresh,
     )
     rewritten = {name: rewrite_node_config(old_nodes[name], machines[name], rebuild) for name in steps}

@@ -45,7 +45,7 @@ def make_old_node(name: str, address: str, public: str = "", **files: str) -> Ol
 def rewrite_node(
     node: OldNode, machine: NewNode = FIRST, *others: tuple[OldNode, NewNode], etcd: bool = True
 ) -> NodeSetup:
-    return rewrite_node_config(node, machine, RebuildSettings(((node, machine), *others), etcd, TOKEN))
+    return rewrite_node_config(node, machine, RebuildSettings(((node, machine), *others), etcd=etcd, token=TOKEN))
 
 
 def effective_config(result: NodeSetup, machine: NewNode = FIRST) -> K3sConfigEditor:

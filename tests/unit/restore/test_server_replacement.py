@@ -202,3 +202,19 @@ def test_changed_addresses_and_certificates_are_reported() -> None:
     assert "w1 (10.0.0.2): now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"]))
     assert any("new certificates" in line for line in provision.api_reminders("manifests", ["10.0.0.9"]))
     assert not any("new certificates" in line for line in provision.api_reminders("etcd", ["10.0.0.9"]))
+
+
+@pytest.mark.parametrize(
+    ("args", "api", "ports"),
+    [
+        ('["server","--https-listen-port","7443"]', "", [22, 7443]),
+        ('["server","--https-listen-port","1","--https-listen-port=7443"]', "", [22, 7443]),
+        ('["server","--https-listen-port","99999"]', "", [22, 6443]),
+        ("", "https://192.0.2.1:7443", [22, 6443, 7443]),
+    ],
+)
+def test_old_api_is_probed_on_its_own_port(args: str, api: str, ports: list[int]) -> None:
+    cluster = ClusterConfig(servers=[Server(name="s1", address="192.0.2.1")])
+    topology = {"nodes": [{"name": "s1", "annotations": {"k3s.io/node-args": args}}]}
+    endpoints = old_cluster.list_old_endpoints(cluster, api, topology, resolve_to_self)
+    assert [endpoint.port for endpoint in endpoints] == ports
