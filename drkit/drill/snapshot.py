@@ -13,12 +13,13 @@ from drkit.cluster.k3s import API_PORT, CLIENT_PORT, node_api_port, node_client_
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.drill import cluster_health
-from drkit.drill.cluster_health import POOLER, SERVICE, SLICE, Objects
+from drkit.drill.cluster_health import POOLER, SERVICE, SLICE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.cluster.kube.api import Object
+    from drkit.drill.cluster_health import Objects
     from drkit.providers.provider import TargetHealth
 
 

@@ -72,7 +72,12 @@ def record_from_listing(
         for name in present
         if (parts := archive_names.parse_archive_name(name)) and parts.cluster == cluster
     }
-    archives = {name: present[name] for name, parts in parsed.items() if parts.point in sealed}
+    # A partial descriptor is deleted once its point is sealed everywhere, and must not count as missing then.
+    archives = {
+        name: present[name]
+        for name, parts in parsed.items()
+        if parts.point in sealed and parts.part != archive_names.PART
+    }
     archives |= {name: archive_id for name, archive_id in present.items() if archive_names.is_acceptance(cluster, name)}
     comments = {name: comment for name, comment in listing.comments.items() if name in archives}
     return replace(previous or RecordedArchives(), archives=archives, comments=comments)

@@ -143,9 +143,8 @@ def test_the_new_api_is_reached_through_ssh(begun: Restore, tmp_path: Path, *, j
         begun.results["server k3s-mgr"]["address"] = "127.0.0.2"
         setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
         setups = cast("Any", SimpleNamespace(for_node=lambda *_: setup))
-        route = cluster_restore._api_host_locator(begun.shared.context, machines, setups, stack)(
-            begun.call("labels")
-        )._replace(node=node)
+        route = cluster_restore._api_host_locator(begun.shared.context, machines, setups, stack)(begun.call("labels"))
+        route = replace(route, node=node)
         server = urlsplit(cluster_api.open_api_access(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))
         assert select.select([new, live], [], [], 60)[0] == [new]

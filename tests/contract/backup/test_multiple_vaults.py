@@ -316,7 +316,7 @@ def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults)
     assert _verify_problems(vaults) == []
     BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both))
     vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
-    assert any("topology/b in vault offsite is gone" in problem for problem in _verify_problems(vaults))
+    assert any("topology/b in vault offsite is missing" in problem for problem in _verify_problems(vaults))
 
 
 def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
